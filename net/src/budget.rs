@@ -50,7 +50,9 @@ pub(crate) fn cost(header: &FrameHeader) -> (Share, usize) {
             (Share::Reads, ANSWER_BYTES + wanted.clamp(1, APPEND_BYTES_MAX))
         }
         FrameKind::Status => (Share::Reads, ANSWER_BYTES + STATUS_CHARGE),
-        FrameKind::Query => (Share::Others, ANSWER_BYTES + header.payload_len as usize + RESULT_BYTES_MAX),
+        FrameKind::Query | FrameKind::Routes => {
+            (Share::Others, ANSWER_BYTES + header.payload_len as usize + RESULT_BYTES_MAX)
+        }
         _ => (Share::Others, ANSWER_BYTES + header.payload_len as usize),
     }
 }

@@ -157,6 +157,7 @@ impl ClientConnection {
                 Request::Query { patience, query, .. } if patience.until == Until::Answered => query.len(),
                 Request::Query { query, .. } => query.len() + RESULT_BYTES_MAX,
                 Request::Status { .. } => STATUS_CHARGE,
+                Request::Routes { .. } => RESULT_BYTES_MAX,
             }
     }
 

@@ -463,3 +463,27 @@ fn every_request_ends_exactly_once_whatever_breaks() {
         }
     }
 }
+
+/// The client connected while the new node waited for its formation, and took that connection for one to its own cluster.
+#[test]
+fn a_client_sends_nothing_to_another_cluster_that_is_formed_at_its_addresses() {
+    for is_other in [true, false] {
+        let mut cluster = cluster(31, 1);
+        cluster.ask(CLIENT, 0, ClientRequest::append(P, payload(0)));
+        all_done(&mut cluster, 1, SECOND);
+        (1..=3).for_each(|node| cluster.kill(node));
+        let mut unformed = hello(1);
+        let mut formed = unformed.formed.take().unwrap();
+        formed.cluster.0 += u64::from(is_other);
+        cluster.start(unformed);
+        cluster.run(SECOND);
+        cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)));
+        cluster.run(SECOND);
+        cluster.form(1, &formed);
+        cluster.node(1).mood = Mood::Leads;
+        all_done(&mut cluster, 2, 60 * SECOND);
+        assert_eq!(cluster.nodes[&1].log.len(), usize::from(!is_other));
+        let error = cluster.done(CLIENT)[1].result.as_ref().err().map(ToString::to_string);
+        assert_eq!(error.is_some_and(|error| error.contains("another cluster")), is_other);
+    }
+}

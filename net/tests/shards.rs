@@ -131,3 +131,40 @@ fn any_shard_answers_clients_for_its_node() {
     }
     node.close().unwrap();
 }
+
+/// Without routes, each partition would cost a redirect.
+#[test]
+fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
+    const MANY: u64 = 300;
+    let dir = tempfile::tempdir().unwrap();
+    let founders = [(1, 1), (2, 2), (3, 3)].map(|(id, shards)| Founder::new(NodeId(id), addresses(shards)));
+    let nodes = [1, 2, 3].map(|id| {
+        let mut config = config(dir.path(), &founders, id);
+        config.cluster.partitions = MANY;
+        // On a busy host, short time-outs would change leaders while redirects are counted.
+        config.replication.election_timeout = Duration::from_secs(2);
+        config.replication.stall_timeout = Duration::from_secs(10);
+        tidelog_net::open(config).unwrap()
+    });
+    let partitions = || (0..MANY).map(PartitionId);
+    let connect =
+        || Client::connect(ClientOptions::new(vec![founders[0].addresses[0]]).timeout(LONG)).unwrap();
+    let operator = connect();
+    nodes[0].wait_serving(|_| {}).wait_timeout(LONG).unwrap();
+    // Node 1 leads nothing, and knows every leader.
+    operator.request(ClientRequest::drain(NodeId(1), true)).wait().unwrap();
+    for partition in partitions().map(|id| nodes[0].partition_by_id(id).unwrap()) {
+        let is_led_elsewhere = (0..1_000_000).any(|_| {
+            partition.read_barrier(Level::Linearizable).wait().ok();
+            partition.wait_for_leader().wait_timeout(LONG).unwrap() != NodeId(1)
+        });
+        assert!(is_led_elsewhere);
+    }
+    let client = connect();
+    for partition in partitions() {
+        client.append(partition, "record").wait().unwrap();
+    }
+    let routing = client.routing();
+    assert!((4..MANY / 5).contains(&routing.redirects) && routing.map_version > 0, "{routing:?}");
+    nodes.iter().for_each(|node| node.close().unwrap());
+}

@@ -1,8 +1,9 @@
 //! Replies to clients, and the records that reads bring.
 
-use crate::{NodeStatus, RequestError, UnavailableReason};
+use crate::{NodeStatus, RequestError, Routes, UnavailableReason};
 use bytes::Bytes;
 use core::time::Duration;
+use std::sync::Arc;
 use tidelog_types::record::{RecordError, RecordKind, records};
 use tidelog_types::{Generation, Index, NodeId, Position, ReplicatedMs, SessionId};
 
@@ -66,6 +67,8 @@ pub enum Reply {
         /// Its bytes, at most [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX).
         answer: Bytes,
     },
+    /// The nodes, and the leaders of partitions.
+    Routes(Arc<Routes>),
     /// The state of a node.
     Status(Box<NodeStatus>),
 }

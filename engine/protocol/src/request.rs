@@ -218,6 +218,11 @@ pub enum Request {
         /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes.
         query: Bytes,
     },
+    /// The nodes of the cluster and the leaders of partitions, as the shard that is asked knows them.
+    Routes {
+        /// A partition that the answer is to cover. It covers up to [`crate::Routes::WAYS_MAX`] around it.
+        around: PartitionId,
+    },
     /// The state of the node that is asked, and of some of its partitions.
     Status {
         /// The first partition wanted.
@@ -257,7 +262,10 @@ macro_rules! partition_of {
             | Request::Recover { partition, .. }
             | Request::Query { partition, .. }
             | Request::Read { partition, .. } => Some(partition),
-            Request::Status { .. } | Request::Drain { .. } | Request::Raise { .. } => None,
+            Request::Status { .. }
+            | Request::Routes { .. }
+            | Request::Drain { .. }
+            | Request::Raise { .. } => None,
         }
     };
 }

@@ -268,6 +268,7 @@ fn request() -> impl Strategy<Value = Request> {
         any::<u64>().prop_map(|p| Request::Forget { partition: PartitionId(p) }),
         prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)
             .prop_map(|waiting| Request::Raise { waiting }),
+        any::<u64>().prop_map(|around| Request::Routes { around: PartitionId(around) }),
         any::<[u64; 3]>().prop_map(|[p, index, generation]| Request::Recover {
             partition: PartitionId(p),
             end: Position::new(Index(index), Generation(generation)),
@@ -302,12 +303,13 @@ proptest! {
             nodes: nodes.into_iter().map(|(n, a)| (NodeId(n), a)).collect(),
             speaks: halves[2] ^ 1,
             knows_leases: halves[1] & 1 == 1,
+            knows_routes: halves[1] & 2 == 2,
         };
         let mut out = Vec::new();
         hello.put(&mut out);
         let (header, meta) = frame(&out);
         // Earlier versions end before the last number, or before the last two.
-        let before = ServerHello { knows_leases: false, ..hello.clone() };
+        let before = ServerHello { knows_leases: false, knows_routes: false, ..hello.clone() };
         prop_assert_eq!(ServerHello::decode(&header, &meta[..meta.len() - 4]), Ok(before.clone()));
         let before = ServerHello { speaks: 0, ..before };
         prop_assert_eq!(ServerHello::decode(&header, &meta[..meta.len() - 8]), Ok(before));

@@ -13,7 +13,7 @@ use tidelog_consensus::{Configuration, Newcomer};
 use tidelog_types::{Incarnation, NodeId, PartitionId, ShardId};
 
 /// Most newcomers that a leader knows when it admits another one.
-pub const NEWCOMERS_MAX: usize = 32;
+pub const NEWCOMERS_MAX: usize = 64;
 
 /// The shards of a node, as its hello names them.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,6 +28,11 @@ impl Host {
     /// As the node says it.
     pub(crate) fn of(hello: &Hello) -> Host {
         Host { shards: hello.shard_count.max(1), ports: hello.ports.clone() }
+    }
+
+    /// The ports of its shards; empty while they are not known.
+    pub(crate) fn ports(&self) -> &[u16] {
+        &self.ports
     }
 
     /// The address of a shard of the node whose shard 0 has the address `base`; none while it is not known.

@@ -139,6 +139,7 @@ impl LocalReplica {
             | Request::Snapshot { .. }
             | Request::Drain { .. }
             | Request::Raise { .. }
+            | Request::Routes { .. }
             | Request::Admit { .. } => {
                 cx.respond(
                     origin,

@@ -44,6 +44,7 @@ pub(crate) mod reads;
 pub(crate) mod recovery;
 mod requests;
 mod reservations;
+mod routes;
 mod schedule;
 mod siblings;
 mod space;
@@ -170,6 +171,7 @@ pub struct Shard {
     /// Beats that came in this turn.
     beats: Vec<(PeerShard, Beat)>,
     peer_memory: PeerMemory,
+    routes: routes::Recent,
     /// None: the node has one shard.
     siblings: Option<siblings::Siblings>,
 }
@@ -232,6 +234,7 @@ impl Shard {
             events: Vec::new(),
             beats: Vec::new(),
             peer_memory,
+            routes: routes::Recent::default(),
             siblings,
         }
     }

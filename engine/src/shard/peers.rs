@@ -25,21 +25,27 @@ impl Shard {
     /// those of formation: so each of them names a node that was a member later than itself, and a
     /// client is not sent in a circle.
     pub(super) fn elsewhere(&self, life: &Life, partition: PartitionId) -> RequestError {
-        let Some(formed) = life.founding.replicas(partition) else {
+        if life.founding.replicas(partition).is_none() {
             return RequestError::NoSuchPartition(partition);
-        };
+        }
+        let hint = self.holder(life, partition);
+        let address = hint.and_then(|node| self.addresses.of(node, partition)).map(|at| at.to_string());
+        RequestError::NotLeader { hint, address }
+    }
+
+    /// A connected node that has a replica of a partition which has none here.
+    pub(super) fn holder(&self, life: &Life, partition: PartitionId) -> Option<NodeId> {
+        let formed = life.founding.replicas(partition)?;
         let former = life.replicas.former.get(&partition).and_then(|former| former.last.as_ref());
         // The map knows where the partition went since.
         let held = self.node.map.as_ref().and_then(|map| map.held(partition)).filter(|held| held.reported);
         let mapped = held.map(|held| &held.members.voters[..]).filter(|on| !on.contains(&self.options.node));
         let replicas = mapped.unwrap_or_else(|| former.map_or(formed, Configuration::voters));
-        let hint = replicas.iter().find(|node| reaches(&self.connected, **node, partition)).copied();
-        let address = hint.and_then(|node| self.addresses.of(node, partition)).map(|at| at.to_string());
-        RequestError::NotLeader { hint, address }
+        replicas.iter().find(|node| reaches(&self.connected, **node, partition)).copied()
     }
 
-    /// What is said to who would write to a full disk. Who asks for another node's log is shown the way as
-    /// ever: that one may have space, and a client that is told to wait asks here again.
+    /// The reply to writers while the disk is full. A follower names its leader as usual: that node may have
+    /// space, and a client that is told to wait asks here again.
     pub(super) fn refused_for_space(&self, request: &Request, leader: Option<NodeId>) -> RequestError {
         match leader {
             Some(leader) if leader != self.options.node && !matches!(request, Request::Snapshot { .. }) => {

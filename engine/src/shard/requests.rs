@@ -51,6 +51,10 @@ impl Shard {
         if let Err(error) = self.name_core(&mut request) {
             return answer(&mut *self.transport, origin, Err(error));
         }
+        if let Request::Routes { around } = request {
+            let routes = self.routes(around);
+            return answer(&mut *self.transport, origin, Ok(Reply::Routes(routes)));
+        }
         let Some((origin, request)) = self.pass_on(origin, request) else { return };
         if let Request::Status { first, partitions_max } = request {
             let status = Box::new(self.status_of(first, partitions_max));

@@ -375,6 +375,13 @@ impl Client {
         })
     }
 
+    /// How the client has found its way to the leaders so far.
+    pub fn routing(&self) -> crate::Routing {
+        let (reply, routing) = bounded(1);
+        self.shared.send(Command::Routing(reply));
+        routing.recv().unwrap_or_default()
+    }
+
     /// The nodes of the cluster and their addresses, as far as the client has learned them.
     pub fn nodes(&self) -> BTreeMap<NodeId, SocketAddr> {
         let (reply, nodes) = bounded(1);

@@ -51,7 +51,7 @@ mod tail;
 mod watch;
 mod worker;
 
-pub use self::core::{ClientCore, Done};
+pub use self::core::{ClientCore, Done, Routing};
 pub use consistent_core::{ConsistentCore, Steps};
 pub use error::ClientError;
 pub use groups::{HeldTask, Membership, TaskEvent};

@@ -41,6 +41,10 @@ pub(super) struct Link {
     pub(super) speaks: u32,
     /// It knows reads at level lease.
     pub(super) knows_leases: bool,
+    /// It answers requests for routes.
+    pub(super) knows_routes: bool,
+    /// Its hello named its cluster. A node without one may become part of any cluster while the connection lasts.
+    pub(super) is_formed: bool,
     pub(super) dirty: bool,
     /// The time since which an answer or a hello is awaited, and the silence after which the node is in
     /// doubt.
@@ -61,6 +65,8 @@ impl Link {
             in_flight_max: usize::MAX,
             speaks: 0,
             knows_leases: false,
+            knows_routes: false,
+            is_formed: false,
             dirty: false,
             watched: None,
         }

@@ -7,7 +7,7 @@ use tidelog_connection::{Key, jittered};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 /// The destination of requests. Requests with the same destination wait together.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum RouteKey {
     Leader(PartitionId),
     Node(NodeId),
@@ -107,6 +107,9 @@ pub(super) struct Site {
     pub(super) abandoned: usize,
     /// Its last answer or failure, for people.
     pub(super) said: String,
+    /// Its redirects since the client asked it for its routes, and the earliest time to ask again.
+    pub(super) redirects: u32,
+    pub(super) routes_at: Monotonic,
 }
 
 /// Most connects to one address that were given up and have not ended yet. They begin a connection time-out
@@ -116,6 +119,11 @@ const ABANDONED_MAX: usize = 16;
 pub(super) const ABANDONED_ALL_MAX: usize = 128;
 
 impl Site {
+    /// Whether the last connection to it failed, or it is in doubt.
+    pub(super) fn is_silent(&self) -> bool {
+        self.failures > 0 || self.doubted
+    }
+
     pub(super) fn failed(&mut self, now: Monotonic, back_off: (Duration, Duration), random: u64) {
         let whole = (back_off.0 * (1 << self.failures.min(16))).min(back_off.1);
         self.failures += 1;

@@ -36,6 +36,7 @@ pub(crate) enum Command {
     Open(u64, UnboundedSender<Vec<Completed>>),
     Shut(u64),
     Nodes(Sender<BTreeMap<NodeId, SocketAddr>>),
+    Routing(Sender<crate::Routing>),
     Cluster(Sender<Option<u32>>),
     Partitions(Sender<Option<NonZeroU64>>),
 }
@@ -161,6 +162,7 @@ impl Worker {
                 Ok(Command::Shut(queue)) => drop(self.queues.remove(&queue)),
                 Ok(Command::Cluster(reply)) => drop(reply.send(self.core.cluster())),
                 Ok(Command::Partitions(reply)) => drop(reply.send(self.core.partitions())),
+                Ok(Command::Routing(reply)) => drop(reply.send(self.core.routing())),
                 Ok(Command::Nodes(reply)) => drop(reply.send(self.core.nodes().clone())),
                 Err(TryRecvError::Empty) => return,
                 Err(TryRecvError::Disconnected) => {

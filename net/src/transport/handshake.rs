@@ -74,6 +74,7 @@ impl NetTransport {
             nodes: self.nodes(),
             speaks: own.feature_level,
             knows_leases: true,
+            knows_routes: true,
         };
         let mut answer = Vec::new();
         hello.put(&mut answer);

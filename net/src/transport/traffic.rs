@@ -440,6 +440,7 @@ impl NetTransport {
                 | FrameKind::Forget
                 | FrameKind::Recover
                 | FrameKind::Raise
+                | FrameKind::Routes
                 | FrameKind::Query
                 | FrameKind::Drain,
             ) => {

@@ -471,6 +471,10 @@ impl Node {
     }
 
     fn answer(&mut self, client: ClientRef, request: &Request) {
+        if matches!(request, Request::Routes { .. }) {
+            let none = RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log");
+            return self.net.respond(client, Err(none));
+        }
         self.asked += 1;
         if self.reads_hang && matches!(request, Request::Read { .. }) {
             return self.unanswered.push(client);

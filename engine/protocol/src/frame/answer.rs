@@ -3,7 +3,7 @@
 use super::header::{STATUS_BYTES_MAX, TEXT_BYTES_MAX};
 use super::reader::{Reader, cut, text};
 use super::reason::Reason;
-use super::{FrameHeader, WireError};
+use super::{FrameHeader, WireError, routes};
 use crate::{NodeStatus, Records, Reply, RequestError, Response, SessionScope};
 use bytes::Bytes;
 use core::time::Duration;
@@ -30,6 +30,7 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
     use RequestError as E;
     let session;
     let size;
+    let table;
     let reason_text = |why| cut(why, TEXT_BYTES_MAX as usize).as_bytes();
     let micros = |d: &Duration| u64::try_from(d.as_micros()).unwrap_or(u64::MAX);
     let (code, a, b, extra): (u8, u64, u64, &[u8]) = match response {
@@ -58,6 +59,10 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
                 answer.len()
             );
             (10, 0, 0, answer)
+        }
+        Ok(Reply::Routes(known)) => {
+            table = routes::encode(known);
+            (11, known.map_version, known.first.0, &table)
         }
         Ok(Reply::Records(_) | Reply::Status(_)) => panic!("records and status have frames of their own"),
         Err(E::NotLeader { hint, address }) => (
@@ -122,7 +127,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         1 | 5 | 6 | 17 | 24 | 27 | 30 | 31 | 40 => (2, 0),
         33 => (2, TEXT_BYTES_MAX as usize),
         2 | 3 => (2, 8),
-        4 => (2, RESULT_BYTES_MAX),
+        4 | 11 => (2, RESULT_BYTES_MAX),
         10 => (0, RESULT_BYTES_MAX),
         16 | 28 | 29 | 34 => (1, TEXT_BYTES_MAX as usize),
         7 | 9 | 18 | 19 | 22 | 26 | 32 | 41 => (1, 0),
@@ -142,6 +147,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         8 => Ok(Reply::Forgotten),
         9 => Ok(Reply::Raised { level: u32::try_from(a).map_err(|_| WireError::Field("feature level"))? }),
         10 => Ok(Reply::Answer { answer: Bytes::copy_from_slice(extra) }),
+        11 => Ok(Reply::Routes(routes::decode(a, PartitionId(b), extra)?.into())),
         3 => Ok(Reply::Snapshot { covered: position, bytes: Reader::new(extra).u64()? }),
         16 => Err(E::NotLeader {
             hint: (a != 0).then_some(NodeId(a)),

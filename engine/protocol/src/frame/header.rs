@@ -73,6 +73,8 @@ pub enum FrameKind {
     AppendIf = 44,
     /// Ask a state machine.
     Query = 45,
+    /// Ask for the nodes and the leaders.
+    Routes = 46,
     /// Read records, and wait for them.
     PatientRead = 52,
     /// Small answers.
@@ -111,6 +113,7 @@ impl FrameKind {
             43 => K::Raise,
             44 => K::AppendIf,
             45 => K::Query,
+            46 => K::Routes,
             52 => K::PatientRead,
             48 => K::Answers,
             49 => K::Records,
@@ -134,6 +137,7 @@ impl FrameKind {
             | K::Transfer
             | K::Drain
             | K::Forget
+            | K::Routes
             | K::Recover => (0, 0),
             K::PatientRead => (0, PATIENCE_BYTES as u32),
             K::AppendRequest => (0, PAYLOAD_BYTES_MAX as u32),

@@ -122,6 +122,8 @@ pub struct ServerHello {
     /// Whether the node knows [`Level::Lease`](crate::Level::Lease). Nodes of earlier programs take such a read for an
     /// invalid frame.
     pub knows_leases: bool,
+    /// Whether the node knows [`Request::Routes`](crate::Request::Routes).
+    pub knows_routes: bool,
 }
 
 impl ServerHello {
@@ -143,7 +145,8 @@ impl ServerHello {
             meta.extend_from_slice(address.as_bytes());
         }
         meta.extend_from_slice(&self.speaks.to_le_bytes());
-        meta.extend_from_slice(&u32::from(self.knows_leases).to_le_bytes());
+        let knows = u32::from(self.knows_leases) | u32::from(self.knows_routes) << 1;
+        meta.extend_from_slice(&knows.to_le_bytes());
         assert!(meta.len() <= META_BYTES_MAX as usize, "the configuration bounds name and nodes");
         let shards = u64::from(self.shard) | u64::from(self.shard_count) << 32;
         let fields = [
@@ -178,7 +181,7 @@ impl ServerHello {
         }
         // What later versions add behind this is not looked at.
         let speaks = if r.is_empty() { 0 } else { r.u32()? };
-        let knows_leases = !r.is_empty() && r.u32()? & 1 == 1;
+        let knows = if r.is_empty() { 0 } else { r.u32()? };
         Ok(ServerHello {
             node: NodeId(node),
             cluster: if cluster == 0 { None } else { Some(half(cluster & u64::from(u32::MAX))?) },
@@ -189,7 +192,8 @@ impl ServerHello {
             cluster_name,
             nodes,
             speaks,
-            knows_leases,
+            knows_leases: knows & 1 != 0,
+            knows_routes: knows & 2 != 0,
         })
     }
 }

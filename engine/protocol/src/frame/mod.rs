@@ -24,6 +24,7 @@ mod hello;
 mod reader;
 mod reason;
 mod request;
+mod routes;
 
 pub use answer::{
     ANSWER_BYTES_MAX, Answer, answers, decode_records, decode_status, encode_answer, encode_status,

@@ -47,6 +47,7 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             (FrameKind::Status, [number, first.0, u64::from(*partitions_max), 0, 0])
         }
         Request::Snapshot { partition } => (FrameKind::Snapshot, [number, partition.0, 0, 0, 0]),
+        Request::Routes { around } => (FrameKind::Routes, [number, around.0, 0, 0, 0]),
         Request::Forget { partition } => (FrameKind::Forget, [number, partition.0, 0, 0, 0]),
         Request::Recover { partition, end } => {
             (FrameKind::Recover, [number, partition.0, end.index.0, end.generation.0, 0])
@@ -300,6 +301,7 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
             Request::Status { first: partition, partitions_max }
         }
         FrameKind::Snapshot if [a, b, c] == [0; 3] => Request::Snapshot { partition },
+        FrameKind::Routes if [a, b, c] == [0; 3] => Request::Routes { around: partition },
         FrameKind::Forget if [a, b, c] == [0; 3] => Request::Forget { partition },
         FrameKind::Raise if partition.0 == 0 && [a, b] == [0; 2] => {
             let (none, waiting) = decode_members(&payload, 0, c)?;
@@ -337,6 +339,7 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
         | FrameKind::Status
         | FrameKind::Snapshot
         | FrameKind::Forget
+        | FrameKind::Routes
         | FrameKind::Recover
         | FrameKind::Query
         | FrameKind::Raise

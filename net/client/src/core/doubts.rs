@@ -173,37 +173,41 @@ impl ClientCore {
             let RouteKey::Leader(partition) = route else { continue };
             // Otherwise the silent node stays the leader as far as known, and nobody who names another is heard.
             self.routes.entry(route).or_default().not_there(silent, &self.addresses);
-            if self.questions.contains_key(&route) {
-                continue;
-            }
-            self.orders += 1;
-            let (from, level) = (Index(u64::MAX), Level::Linearizable);
-            let key = self.requests.insert(Asked {
-                tag: 0,
-                request: Request::Read {
-                    partition,
-                    from,
-                    to: None,
-                    bytes_max: 1,
-                    level,
-                    patience: Patience::default(),
-                },
+            let (from, level, patience) = (Index(u64::MAX), Level::Linearizable, Patience::default());
+            self.ask(
                 route,
-                lane: 0,
-                order: self.orders,
+                0,
+                Request::Read { partition, from, to: None, bytes_max: 1, level, patience },
                 deadline,
-                place: Place::Waiting,
-                timeout: self.options.timeout,
-                sent_at: Monotonic(0),
-                earlier: Vec::new(),
-                question: true,
-                ambiguous: false,
-                redirects: 0,
-                busy: None,
-            });
-            self.questions.insert(route, key);
-            self.wait(key);
+            );
         }
+    }
+
+    /// Submits a request of the client's own, unless one is under way on that route.
+    pub(super) fn ask(&mut self, route: RouteKey, lane: u32, request: Request, deadline: Monotonic) {
+        if self.questions.contains_key(&route) {
+            return;
+        }
+        self.orders += 1;
+        let key = self.requests.insert(Asked {
+            tag: 0,
+            request,
+            route,
+            lane,
+            order: self.orders,
+            deadline,
+            place: Place::Waiting,
+            timeout: self.options.timeout,
+            sent_at: Monotonic(0),
+            earlier: Vec::new(),
+            question: true,
+            ambiguous: false,
+            redirects: 0,
+            busy: None,
+        });
+        self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
+        self.questions.insert(route, key);
+        self.wait(key);
     }
 
     /// `leader` has answered a request that was sent at `sent_at` as only a leader does. Plain appends that a

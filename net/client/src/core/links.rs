@@ -1,5 +1,6 @@
 //! Connections: their completions, their frames, their time-outs.
 
+use super::routing::as_meant;
 use super::{CHECK, ClientCore, SWEEP};
 use crate::link::State;
 use crate::route::RouteKey;
@@ -15,8 +16,6 @@ use tidelog_types::limits::PAGE_BYTES;
 
 /// Smallest and largest receive buffer.
 const BUFFER: (usize, usize) = (PAGE_BYTES, 256 << 10);
-/// Most addresses that the client remembers.
-const ADDRESSES_MAX: usize = 64;
 
 impl ClientCore {
     /// Takes a completion of class `Net` from the client's back-end.
@@ -139,6 +138,7 @@ impl ClientCore {
         let Some(link) = self.links.get_mut(key) else { return Ok(()) };
         link.state = State::Up;
         (link.speaks, link.knows_leases) = (hello.speaks, hello.knows_leases);
+        (link.knows_routes, link.is_formed) = (hello.knows_routes, hello.cluster.is_some());
         link.in_flight_max = usize::try_from(hello.in_flight_max).unwrap_or(usize::MAX).max(1);
         let address = link.address;
         self.sites.entry(address).or_default().worked();
@@ -147,21 +147,32 @@ impl ClientCore {
         self.nodes.insert(hello.node, address);
         for (node, at) in &hello.nodes {
             let Ok(at) = at.parse::<SocketAddr>() else { continue };
-            self.nodes.entry(*node).or_insert(at);
-            let known = self.nodes.get(node).copied().unwrap_or(at);
-            if !self.addresses.contains(&known) && self.addresses.len() < ADDRESSES_MAX {
-                self.addresses.push(known);
-            }
+            self.learn_node(*node, as_meant(at, address));
         }
         self.mark(key);
         self.refuse_unknown();
         // Requests that waited for the address of a node can go on.
-        for (route, waits) in &mut self.routes {
-            if matches!(route, RouteKey::Node(node) if self.nodes.contains_key(node)) {
-                waits.hold_until = Monotonic(0);
+        for node in self.nodes.keys() {
+            if let Some(route) = self.routes.get_mut(&RouteKey::Node(*node)) {
+                route.hold_until = Monotonic(0);
             }
         }
         Ok(())
+    }
+
+    /// A request for a partition was not sent, because the node had no cluster when it greeted. The node may belong to
+    /// another cluster by now. The hello of a new connection tells.
+    pub(super) fn greet_again(&mut self, io: &mut dyn Io, link: Key, request: Key) {
+        const WHY: &str = "the cluster is not formed yet, or the node waits to join it: all nodes in [cluster] nodes must run and be connected at the same time";
+        let (Some(found), Some(asked)) = (self.links.get(link), self.requests.get(request)) else { return };
+        if found.in_flight == 0 {
+            return self.lost(io, link, WHY);
+        }
+        let (address, route) = (found.address, self.routes.entry(asked.route).or_default());
+        route.not_there(address, &self.addresses);
+        route.hold(io.clock().now, self.options.back_off, Duration::ZERO, io.random());
+        self.note(address, WHY);
+        self.wait(request);
     }
 
     /// Refuses requests to nodes that the cluster does not have.

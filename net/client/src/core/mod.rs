@@ -4,6 +4,9 @@ mod doubts;
 mod links;
 mod outcomes;
 mod patience;
+mod routing;
+
+pub use routing::Routing;
 
 use super::link::{Link, State};
 use super::route::{Route, RouteKey, Site};
@@ -17,7 +20,7 @@ use tidelog_io::{Io, Op};
 use tidelog_protocol::frame::{encode_conditions, is_patient, request_head, request_payload};
 use tidelog_protocol::{BusyReason, InvalidReason, Reply, Request, RequestError};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
-use tidelog_types::{Monotonic, NodeId, PartitionId, Sequence, SessionId};
+use tidelog_types::{FixedMap, Monotonic, NodeId, PartitionId, Sequence, SessionId};
 
 /// Most connects in flight.
 const DIALS_MAX: usize = 64;
@@ -51,7 +54,7 @@ struct Asked {
     sent_at: Monotonic,
     /// Slow connections over which it was sent before. They may still answer.
     earlier: Vec<Key>,
-    /// The client asks for the leader itself, see [`doubts`].
+    /// The client asks for leaders itself, see [`doubts`] and [`routing`].
     question: bool,
     /// An earlier try was sent and its outcome is unknown.
     ambiguous: bool,
@@ -184,7 +187,10 @@ pub struct ClientCore {
     addresses: Vec<SocketAddr>,
     sites: BTreeMap<SocketAddr, Site>,
     nodes: BTreeMap<NodeId, SocketAddr>,
-    routes: BTreeMap<RouteKey, Route>,
+    routes: FixedMap<RouteKey, Route>,
+    /// The newest version of the partition map that came with routes, and when it came.
+    map: (u64, Monotonic),
+    redirects: u64,
     /// Routes on which requests wait.
     waiting: BTreeSet<RouteKey>,
     links: Slab<Link>,
@@ -221,7 +227,9 @@ impl ClientCore {
             addresses: options.addresses.clone(),
             sites: BTreeMap::new(),
             nodes: BTreeMap::new(),
-            routes: BTreeMap::new(),
+            routes: FixedMap::default(),
+            map: (0, Monotonic(0)),
+            redirects: 0,
             waiting: BTreeSet::new(),
             links: Slab::new(),
             by_place: BTreeMap::new(),
@@ -301,7 +309,7 @@ impl ClientCore {
         let now = io.clock().now;
         let partition = asked.partition();
         let route = match (asked.target, &asked.request) {
-            (Target::Leader, Request::Status { .. } | Request::Drain { .. } | Request::Raise { .. }) => {
+            (Target::Leader, request) if request.partition().is_none() => {
                 let why = "a status is of a node or an address, and so is a drain";
                 let error = RequestError::invalid(InvalidReason::Other, why);
                 self.done.push(Done { tag, result: Err(ClientError::Refused(error)) });
@@ -515,7 +523,7 @@ impl ClientCore {
     pub fn flush(&mut self, io: &mut dyn Io) {
         self.pump(io);
         let now = io.clock().now;
-        let mut refused = Vec::new();
+        let (mut refused, mut unformed) = (Vec::new(), Vec::new());
         for key in std::mem::take(&mut self.dirty) {
             let Some(link) = self.links.get_mut(key) else { continue };
             link.dirty = false;
@@ -537,18 +545,18 @@ impl ClientCore {
                 else {
                     continue; // its time was up
                 };
-                let sent = match patience::fitted(
-                    &asked.request,
-                    asked.route,
-                    asked.deadline.since(now),
-                    (link.speaks, link.knows_leases),
-                ) {
-                    Ok(fitted) => fitted,
-                    Err(error) => {
-                        refused.push((request, error));
-                        continue;
-                    }
-                };
+                if !link.is_formed && asked.request.partition().is_some() {
+                    unformed.push((key, request));
+                    continue;
+                }
+                let sent =
+                    match patience::fitted(&asked.request, asked.route, asked.deadline.since(now), link) {
+                        Ok(fitted) => fitted,
+                        Err(error) => {
+                            refused.push((request, error));
+                            continue;
+                        }
+                    };
                 asked.place = Place::Sent(key);
                 asked.sent_at = now;
                 link.in_flight += 1;
@@ -576,6 +584,9 @@ impl ClientCore {
             if soonest < Monotonic(u64::MAX) {
                 self.watch(key, soonest, now);
             }
+        }
+        for (link, request) in unformed {
+            self.greet_again(io, link, request);
         }
         for (key, error) in refused {
             self.finish(key, Err(ClientError::Refused(error)));

@@ -1,5 +1,6 @@
 //! The ends of requests: answered, refused, tried again, unknown.
 
+use super::routing::as_meant;
 use super::{ClientCore, Done, Place};
 use crate::ClientError;
 use crate::link::State;
@@ -126,15 +127,15 @@ impl ClientCore {
                 if leads && route.leader.is_none() {
                     route.leader = Some(address);
                 }
+                if let Reply::Routes(routes) = &reply {
+                    self.follow(routes, address, now);
+                }
                 self.finish(key, Ok(reply));
             }
             Err(RequestError::NotLeader { hint, address: at }) if leads => {
                 let leader = at
                     .and_then(|a| a.parse::<SocketAddr>().ok())
-                    // Another shard of a node that listens on all of its addresses.
-                    .map(
-                        |a| if a.ip().is_unspecified() { SocketAddr::new(address.ip(), a.port()) } else { a },
-                    )
+                    .map(|a| as_meant(a, address))
                     .or_else(|| hint.and_then(|n| self.nodes.get(&n).copied()))
                     .filter(|a| *a != address);
                 let said = match (leader, hint) {
@@ -162,6 +163,8 @@ impl ClientCore {
                         route.hold(now, back_off, Duration::ZERO, random);
                     }
                 }
+                let route = asked.route;
+                self.note_redirect(link, route, now);
                 self.note(address, said);
                 self.wait(key);
             }

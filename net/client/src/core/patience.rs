@@ -1,5 +1,6 @@
 //! Reads that a node may keep waiting: how long, and whether the node knows such reads.
 
+use crate::link::Link;
 use crate::route::RouteKey;
 use core::time::Duration;
 use tidelog_protocol::frame::{PATIENT_SINCE, QUERIES_SINCE, is_patient};
@@ -8,7 +9,7 @@ use tidelog_protocol::{InvalidReason, Level, Patience, Request, RequestError};
 /// The node's answer is to be here before the request's time is up: so much of it is left for the way, at most.
 const WAY_MAX: Duration = Duration::from_millis(100);
 
-/// The request as it is sent to a node that `speaks` this feature level, if that differs; `time` is left for it.
+/// The request as it is sent over a connection, if that differs; `time` is left for it.
 ///
 /// A read that names its node may wait there until its time is up. A node of an earlier version is asked without
 /// that, as long as the read needs nothing that it does not know. One that does not know leases gets the level that a
@@ -17,14 +18,16 @@ pub(super) fn fitted(
     request: &Request,
     route: RouteKey,
     time: Duration,
-    (speaks, knows_leases): (u32, bool),
+    &Link { speaks, knows_leases, knows_routes, .. }: &Link,
 ) -> Result<Option<Request>, RequestError> {
+    let unknown = || {
+        let why = "this node runs an earlier version, which does not know such questions. Update it, or ask another node";
+        RequestError::invalid(InvalidReason::Other, why)
+    };
     let (asked, Patience { time: wanted, until }, asks) = match *request {
         Request::Read { level, patience, .. } => (level, patience, false),
-        Request::Query { .. } if speaks < QUERIES_SINCE => {
-            let why = "this node runs an earlier version, which does not know such questions. Update it, or ask another node";
-            return Err(RequestError::invalid(InvalidReason::Other, why));
-        }
+        Request::Query { .. } if speaks < QUERIES_SINCE => return Err(unknown()),
+        Request::Routes { .. } if !knows_routes => return Err(unknown()),
         Request::Query { level, patience, .. } => (level, patience, true),
         _ => return Ok(None),
     };

@@ -1,0 +1,107 @@
+//! The nodes of the cluster and the leaders of many partitions, learned in one answer (decision 0107).
+//!
+//! A redirect corrects the route of one partition. After a few of them the client asks the shard that sent them for
+//! all its routes. No request waits for that answer.
+
+use super::{ClientCore, Place};
+use crate::route::{RouteKey, Site};
+use core::time::Duration;
+use std::net::SocketAddr;
+use tidelog_connection::Key;
+use tidelog_protocol::{Request, Routes, Way};
+use tidelog_types::{FixedSet, Monotonic, NodeId, PartitionId};
+
+/// After so many redirects by one shard the client asks it for its routes.
+const REDIRECTS: u32 = 4;
+/// Shortest time between two such questions to one shard.
+const ASK_EVERY: Duration = Duration::from_millis(100);
+/// Longest wait for the answer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// A version of the map outranks lower ones for this long. Not for ever: a recovery of the core may lower it.
+const VERSION_HOLDS: Duration = Duration::from_secs(10);
+/// Most addresses that the client tries when it knows no leader.
+const ADDRESSES_MAX: usize = 64;
+
+/// How a client has found its way to the leaders.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Routing {
+    /// The version of the partition map that its routes follow; 0 before it has asked for routes.
+    pub map_version: u64,
+    /// Number of answers that sent a request on to another node or shard.
+    pub redirects: u64,
+}
+
+/// The address that the node at `by` means. A node that listens on all its addresses names none of them.
+pub(super) fn as_meant(address: SocketAddr, by: SocketAddr) -> SocketAddr {
+    if address.ip().is_unspecified() { SocketAddr::new(by.ip(), address.port()) } else { address }
+}
+
+impl ClientCore {
+    /// How the client has found its way so far.
+    pub fn routing(&self) -> Routing {
+        Routing { map_version: self.map.0, redirects: self.redirects }
+    }
+
+    /// The shard behind `link` does not lead the partition of `route`.
+    pub(super) fn note_redirect(&mut self, link: Key, route: RouteKey, now: Monotonic) {
+        self.redirects += 1;
+        let Some(link) = self.links.get(link).filter(|link| link.knows_routes) else { return };
+        let RouteKey::Leader(around) = route else { return };
+        let (to, lane, site) =
+            (RouteKey::Address(link.address), link.lane, self.sites.entry(link.address).or_default());
+        site.redirects = site.redirects.saturating_add(1);
+        if site.redirects >= REDIRECTS && now >= site.routes_at {
+            (site.redirects, site.routes_at) = (0, now.after(ASK_EVERY));
+            self.ask(to, lane, Request::Routes { around }, now.after(ANSWER_WITHIN));
+        }
+    }
+
+    /// Follows the routes that the shard at `from` has sent.
+    pub(super) fn follow(&mut self, routes: &Routes, from: SocketAddr, now: Monotonic) {
+        let is_newest = routes.map_version >= self.map.0 || now.since(self.map.1) >= VERSION_HOLDS;
+        if is_newest {
+            self.map = (routes.map_version, now);
+            for host in &routes.hosts {
+                if let Some(address) = host.address(PartitionId(0)) {
+                    self.learn_node(host.node, as_meant(address, from));
+                }
+            }
+        }
+        // A route with requests under way stays as it is: later requests would overtake them.
+        let placed = self.requests.iter().filter(|(_, asked)| asked.place != Place::Waiting);
+        let in_use: FixedSet<RouteKey> = placed.map(|(_, asked)| asked.route).collect();
+        let partitions = self.partitions.map_or(0, u64::from);
+        for (partition, way, address) in routes.known().filter(|(partition, ..)| partition.get() < partitions)
+        {
+            let (key, address) = (RouteKey::Leader(partition), as_meant(address, from));
+            let is_silent = |address: &SocketAddr| self.sites.get(address).is_some_and(Site::is_silent);
+            if in_use.contains(&key) || is_silent(&address) {
+                continue;
+            }
+            let route = self.routes.entry(key).or_default();
+            let is_lost = route.leader.is_none_or(|known| known == from || is_silent(&known));
+            if is_lost || is_newest && matches!(way, Way::Leader(_)) {
+                route.leader = Some(address);
+            }
+        }
+    }
+
+    /// A node has named the address of another one. The client keeps an address that works.
+    pub(super) fn learn_node(&mut self, node: NodeId, address: SocketAddr) {
+        let is_silent = |address: &SocketAddr| self.sites.get(address).is_some_and(Site::is_silent);
+        let is_given = |address: &SocketAddr| self.options.addresses.contains(address);
+        let known = self.nodes.entry(node).or_insert(address);
+        if is_silent(known) && !is_silent(&address) {
+            *known = address;
+        }
+        if self.addresses.contains(known) {
+            return;
+        }
+        if self.addresses.len() < ADDRESSES_MAX {
+            self.addresses.push(*known);
+        } else if let Some(old) = self.addresses.iter_mut().find(|old| is_silent(old) && !is_given(old)) {
+            *old = *known;
+        }
+    }
+}
