@@ -177,7 +177,13 @@ fn main() -> Result<(), Box<dyn Error>> {
         megabytes / seconds
     );
 
-    let last = client.append(P, set(0, 1, value_bytes)).wait()?.position.index;
+    // The leader answers an append with the result of `apply`.
+    client.append(P, set(0, 41, value_bytes)).wait()?;
+    let done = client.append(P, set(0, 42, value_bytes)).wait()?;
+    let replaced = u64::from_le_bytes(done.result.as_deref().ok_or("no result")?.try_into()?);
+    println!("entry {} has replaced the value of round {replaced}", done.index);
+    assert_eq!(replaced, 41);
+    let last = done.index;
     while !nodes.iter().all(|node| node.status().is_some_and(|now| now.applied >= Some(last.0))) {
         std::thread::sleep(LOOK);
     }

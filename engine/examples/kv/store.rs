@@ -22,15 +22,17 @@ struct Store {
     applied: u64,
 }
 
-/// A state machine that keeps the newest value of each key.
+/// A state machine that keeps the newest value of each key. The result of an entry is the round of the value that it
+/// replaced, and empty for a new key.
 #[derive(Clone, Default)]
 pub(crate) struct Kv(Arc<Mutex<Store>>);
 
 impl StateMachine for Kv {
-    fn apply(&mut self, entry: Applied<'_>, _: &mut Vec<u8>) -> std::result::Result<(), Fatal> {
+    fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> std::result::Result<(), Fatal> {
         let mut store = self.0.lock().unwrap();
         if let Some((key, value)) = entry.payload.split_first_chunk::<8>() {
-            store.map.insert(u64::from_le_bytes(*key), value.into());
+            let before = store.map.insert(u64::from_le_bytes(*key), value.into());
+            result.extend(before.iter().flat_map(|value| value.iter().take(8)));
         }
         store.applied += 1;
         Ok(())
