@@ -473,6 +473,19 @@ impl Disk {
         out.sort();
         out
     }
+
+    /// The present path of a file; none if it has no name.
+    pub(crate) fn path_of(&self, file: Inode) -> Option<String> {
+        self.path_below(ROOT, file)
+    }
+
+    fn path_below(&self, directory: Inode, file: Inode) -> Option<String> {
+        let Some(Node::Directory(directory)) = self.nodes.get(&directory) else { return None };
+        directory.now.iter().rev().find_map(|(name, inode)| {
+            let rest = if *inode == file { String::new() } else { self.path_below(*inode, file)? };
+            Some(["/", name, &rest].concat())
+        })
+    }
 }
 
 /// Whether a write keeps to the rules of direct I/O and of the seam.

@@ -270,7 +270,7 @@ impl File {
             let target = &mut out[at..at + count];
             match self.pages.get(&number) {
                 None => target.fill(0),
-                Some(page) => target.copy_from_slice(&page.current()[within..within + count]),
+                Some(page) => page.read(within, target),
             }
             at += count;
         }

@@ -71,6 +71,15 @@ impl Page {
         Page { base: Content::Zero, versions: Vec::new() }
     }
 
+    /// Copies the bytes that a reader sees, from the byte `within` on.
+    pub(crate) fn read(&self, within: usize, out: &mut [u8]) {
+        let range = within..within + out.len();
+        match self.versions.is_empty() {
+            true => out.copy_from_slice(&self.base.bytes()[range]),
+            false => out.copy_from_slice(&self.current()[range]),
+        }
+    }
+
     /// What a reader sees.
     pub(crate) fn current(&self) -> [u8; PAGE_BYTES] {
         let mut content = self.base.clone();

@@ -469,7 +469,7 @@ impl State {
             Ok(Output::Done) => (1, 0),
             Ok(Output::Opened { file, bytes }) => (2, file.0 ^ bytes.rotate_left(32)),
             Ok(Output::Read { buffer, bytes }) => {
-                (3, u64::from(crc32c::crc32c(buffer.get(..*bytes).unwrap_or_default())))
+                (3, u64::from(tidelog_types::checksum(buffer.get(..*bytes).unwrap_or_default())))
             }
             Ok(Output::Located(place)) => (8, place.inode ^ place.born_ns.unwrap_or(0).rotate_left(32)),
             Ok(Output::Names(names)) => (4, names.len() as u64),

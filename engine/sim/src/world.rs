@@ -551,10 +551,8 @@ impl World {
             if log.is_empty() {
                 return Vec::new();
             }
-            let paths: BTreeMap<Inode, String> =
-                node.disk.files().into_iter().map(|(path, inode)| (inode, path)).collect();
             let range = |(inode, run): (Inode, PageRun)| {
-                let path = paths.get(&inode)?.clone();
+                let path = node.disk.path_of(inode)?;
                 let len = usize::try_from(run.count).ok()? * PAGE_BYTES;
                 Some(DurableRange { path, offset: run.first * PAGE_BYTES as u64, len })
             };

@@ -279,7 +279,7 @@ impl Client {
     pub(crate) fn append(&mut self, partitions: u64, payload_max: usize, checkers: &Checkers) {
         let partition = self.number % partitions;
         let (ident, len) = (self.ident(), self.payload_len(payload_max));
-        let append = Appending::plain(partition, ident, checkers.history.floor(partition));
+        let append = Appending::plain(partition, ident, &checkers.history);
         let request = ClientRequest::append(PartitionId(partition), ident.payload(len));
         self.submit(request, Asked::Append(append, true));
     }
@@ -321,14 +321,13 @@ impl Client {
         if self.random.below(150) == 0 {
             return self.follow(partition, nodes, checkers);
         }
-        let floor = checkers.history.floor(partition);
         // Nothing but reads, where nothing is to be appended.
         let kinds = if quiet == Some(partition) { (85, 99) } else { (0, 99) };
         match self.random.between(kinds) {
             0..=49 => {
                 let ident = self.ident();
                 let len = self.payload_len(payload_max);
-                let mut append = Appending::plain(partition, ident, floor);
+                let mut append = Appending::plain(partition, ident, &checkers.history);
                 append.draw_conditions();
                 if self.has_core {
                     append.fence = self.draw_fence().or(append.fence);
@@ -337,7 +336,7 @@ impl Client {
                 let request = ClientRequest::append_with(PartitionId(partition), append.options(), payload);
                 self.submit(request, Asked::Append(append, true));
             }
-            50..=79 => self.ask_session(partition, floor, payload_max),
+            50..=79 => self.ask_session(partition, checkers, payload_max),
             80..=84 => self.repeat(partition),
             _ => self.read(partition, nodes, checkers),
         }
@@ -349,7 +348,7 @@ impl Client {
         let Some(node) = self.random.pick(&others).copied() else { return };
         let partition = self.random.below(partitions);
         let (ident, len) = (self.ident(), self.payload_len(4096));
-        let append = Appending::plain(partition, ident, checkers.history.floor(partition));
+        let append = Appending::plain(partition, ident, &checkers.history);
         let request = ClientRequest::append(PartitionId(partition), ident.payload(len));
         self.submit(request.at(Target::Node(NodeId(node))), Asked::Append(append, true));
     }

@@ -217,7 +217,8 @@ impl Embedder {
                 let marks = handle.marks();
                 let from = self.random.between((marks.first_readable.0, marks.high_water.0 + 1));
                 let (level, floor) = self.level(partition, handle, checkers);
-                let reading = Reading { partition, from, floor, asked_ns: checkers.history.now };
+                let (asked_ns, linearizable) = (checkers.history.now, level.is_linearizable());
+                let reading = Reading { partition, from, floor, asked_ns, linearizable };
                 if self.random.below(3) == 0 {
                     self.barriers.push_back((reading, handle.read_barrier(level)));
                     return Ok(());
@@ -270,8 +271,7 @@ impl Embedder {
         self.number += 1;
         let ident = Ident { client: self.id, number: self.number, random: self.random.bits() };
         let len = usize::try_from(self.random.between((0, PAYLOAD_MAX))).unwrap_or(0);
-        let floor = checkers.history.floor(partition);
-        (Appending::plain(partition, ident, floor), ident.payload(len))
+        (Appending::plain(partition, ident, &checkers.history), ident.payload(len))
     }
 
     fn take_answers(&mut self, shard: &Replicas<'_>, checkers: &mut Checkers) -> Verdict {

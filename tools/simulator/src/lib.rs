@@ -29,6 +29,7 @@ mod following;
 mod foretold;
 mod hostile;
 pub mod key_history;
+pub mod log_history;
 mod lull;
 mod machine;
 mod members;

@@ -138,6 +138,12 @@ pub fn run_seed(options: &SimOptions) -> SeedReport {
     report
 }
 
+/// Randomised tests run so many times as long as usual.
+#[cfg(test)]
+fn rounds() -> u64 {
+    std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1)
+}
+
 impl Run {
     fn new(world: World, profile: Profile, schedule: Schedule, mut random: Random) -> Run {
         world.frames(&profile.all_nodes().collect::<Vec<_>>(), wire::frame_length);
@@ -291,13 +297,13 @@ impl Run {
         }
         // The others may have lost power while they wrote the same entries.
         if self.undecided {
-            self.checkers.judge_keys()?;
+            self.checkers.judge_histories()?;
             self.lost = self.atlas.unhealed(&self.checkers);
             self.lost.extend(self.cluster.every_damaged(self.profile.partitions));
         } else {
             self.add_a_node()?;
             self.replace_a_disk()?;
-            self.checkers.judge_keys()?;
+            self.checkers.judge_histories()?;
             self.lose_a_majority()?;
             self.outlive_a_liar()?;
             if self.outlived.runs == 0 {

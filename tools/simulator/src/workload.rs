@@ -248,7 +248,7 @@ impl Workload {
         if let Some(partition) = lulls.awaits(world.now())
             && client.uses_at_once(partition)
         {
-            client.ask_session(partition, checkers.history.floor(partition), *payload_max);
+            client.ask_session(partition, checkers, *payload_max);
             return lulls.use_first(world.now());
         }
         lulls.draw(world.now(), &client.usable_sessions(), client.random());

@@ -161,18 +161,7 @@ fn the_key_space_is_linearizable_while_leaders_stop_and_die() {
                 }
             });
         }
-        more("operations");
-        for _ in 0..2 {
-            let leader = cluster.wait_leader(1);
-            cluster.node(leader).signal(Signal::SIGSTOP);
-            more("operations without the leader that stands still");
-            cluster.node(leader).signal(Signal::SIGCONT);
-            more("operations when it goes on");
-            let leader = cluster.wait_leader(1);
-            cluster.take(leader).kill();
-            more("operations without the leader that was killed");
-            cluster.start_node(leader);
-        }
+        cluster.stop_and_kill_leaders(1, more);
         over.store(true, Ordering::Relaxed);
     });
     histories.into_inner().expect("no panic").judge().expect("linearizable");

@@ -6,6 +6,12 @@ use crate::command::PROGRAM;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+use tidelog::{Index, Level, NodeId, PartitionId};
+use tidelog_net::{Client, ClientOptions, Target};
+use tidelog_simulator::log_history::LogHistory;
 
 #[test]
 fn every_node_serves_every_level() {
@@ -76,5 +82,51 @@ fn a_tail_goes_on_when_its_leader_is_killed() {
     assert_eq!(seen, acked, "each once, in order");
     child.kill().expect("it runs");
     child.wait().expect("a child");
+    cluster.stop();
+}
+
+/// Two programs append, and one reads from each node, with and without leases. A checker of linearizability that others
+/// wrote judges the answers.
+#[test]
+fn reads_of_all_nodes_are_linearizable_while_leaders_stop_and_die() {
+    const P: PartitionId = PartitionId(0);
+    let mut cluster =
+        Cluster::start(&Shape { extra: "[replication]\nlease_reads = \"on\"\n", ..Shape::default() });
+    let (history, over) = (Mutex::new(LogHistory::default()), AtomicBool::new(false));
+    let [clock, appends, reads] = [0; 3].map(AtomicU64::new);
+    let (now, lock) = (|| clock.fetch_add(1, SeqCst), || history.lock().expect("no panic"));
+    let addresses = cluster.nodes().map(|node| cluster.address(node)).collect();
+    let options = ClientOptions::new(addresses).timeout(Duration::from_secs(2));
+    let program = |node: Option<u64>| {
+        let client = Client::connect(options.clone()).expect("a client");
+        for level in
+            [Level::Linearizable, Level::Lease].into_iter().cycle().take_while(|_| !over.load(SeqCst))
+        {
+            let called = now();
+            if let Some(node) = node.map(NodeId) {
+                let Ok(read) = client.read(P, ..=Index(1), level, Target::Node(node)).wait() else {
+                    continue;
+                };
+                lock().read(called, now(), read.high_water.get());
+                reads.fetch_add(1, SeqCst);
+            } else if let Ok(done) = client.append(P, "record").wait() {
+                lock().appended(called, now(), done.index.get());
+                appends.fetch_add(1, SeqCst);
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for node in [None, None, Some(1), Some(2), Some(3)] {
+            scope.spawn(move || program(node));
+        }
+        cluster.stop_and_kill_leaders(0, |what| {
+            for count in [&appends, &reads] {
+                let goal = count.load(SeqCst) + 100;
+                wait_for(what, || (count.load(SeqCst) >= goal).then_some(()));
+            }
+        });
+        over.store(true, SeqCst);
+    });
+    lock().judge().expect("linearizable");
     cluster.stop();
 }

@@ -456,7 +456,7 @@ impl State {
             buffer[to..to + piece.len()].copy_from_slice(&piece);
             to += piece.len();
         }
-        let crc = crc32c::crc32c(&buffer[filled..to]);
+        let crc = tidelog_types::checksum(&buffer[filled..to]);
         let (peer, peer_conn) = (end.peer_node, end.peer_conn);
         let done = Completion { token, result: Ok(Output::Received { buffer, bytes: want }) };
         if let Some(life) = self.life(id) {

@@ -150,10 +150,15 @@ impl Disk {
     /// What a running log gives up is judged at once. What an opening removes may be the rest of an opening
     /// that did not come to its end: that is known when this one did, and it may have begun at the same
     /// position again.
-    pub(crate) fn judge_given_up(&mut self, epoch: u64, files: &[(String, u64)], bytes: u64) -> Verdict {
+    pub(crate) fn judge_given_up(
+        &mut self,
+        epoch: u64,
+        files: impl Fn() -> Vec<(String, u64)>,
+        bytes: u64,
+    ) -> Verdict {
         let opened = self.before.is_none() && self.epoch == epoch;
         for (base, by) in std::mem::take(&mut self.given_up) {
-            let again = || files.iter().any(|(path, _)| platter::segment_base(path) == Some(base));
+            let again = || files().iter().any(|(path, _)| platter::segment_base(path) == Some(base));
             match by {
                 GivenUp::Running => self.released(base, bytes)?,
                 GivenUp::Opening if !opened => self.given_up.push((base, by)),

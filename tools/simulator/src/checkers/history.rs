@@ -6,6 +6,7 @@
 
 use super::commit::Commits;
 use super::violation::{Verdict, broken, ensure};
+use crate::log_history::LogHistory;
 use crate::payload::Ident;
 use crate::platter::{self, Record, kind};
 use std::collections::BTreeMap;
@@ -25,12 +26,15 @@ pub(crate) struct Appending {
     pub(crate) fence: Option<Fence>,
     /// Highest index acknowledged to anyone when it was first submitted.
     pub(crate) floor: u64,
+    /// The true time of that.
+    pub(crate) asked_ns: u64,
 }
 
 impl Appending {
     /// A plain append.
-    pub(crate) fn plain(partition: u64, ident: Ident, floor: u64) -> Appending {
-        Appending { partition, ident, session: None, expected: None, fence: None, floor }
+    pub(crate) fn plain(partition: u64, ident: Ident, history: &History) -> Appending {
+        let (floor, asked_ns) = (history.floor(partition), history.now);
+        Appending { partition, ident, session: None, expected: None, fence: None, floor, asked_ns }
     }
 
     /// Some plain appends expect that the log ends where the highest acknowledgement was, or have a fence, or
@@ -59,6 +63,8 @@ pub(crate) struct Reading {
     pub(crate) floor: u64,
     /// The true time at which it was submitted.
     pub(crate) asked_ns: u64,
+    /// Its level promises that it is linearizable.
+    pub(crate) linearizable: bool,
 }
 
 /// Clocks of nodes run wrong by this much at most, in millionths, unless they are wild.
@@ -93,6 +99,8 @@ pub(crate) struct History {
     /// Keys of sessions, by (partition, key).
     sessions: BTreeMap<(u64, u128), u64>,
     pub(crate) outcomes: Outcomes,
+    /// Appends and linearizable reads by partition, for the checker of others.
+    logs: BTreeMap<u64, LogHistory>,
 }
 
 impl History {
@@ -129,7 +137,7 @@ impl History {
     pub(crate) fn acked(&mut self, append: &Appending, done: &Appended, commits: &mut Commits) -> Verdict {
         self.outcomes.acked += 1;
         let (index, generation) = (done.index.0, done.generation.0);
-        let Appending { partition, ident, session, expected, fence, floor } = append;
+        let Appending { partition, ident, session, expected, fence, floor, asked_ns } = append;
         let here =
             || format!("partition {partition}: {ident:?} (session {session:?}) was acknowledged at {index}");
         commits.shown(*partition, index, generation, &here)?;
@@ -145,6 +153,8 @@ impl History {
             ensure(12, before == (index, generation), || {
                 format!("{} and before that at {before:?}", here())
             })?;
+        } else {
+            self.logs.entry(*partition).or_default().appended(*asked_ns, self.now, index);
         }
         ensure(7, index > *floor, || {
             format!("{}, though {floor} was acknowledged before it was submitted", here())
@@ -253,8 +263,16 @@ impl History {
     }
 
     /// An answer shows the log up to `high_water`, and says how stale that is.
-    pub(crate) fn reflects(&self, read: &Reading, high_water: u64, staleness: Option<Duration>) -> Verdict {
-        let Reading { partition, from, floor, asked_ns } = read;
+    pub(crate) fn reflects(
+        &mut self,
+        read: &Reading,
+        high_water: u64,
+        staleness: Option<Duration>,
+    ) -> Verdict {
+        let Reading { partition, from, floor, asked_ns, linearizable } = read;
+        if *linearizable {
+            self.logs.entry(*partition).or_default().read(*asked_ns, self.now, high_water);
+        }
         ensure(14, high_water >= *floor, || {
             format!(
                 "partition {partition}: a read from {from} saw a mark of {high_water}; it must reflect {floor}"
@@ -268,6 +286,13 @@ impl History {
             format!(
                 "partition {partition}: a read from {from} saw a mark of {high_water}, and said that it misses nothing older than {staleness:?}; {floor} was acknowledged before that"
             )
+        })
+    }
+
+    /// The appends and linearizable reads of each partition have one order.
+    pub(crate) fn is_linearizable(&self) -> Verdict {
+        self.logs.iter().try_for_each(|(partition, log)| {
+            log.judge().or_else(|why| broken(14, format!("partition {partition}: {why}")))
         })
     }
 

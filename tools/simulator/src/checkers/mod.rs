@@ -179,8 +179,9 @@ impl Checkers {
         (&mut self.history, &mut self.commits)
     }
 
-    /// The key space is linearizable, by what clients were told of it so far.
-    pub(crate) fn judge_keys(&self) -> Verdict {
+    /// The logs and the key space are linearizable, by what clients were told of them so far.
+    pub(crate) fn judge_histories(&self) -> Verdict {
+        self.history.is_linearizable()?;
         self.keys.judge().or_else(|why| broken(31, why))
     }
 
@@ -274,7 +275,7 @@ impl Checkers {
             }
             disk.given_up(node.take_released(shard));
             let epoch = node.life_of(shard).1;
-            disk.judge_given_up(epoch, &platter::files_of(world, id, shard), segment_bytes)?;
+            disk.judge_given_up(epoch, || platter::files_of(world, id, shard), segment_bytes)?;
         }
         if let Some(process) = &node.process {
             for partition in 0..with_core {

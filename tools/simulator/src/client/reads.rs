@@ -41,7 +41,8 @@ impl Client {
         {
             request = request.at(Target::Node(NodeId(node)));
         }
-        self.submit(request, Asked::Read(Reading { partition, from, floor, asked_ns: history.now }));
+        let (asked_ns, linearizable) = (history.now, level.is_linearizable());
+        self.submit(request, Asked::Read(Reading { partition, from, floor, asked_ns, linearizable }));
     }
 
     /// A level that promises linearizable reads.
@@ -56,7 +57,7 @@ impl Client {
         let from = floor.saturating_sub(10).max(1);
         let level = if self.leases { Level::Lease } else { Level::Linearizable };
         let request = ClientRequest::read(PartitionId(partition), Index(from).., level);
-        let read = Reading { partition, from, floor, asked_ns };
+        let read = Reading { partition, from, floor, asked_ns, linearizable: true };
         self.submit(request.at(Target::Node(NodeId(node))), Asked::Read(read));
     }
 }

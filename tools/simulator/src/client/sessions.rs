@@ -56,7 +56,7 @@ impl Client {
     }
 
     /// The next append of a session, or the session itself.
-    pub(crate) fn ask_session(&mut self, partition: u64, floor: u64, payload_max: usize) {
+    pub(crate) fn ask_session(&mut self, partition: u64, checkers: &Checkers, payload_max: usize) {
         let key = u128::from(self.id) << 64 | u128::from(partition);
         let session = self.sessions.entry(partition).or_insert_with(|| Session {
             id: None,
@@ -85,7 +85,7 @@ impl Client {
         let ident = self.ident();
         let len = self.payload_len(payload_max);
         let session = Some((id, sequence));
-        let append = Appending { session, ..Appending::plain(partition, ident, floor) };
+        let append = Appending { session, ..Appending::plain(partition, ident, &checkers.history) };
         let entry = Entry { append, payload: ident.payload(len), unknown: false };
         let sent = self.send(&entry);
         if let Some(session) = self.sessions.get_mut(&partition) {
@@ -100,9 +100,9 @@ impl Client {
     pub(crate) fn append_as_rival(&mut self, rival: Option<(u64, u64, u64)>, checkers: &Checkers) {
         let Some((partition, id, next)) = rival else { return };
         let sequence = (next + 1).saturating_sub(self.random.below(4)).max(1);
-        let (ident, floor) = (self.ident(), checkers.history.floor(partition));
+        let ident = self.ident();
         let session = Some((id, sequence));
-        let append = Appending { session, ..Appending::plain(partition, ident, floor) };
+        let append = Appending { session, ..Appending::plain(partition, ident, &checkers.history) };
         self.send(&Entry { append, payload: ident.payload(100), unknown: false });
     }
 

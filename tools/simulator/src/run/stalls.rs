@@ -110,10 +110,8 @@ mod tests {
     /// `TIDELOG_TEST_ROUNDS=10` makes ten minutes of it.
     #[test]
     fn short_stalls_change_no_leader() {
-        let rounds =
-            std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1);
         let (mut stalls, mut clusters) = (0, 0);
-        for seed in 1..=2 * rounds {
+        for seed in 1..=2 * crate::run::rounds() {
             let mut run = Run::calmed(seed, |_| {});
             let most = nanos(run.profile.stall_timeout()) / 2;
             let shortest = 50_000_000;

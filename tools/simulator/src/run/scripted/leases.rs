@@ -1,4 +1,6 @@
-//! Lease reads from a leader that is cut off, with clocks that run wrong.
+//! Lease reads from a leader that is cut off, with clocks that run wrong and a process that pauses.
+//!
+//! `TIDELOG_TEST_ROUNDS=84` makes over 1,000 seeds of each test.
 
 use super::*;
 
@@ -21,17 +23,24 @@ fn read_from_a_lost_leader(seed: u64, wrong_ppm: i64, declared: u32) -> Vec<u8> 
     let end = stage.run.world.now() + 1000 * MILLI;
     stage.run.workload.leader_lost(old, end);
     let mut broken = Vec::new();
+    // In two runs of three the old leader stands still for a while. It may wake with reads in its sockets.
+    let begins = stage.run.world.now() + stage.run.random.between((0, 250 * MILLI));
+    let mut pause = (!seed.is_multiple_of(3)).then(|| stage.run.random.between((MILLI, 500 * MILLI)));
     while let Some(step) = stage.run.world.step_until(end) {
+        if let Some(pause) = pause.take_if(|_| stage.run.world.now() >= begins) {
+            stage.run.world.pause(old, Duration::from_nanos(pause));
+        }
         let verdict = stage.run.step(step);
         broken.extend(verdict.err().map(|violation| violation.invariant));
     }
     assert!(stage.replica(one).is_leader() || stage.replica(other).is_leader(), "another one was elected");
+    broken.extend(stage.run.checkers.judge_histories().err().map(|violation| violation.invariant));
     broken
 }
 
 #[test]
 fn leases_end_before_another_leader_is_elected_if_clocks_are_as_good_as_declared() {
-    for seed in 1..=12 {
+    for seed in 1..=12 * rounds() {
         let broken = read_from_a_lost_leader(seed, 100_000, 100_000);
         assert!(broken.is_empty(), "seed {seed}: {broken:?}");
     }
@@ -42,9 +51,13 @@ fn leases_end_before_another_leader_is_elected_if_clocks_are_as_good_as_declared
 fn clocks_that_are_worse_than_declared_lead_to_stale_reads() {
     let mut broken = Vec::new();
     // Whether a client asks the old leader in the right moment is a matter of luck.
-    for seed in 1..=60 {
-        broken.extend(read_from_a_lost_leader(seed, 400_000, 1000));
-        if seed >= 10 && broken.contains(&14) {
+    let mut stale = 0;
+    for seed in 1..=120 * rounds() {
+        let of_seed = read_from_a_lost_leader(seed, 400_000, 1000);
+        stale += u64::from(of_seed.contains(&14));
+        broken.extend(of_seed);
+        if seed >= 12 * rounds() && stale > 0 {
+            println!("clients saw stale reads in {stale} of {seed} runs");
             break;
         }
     }
