@@ -5,6 +5,7 @@ use super::log_writes::Source;
 use super::{Asked, Context, LocalReplica, Origin, Waiter};
 use crate::request::{InvalidReason, Reply, RequestError};
 use tidelog_consensus::{Change, ChangeRefused, Newcomer};
+use tidelog_metadata::Map;
 use tidelog_types::{Index, NodeId, Position};
 
 /// Why a node cannot be added with the directory that waits.
@@ -15,6 +16,20 @@ pub(crate) fn has_another_directory(node: NodeId) -> String {
 }
 
 impl LocalReplica {
+    /// A replica without a leader may have been removed while it was away. It asks all nodes if one has said so, and
+    /// otherwise the voters that the partition map names, if these are newer than its own.
+    pub(crate) fn ask_strangers(&mut self, cx: &mut Context<'_>, map: Option<&Map>) {
+        let effects = &mut cx.shared.effects;
+        if self.replica.dismissed_by().next().is_some() {
+            self.replica.ask_strangers(cx.addresses.iter().map(|(node, _)| node), effects);
+        } else if let Some(held) = map.and_then(|map| map.held(self.id))
+            && held.members.at > self.replica.configured_at()
+        {
+            self.replica.ask_strangers(held.members.voters.iter().copied(), effects);
+        }
+        self.settle(cx, Source::None);
+    }
+
     /// Whether the partition has another configuration than at the last look.
     pub(crate) fn has_other_members(&mut self) -> bool {
         let now = Some(self.replica.configured_at());

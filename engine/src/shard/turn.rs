@@ -331,6 +331,9 @@ impl Shard {
                     p.postpone_campaign(now, CAMPAIGNS_EVERY * (groups + 1));
                 }
             }
+            if p.replica().wants_to_campaign(now) {
+                p.ask_strangers(&mut cx, self.node.map.as_deref());
+            }
             p.tick(&mut cx);
         }
     }

@@ -157,3 +157,27 @@ fn operators_decide_about_zones_and_balance() {
     assert!(said.code == 1 && said.stdout.contains("not a command"), "{said:?}");
     cluster.stop();
 }
+
+/// The old replica asked only the members that it knew, and these had left as well. So it never ended, and stood in the
+/// way of the next replica on its node.
+#[test]
+fn a_replica_ends_though_all_members_that_it_knew_left_while_it_was_away() {
+    let mut cluster = Cluster::start(&Shape { nodes: 6, ..Shape::default() });
+    cluster.append_all("first\n", &[]);
+    lines(&cluster, &["partition", "balance", "off"]);
+    let old: Vec<u64> = loads(&cluster).into_keys().collect();
+    let new: Vec<u64> = cluster.nodes().filter(|node| !old.contains(node)).collect();
+    let moves = |cluster: &Cluster, from: u64, to: u64| {
+        let args = ["partition", "move", "0", "--from", &from.to_string(), "--to", &to.to_string()];
+        wait_for("the move to be accepted", || (command(cluster, &args).code == 0).then_some(()));
+        wait_for("the move", || loads(cluster).contains_key(&to).then_some(()));
+    };
+    cluster.wait_high_water(old[0], 0, 2);
+    cluster.take(old[0]).kill();
+    old.iter().zip(&new).for_each(|(from, to)| moves(&cluster, *from, *to));
+    cluster.start_node(old[0]);
+    moves(&cluster, new[0], old[0]);
+    let last = cluster.append_all("second\n", &[])[0];
+    cluster.wait_high_water(old[0], 0, last);
+    cluster.stop();
+}

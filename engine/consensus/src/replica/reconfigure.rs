@@ -317,6 +317,23 @@ impl Replica {
         self.dismissals.nodes().filter(|_| !self.is_leader())
     }
 
+    /// Asks nodes that its configuration does not have whether this replica is still a member. Those that it knows
+    /// may have left the partition as well while it was away.
+    ///
+    /// The question is a pre-vote to the node's first replica. A later replica answers it too ([`Self::turn_away`]). A
+    /// pre-vote that such a node grants does not count.
+    pub fn ask_strangers(&self, nodes: impl Iterator<Item = NodeId>, effects: &mut Effects) {
+        if self.barred || self.generation.0 >= crate::codec::NUMBER_MAX {
+            return;
+        }
+        let message = Free::PreVote { generation: self.generation.next(), last: self.log.last() };
+        for node in nodes.filter(|node| *node != self.config.node && self.member_of(*node).is_none()) {
+            effects
+                .send_now
+                .push(Outgoing { to: Member { node, added: Position::ZERO }, message: message.clone() });
+        }
+    }
+
     /// An operator confirms what one node says: that this replica is no member any more. False if none says
     /// so now, or a leader counts it as a member.
     pub fn forget(&mut self, clock: Clock, effects: &mut Effects) -> bool {
