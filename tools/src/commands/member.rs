@@ -208,10 +208,9 @@ impl View {
 }
 
 /// The partitions among `wanted` that have no view, in words; empty if there are none.
-fn without(wanted: &std::ops::Range<u64>, views: &[View]) -> String {
+fn without(wanted: impl Iterator<Item = u64>, views: &[View]) -> String {
     let led: BTreeSet<u64> = views.iter().map(|view| view.partition).collect();
-    let missing: Vec<String> =
-        wanted.clone().filter(|id| !led.contains(id)).map(|id| id.to_string()).collect();
+    let missing: Vec<String> = wanted.filter(|id| !led.contains(id)).map(|id| id.to_string()).collect();
     match &missing[..] {
         [] => String::new(),
         [one] => format!("partition {one}"),
@@ -285,29 +284,6 @@ impl Cluster<'_> {
         match self.members()?.contains(&node) {
             true => Ok(()),
             false => Err(Failure::failed(format!("node {node} is no member of the cluster"))),
-        }
-    }
-
-    /// The members of each partition, or of one. Waits until all of them have a leader that answers: what a
-    /// partition without one has is not known.
-    fn views_of_all(&self, partition: Option<u64>, time: Duration) -> Result<Vec<View>, Failure> {
-        let until = clock::now().after(time);
-        let wanted = partition.map_or_else(|| self.partitions(), |one| Ok(one..one + 1))?;
-        let mut told = false;
-        loop {
-            let views = self.views(partition)?;
-            let missing = without(&wanted, &views);
-            if missing.is_empty() {
-                return Ok(views);
-            }
-            let why = format!("no node that answers leads {missing}");
-            if clock::now() >= until {
-                return Err(Failure::failed(why).advise("give the command again when it has a leader"));
-            }
-            if !std::mem::replace(&mut told, true) {
-                let _ = writeln!(std::io::stderr(), "waiting: {why}");
-            }
-            std::thread::park_timeout(LOOK);
         }
     }
 
@@ -402,7 +378,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     }
     out.flush()?;
     let wanted = args.partition.map_or_else(|| cluster.partitions(), |one| Ok(one..one + 1))?;
-    let missing = without(&wanted, &views);
+    let missing = without(wanted, &views);
     if !missing.is_empty() {
         return Err(Failure::failed(format!("no node that answers leads {missing}")));
     }

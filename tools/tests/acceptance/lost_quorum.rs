@@ -150,3 +150,30 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
     assert_eq!(said.code, 0, "the core takes commands: {said:?}");
     cluster.stop();
 }
+
+/// `member replace` waited for a leader of every partition before it did anything.
+#[test]
+fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
+    let mut cluster = Cluster::start(&Shape {
+        nodes: 5,
+        partitions: 8,
+        extra: "replication = 2\n[wal]\n",
+        ..Shape::default()
+    });
+    let members =
+        wait_for("leaders", || Some(command(&cluster, &["member", "list"])).filter(|said| said.code == 0))
+            .json();
+    let lost = [0, 1].map(|at| members[0]["voters"][at].as_u64().expect("a node"));
+    for node in lost {
+        cluster.take(node).kill();
+        std::fs::remove_dir_all(&cluster.place(node).data).expect("it is removed");
+    }
+    cluster.wait_leader(8);
+    cluster.begin_joining(lost[0]);
+    wait_for("the replacement in the consistent core", || {
+        let said = command(&cluster, &["member", "replace", &lost[0].to_string(), "--timeout", "3s"]);
+        (said.code == 1 && said.stderr.contains("is replaced in all others")).then_some(())
+    });
+    cluster.node(lost[0]).wait_ready();
+    cluster.stop();
+}

@@ -4,7 +4,7 @@
 //! for the next step until nothing is left to do, so one that was interrupted goes on when it is given again.
 
 use super::{
-    Cluster, HowArgs, LOOK, MemberArgs, Members, Others, REQUEST, Refused, View, asked, reach, show,
+    Cluster, HowArgs, LOOK, MemberArgs, Members, Others, REQUEST, Refused, View, asked, reach, show, without,
 };
 use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
@@ -101,13 +101,62 @@ pub(super) fn replace(args: &NewcomerArgs) -> Result<Exit, Failure> {
     let NewcomerArgs { member: args, address } = args;
     let cluster = Cluster::connect(&args.how.cluster)?;
     let node = args.node;
-    let had_vote = |view: &View| view.voters.contains(&node) || view.outgoing.contains(&node);
-    let mut views = cluster.views_of_all(args.partition, args.how.timeout)?;
-    views.retain(|view| view.has(node));
-    if views.is_empty() {
+    let until = clock::now().after(args.how.timeout);
+    let mut left: BTreeSet<u64> = match args.partition {
+        Some(partition) => BTreeSet::from([partition]),
+        None => cluster.partitions()?.collect(),
+    };
+    let (mut is_member, mut told) = (false, false);
+    // A partition without a leader holds up no other one.
+    loop {
+        let mut views = cluster.views(args.partition)?;
+        views.retain(|view| left.remove(&view.partition) && view.has(node));
+        if !views.is_empty() {
+            is_member = true;
+            replace_in(&cluster, args, *address, views)?;
+            continue;
+        }
+        if left.is_empty() {
+            break;
+        }
+        let missing = without(left.iter().copied(), &[]);
+        let rest = if is_member && !args.how.dry_run {
+            format!("; node {node} is replaced in all others")
+        } else {
+            String::new()
+        };
+        let nodes = cluster.nodes()?;
+        if !nodes.iter().flat_map(|node| &node.partitions).any(|replica| left.contains(&replica.partition)) {
+            return Err(Failure::failed(format!("no node that answers has a replica of {missing}{rest}"))
+                .advise(
+                    "if a node with such a replica can be started, start it and give the command again",
+                ));
+        }
+        let why = format!("no node that answers leads {missing}{rest}");
+        if clock::now() >= until {
+            return Err(Failure::failed(why).advise("give the command again when it has a leader"));
+        }
+        if !std::mem::replace(&mut told, true) {
+            let _ = writeln!(std::io::stderr(), "waiting: {why}");
+        }
+        std::thread::park_timeout(LOOK);
+    }
+    if !is_member {
         return Err(Failure::failed(format!("node {node} is a member of no partition"))
             .advise(format!("`tidelog member add {node} --address ADDRESS` adds a node")));
     }
+    Ok(Exit::Done)
+}
+
+/// Replaces the node in these partitions, which have it as a member.
+fn replace_in(
+    cluster: &Cluster<'_>,
+    args: &MemberArgs,
+    address: Option<SocketAddr>,
+    views: Vec<View>,
+) -> Result<Exit, Failure> {
+    let node = args.node;
+    let had_vote = |view: &View| view.voters.contains(&node) || view.outgoing.contains(&node);
     let known = || cluster.client.nodes().get(&NodeId(node)).copied();
     let address = address.or_else(known).ok_or_else(|| {
         Failure::failed(format!("the cluster does not know an address of node {node}"))
@@ -126,18 +175,18 @@ pub(super) fn replace(args: &NewcomerArgs) -> Result<Exit, Failure> {
             format!("node {node} becomes a voter again"),
         ];
         let steps = if votes { &steps[..] } else { &steps[1..2] };
-        let Some(view) = admit(&cluster, &args.how, partition, (node, address), true, steps)? else {
+        let Some(view) = admit(cluster, &args.how, partition, (node, address), true, steps)? else {
             continue;
         };
         if core == Some(partition) {
-            show(&args.how, &seated(&cluster, view, args.how.timeout)?)?;
+            show(&args.how, &seated(cluster, view, args.how.timeout)?)?;
             continue;
         }
         if !votes || view.voters.contains(&node) {
             show(&args.how, &view)?;
             continue;
         }
-        reach(&cluster, &args.how, &[partition], Others::GoOn, |view| {
+        reach(cluster, &args.how, &[partition], Others::GoOn, |view| {
             // The core may have given the place to another node meanwhile.
             let taken = core.is_some() && !view.voters.contains(&node) && view.voters.len() >= replication;
             let own = if taken { BTreeSet::new() } else { BTreeSet::from([node]) };
