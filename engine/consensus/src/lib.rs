@@ -136,5 +136,5 @@ pub use replica::{
 pub use state::base::Base;
 pub use state::damage::DamagedRange;
 pub use state::restored::{RestoreFault, Restored};
-pub use state::sessions::{FENCES_MAX, Fault, RETRIES_KEPT, RUNS_MAX, SESSIONS_MAX};
+pub use state::sessions::{FENCES_MAX, Fault, OWN_FENCES_MAX, RETRIES_KEPT, RUNS_MAX, SESSIONS_MAX};
 pub use state::snapshot_meta::SnapshotMeta;

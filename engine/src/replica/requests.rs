@@ -12,7 +12,7 @@ use crate::request::{
 };
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Admitted, FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
+use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::record::record_bytes;
 use tidelog_types::{Index, RecordKind, SessionKey, SessionRef};
@@ -223,7 +223,7 @@ impl LocalReplica {
             Refused::TokenTooOld { newest } => {
                 return self.confirm(cx, origin, RequestError::TokenTooOld { newest });
             }
-            Refused::FencesFull => RequestError::FencesFull { limit: FENCES_MAX as u64 },
+            Refused::FencesFull => RequestError::FencesFull { limit: OWN_FENCES_MAX as u64 },
             Refused::SequenceTooOld => return self.confirm(cx, origin, RequestError::SequenceTooOld),
         };
         cx.respond(origin, Err(error));

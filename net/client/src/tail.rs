@@ -26,6 +26,8 @@ pub struct Tail(tail::Tail<Asking>);
 struct Asking {
     client: Client,
     target: Target,
+    /// The time for a request, if the program has chosen one.
+    time: Option<Duration>,
 }
 
 impl AsRefusal for ClientError {
@@ -51,9 +53,9 @@ impl Ask for Asking {
                 if self.target == Target::Leader {
                     (*level, patience.time) = (Level::Stale(STALENESS), STALENESS);
                 }
-                Some(patience.time + TIME)
+                Some(patience.time.saturating_add(self.time.unwrap_or(TIME)))
             }
-            _ => None,
+            _ => self.time,
         };
         let request = ClientRequest { timeout: waits, ..ClientRequest::new(request).at(self.target) };
         self.client.request(request)
@@ -62,7 +64,15 @@ impl Ask for Asking {
 
 impl Tail {
     pub(crate) fn new(client: Client, partition: PartitionId, from: From, target: Target) -> Tail {
-        Tail(tail::Tail::new(Asking { client, target }, partition, from, READ_BYTES_MAX))
+        Tail(tail::Tail::new(Asking { client, target, time: None }, partition, from, READ_BYTES_MAX))
+    }
+
+    /// Lets each request of the tail take this long before it fails. A request that waits for the next record has up to
+    /// 20 s more.
+    #[must_use]
+    pub fn within(mut self, time: Duration) -> Tail {
+        self.0.asker().time = Some(time);
+        self
     }
 
     /// The index at which it goes on.

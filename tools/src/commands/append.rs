@@ -243,14 +243,19 @@ fn follows(
     opened: Position,
     expected: Expect,
 ) -> Result<bool, Failure> {
+    if expected.generation.is_none() {
+        return Ok(true);
+    }
     let read = ClientRequest::read(partition, opened.index..=opened.index, Level::Linearizable);
-    match client.request(read).wait().map_err(Failure::failed)? {
-        Reply::Records(records) => {
+    match client.request(read).wait() {
+        Ok(Reply::Records(records)) => {
             let header = records.records.first().and_then(|piece| RecordHeader::decode(piece).ok());
             let before = header.map(|header| Position::new(header.index.prev(), header.prev_generation));
             Ok(before.is_some_and(|before| expected.is(before)))
         }
-        _ => Ok(false),
+        // The log has grown since. Records that are in it already are found whatever they expect.
+        Ok(_) | Err(ClientError::Refused(RequestError::Truncated { .. })) => Ok(false),
+        Err(error) => Err(Failure::failed(error)),
     }
 }
 
@@ -288,7 +293,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     options.expected = args.expect;
     options.fence = args.fence.as_ref().map(|fence| fence.numbered(&client)).transpose()?;
     if let (Some((_, opened)), Some(expected)) = (session, args.expect)
-        && opened.index == expected.index.next()
+        && opened.index.prev() == expected.index
         && follows(&client, partition, opened, expected)?
     {
         options.expected = Some(opened.into()); // the log ended there when this command opened the session

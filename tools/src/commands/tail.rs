@@ -1,5 +1,6 @@
 //! `tidelog tail`: prints committed records, and each new one when it is committed.
 
+use super::member::LOOK;
 use super::read::Line;
 use super::{ClusterArgs, RecordArgs};
 use crate::failure::{Exit, Failure, unless_left};
@@ -8,9 +9,9 @@ use crate::{flag, framing, interrupted, logging};
 use serde::Serialize;
 use std::task::Poll;
 use std::time::Duration;
-use tidelog::{From, TailError, Tailed};
+use tidelog::{From, RequestError, TailError, Tailed};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientOptions, Target};
+use tidelog_net::{Client, ClientError, ClientOptions, Target};
 use tidelog_types::{Index, NodeId, PartitionId, ReplicatedMs};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -34,7 +35,7 @@ pub(crate) struct Args {
     /// Read from the node with this id
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) node: Option<u64>,
-    /// Fail if no node has answered for this time
+    /// Fail if no node answers for this time. While the tail waits for new records, it may take up to 20 s longer
     #[arg(long, value_name = "D", default_value = "60s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
@@ -91,11 +92,12 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
     let client =
         Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
     let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
-    let mut tail = client.tail(PartitionId(args.records.partition), args.from, target);
+    let mut tail = client.tail(PartitionId(args.records.partition), args.from, target).within(args.timeout);
     interrupted::on_reader_gone(|| Exit::Done)?;
     let mut out = Printer::new();
     let json = args.output.output == Output::Json;
-    let mut answered = clock::now();
+    // The tail has had an answer; since when its node has been without a replica, and when it said so last.
+    let (mut has_begun, mut lacking) = (false, None);
     loop {
         // Whoever follows the output sees a record when it is there; a long log is not slowed by that.
         let ready = tidelog_io::on_this_thread(|cx| tail.poll_next(cx));
@@ -129,8 +131,17 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
             }
             Err(error @ TailError::Replaced { .. }) => logging::say(&format!("warning: {error}")),
             Err(error) => {
-                let passes = matches!(&error, TailError::Failed(error) if error.is_passing());
-                if !passes || clock::now().since(answered) >= args.timeout {
+                // A node that is being replaced has no replica for a while.
+                let passes = has_begun
+                    && matches!(
+                        error,
+                        TailError::Failed(ClientError::Refused(RequestError::NoSuchPartition(_)))
+                    );
+                let now = clock::now();
+                let (since, _) =
+                    lacking.filter(|(_, last)| now.since(*last) < 10 * LOOK).unwrap_or((now, now));
+                lacking = Some((since, now));
+                if !passes || now.since(since) >= args.timeout {
                     out.flush()?;
                     return Err(Failure::failed(format!(
                         "partition {} from index {}: {error}",
@@ -138,10 +149,11 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
                         tail.position()
                     )));
                 }
+                std::thread::park_timeout(LOOK);
                 continue;
             }
         }
-        answered = clock::now();
+        (has_begun, lacking) = (true, None);
     }
 }
 

@@ -130,3 +130,49 @@ fn reads_of_all_nodes_are_linearizable_while_leaders_stop_and_die() {
     lock().judge().expect("linearizable");
     cluster.stop();
 }
+
+/// The tail ended when its node had been admitted again and had no replica yet.
+#[test]
+fn a_tail_of_one_node_waits_while_that_node_has_no_replica() {
+    let mut cluster = Cluster::start(&Shape::default());
+    cluster.append_all("before\n", &[]);
+    let contact = cluster.contact();
+    let run = |args: &[&str]| {
+        let said = crate::command::tidelog(&[args, &["--cluster", &contact]].concat());
+        assert_eq!(said.code, 0, "{said:?}");
+    };
+    let args = ["tail", "--node", "3", "--from", "first", "--cluster", &contact];
+    let mut tail = Command::new(PROGRAM).args(args).stdout(Stdio::piped()).spawn().expect("it starts");
+    let mut lines = BufReader::new(tail.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
+    assert_eq!(lines.next().as_deref(), Some("before"));
+    cluster.take(3).kill();
+    std::fs::remove_dir_all(&cluster.place(3).data).expect("it is removed");
+    cluster.begin_joining(3);
+    // The core comes first, so the node serves without partition 0.
+    run(&["member", "replace", "3", "--partition", "1"]);
+    cluster.node(3).wait_ready();
+    cluster.append_all("after\n", &[]);
+    run(&["member", "replace", "3"]);
+    assert_eq!(lines.next().as_deref(), Some("after"));
+    tail.kill().and_then(|()| tail.wait()).expect("it ends");
+    cluster.stop();
+    cluster.tidelog("tail", &["--timeout", "300ms"]).refused(1, &["300 ms"]);
+}
+
+/// The retry read the entry that had opened its session, and failed because retention had removed it.
+#[test]
+fn a_conditional_append_is_found_again_after_its_entries_were_removed() {
+    let mut cluster =
+        Cluster::start(&Shape { nodes: 1, extra: "[retention]\nage = \"1s\"\n", ..Shape::default() });
+    let session = ["--session", "s", "--first-sequence", "1", "--expect"];
+    let append = |end: &str| cluster.append_all("once\n", &[&session[..], &[end]].concat());
+    let first = append("1@1");
+    wait_for("retention", || {
+        cluster.append_all("more\n", &[]);
+        (cluster.partition(1, 0)?["first_readable"].as_u64() > Some(first[0])).then_some(())
+    });
+    for end in ["1@1", "1", "18446744073709551615"] {
+        assert_eq!(append(end), first, "{end}");
+    }
+    cluster.stop();
+}

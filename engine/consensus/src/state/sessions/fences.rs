@@ -20,7 +20,7 @@ use tidelog_types::{Fence, Index};
 /// Most resources of one partition: each takes 16 bytes in every base of the log, which is one record.
 pub const FENCES_MAX: usize = 16 << 10;
 /// Most of them that programs number themselves: they cannot take the place of the consistent core's.
-const OWN_FENCES_MAX: usize = FENCES_MAX / 2;
+pub const OWN_FENCES_MAX: usize = FENCES_MAX / 2;
 /// Entries below the high-water mark whose changes are told apart. (Logs of tests are short.)
 const TOLD_APART: u64 = if cfg!(test) { 4 } else { 1024 };
 const WRONG: DecodeError = DecodeError::Contradiction("fences");

@@ -29,8 +29,8 @@ mod unknown;
 
 use crate::state::index_set::IndexSet;
 use core::time::Duration;
-pub use fences::FENCES_MAX;
 use fences::Fences;
+pub use fences::{FENCES_MAX, OWN_FENCES_MAX};
 use session::Session;
 use std::collections::BTreeMap;
 use tidelog_types::{
