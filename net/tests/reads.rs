@@ -262,3 +262,16 @@ fn a_tail_begins_at_a_time() {
     }
     nodes.close();
 }
+
+/// The read spent all its time at the first node, and then said that an acknowledged record was not committed.
+#[test]
+fn a_read_by_token_leaves_a_node_that_is_cut_off() {
+    let mut nodes = Nodes::start(3);
+    nodes.stop(1);
+    let writer = nodes.client();
+    let at = writer.append(P, "without node 1").wait().unwrap();
+    let level = Level::Session(writer.token(P, at.position).unwrap());
+    let read = nodes.open_cut_off(1).read(P, at.index.., level, Target::Leader).wait().unwrap();
+    assert_eq!(read.records[0].payload, "without node 1");
+    nodes.close();
+}

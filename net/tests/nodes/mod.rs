@@ -17,13 +17,17 @@ pub(crate) struct Nodes {
     nodes: BTreeMap<u64, Engine>,
 }
 
+/// So many nodes at addresses that are free now.
+fn founders(count: u64) -> Vec<Founder> {
+    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
+    let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap());
+    (1..).zip(addresses).map(|(id, at)| Founder::new(NodeId(id), vec![at])).collect()
+}
+
 impl Nodes {
     /// So many nodes, with a leader that all of them know.
     pub(crate) fn start(count: u64) -> Nodes {
-        let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-        let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap());
-        let founders = (1..).zip(addresses).map(|(id, at)| Founder::new(NodeId(id), vec![at])).collect();
-        drop(listeners);
+        let founders = founders(count);
         let mut nodes = Nodes { dir: tempfile::tempdir().unwrap(), founders, nodes: BTreeMap::new() };
         (1..=count).for_each(|id| nodes.open(id));
         for id in 1..=count {
@@ -49,6 +53,18 @@ impl Nodes {
 
     pub(crate) fn stop(&mut self, id: u64) {
         self.nodes.remove(&id).unwrap().close().unwrap();
+    }
+
+    /// Starts a node again at another address, with wrong ones for the others: no channel comes up. Returns a client
+    /// that asks this node first.
+    pub(crate) fn open_cut_off(&mut self, id: u64) -> Client {
+        let elsewhere = founders(self.founders.len() as u64);
+        let first = elsewhere[id as usize - 1].addresses[0];
+        let real = std::mem::replace(&mut self.founders, elsewhere);
+        self.open(id);
+        self.founders = real;
+        let seeds = std::iter::once(first).chain(self.founders.iter().map(|founder| founder.addresses[0]));
+        Client::connect(ClientOptions::new(seeds.collect()).timeout(LONG)).unwrap()
     }
 
     pub(crate) fn partition(&self, id: u64) -> Partition {

@@ -59,7 +59,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", requires = "session", value_parser = clap::value_parser!(u64).range(1..=SEQUENCE_MAX))]
     pub(crate) first_sequence: Option<u64>,
     /// Append only if the log ends at this index, or at this index and generation. Further records follow the first
-    /// one directly, and none is sent once one was not appended
+    /// one directly, and none is sent once one was not appended.
+    /// The entry that opens a new --session may lie in between
     #[arg(long, value_name = "INDEX[@GENERATION]", value_parser = expected)]
     pub(crate) expect: Option<Expect>,
     /// Append only if the log has no higher token of this resource: the name of one that `tidelog lease grant` gave, or a

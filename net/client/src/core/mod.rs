@@ -18,9 +18,9 @@ use std::num::NonZeroU64;
 use tidelog_connection::{Gather, Key, NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, token};
 use tidelog_io::{Io, Op};
 use tidelog_protocol::frame::{encode_conditions, is_patient, request_head, request_payload};
-use tidelog_protocol::{BusyReason, InvalidReason, Reply, Request, RequestError};
+use tidelog_protocol::{BusyReason, InvalidReason, Level, Reply, Request, RequestError};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
-use tidelog_types::{FixedMap, Monotonic, NodeId, PartitionId, Sequence, SessionId};
+use tidelog_types::{FixedMap, Index, Monotonic, NodeId, PartitionId, Sequence, SessionId};
 
 /// Most connects in flight.
 const DIALS_MAX: usize = 64;
@@ -132,6 +132,18 @@ impl Asked {
             }
             _ => false,
         }
+    }
+
+    /// Whether a read by token has waited at a node that is committed only up to `high_water`, and has time for
+    /// another node.
+    fn may_find_token(&self, high_water: Index, now: Monotonic) -> bool {
+        let (Request::Read { level, patience, .. } | Request::Query { level, patience, .. }) = &self.request
+        else {
+            return false;
+        };
+        let lacks = matches!(level, Level::Session(token) if token.position.index > high_water);
+        let enough = patience::AT_ONE_NODE.0 / 2;
+        lacks && patience.time.is_zero() && now.since(self.sent_at).min(self.deadline.since(now)) >= enough
     }
 
     fn session(&self) -> Option<((PartitionId, SessionId), Sequence)> {

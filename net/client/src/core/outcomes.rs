@@ -180,6 +180,14 @@ impl ClientCore {
                 self.note(address, error.to_string());
                 self.wait(key);
             }
+            // This node has waited in vain for the entry of a token; another one may have it.
+            Err(error @ RequestError::Ahead { high_water, .. })
+                if leads && asked.may_find_token(high_water, now) =>
+            {
+                route.not_there(address, &self.addresses);
+                self.note(address, error.to_string());
+                self.wait(key);
+            }
             // This node has no replica of the partition; another one may.
             Err(error @ RequestError::NoSuchPartition(_))
                 if leads && (asked.redirects as usize) < self.addresses.len() =>

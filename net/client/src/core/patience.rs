@@ -4,10 +4,14 @@ use crate::link::Link;
 use crate::route::RouteKey;
 use core::time::Duration;
 use tidelog_protocol::frame::{PATIENT_SINCE, QUERIES_SINCE, is_patient};
-use tidelog_protocol::{InvalidReason, Level, Patience, Request, RequestError};
+use tidelog_protocol::{InvalidReason, Level, Patience, Request, RequestError, Until};
 
 /// The node's answer is to be here before the request's time is up: so much of it is left for the way, at most.
 const WAY_MAX: Duration = Duration::from_millis(100);
+
+/// Shortest and longest wait at one node, of a read that other nodes can serve as well. That node may be cut off from
+/// its peers.
+pub(super) const AT_ONE_NODE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
 
 /// The request as it is sent over a connection, if that differs; `time` is left for it.
 ///
@@ -51,6 +55,11 @@ pub(super) fn fitted(
         return Err(RequestError::invalid(InvalidReason::Other, why));
     }
     let left = time.saturating_sub((time / 8).min(WAY_MAX));
-    let time = if wanted.is_zero() { left } else { left.min(wanted) };
+    let moves_on = matches!((route, until), (RouteKey::Leader(_), Until::Fresh | Until::Applied));
+    let time = match wanted.is_zero() {
+        true if moves_on && left > 2 * AT_ONE_NODE.0 => (left / 4).clamp(AT_ONE_NODE.0, AT_ONE_NODE.1),
+        true => left,
+        false => left.min(wanted),
+    };
     Ok(Some(fitted(Patience { time, until })))
 }
