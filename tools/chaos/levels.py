@@ -1,10 +1,11 @@
-"""Reads of every level while leaders are stopped, killed and cut off: none may be stale. levels.py PREFIX NET READS SEED [SECONDS]
+"""Reads of every level while leaders are stopped, killed, cut off and replaced: none may be stale. levels.py PREFIX NET READS SEED [SECONDS]
 
-READS of each level have to be answered, within SECONDS. Two writers append all the time. Each read asks for the entry after the newest
+Within SECONDS, READS of each level have to be answered, and each kind of fault has to occur ROUNDS times. All levels are read to the end.
+Two writers append all the time. Each read asks for the entry after the newest
 one that it must reflect, so its answer is empty or small, and a node that does not know that entry shows it. Local reads promise
 nothing: some of them must be seen to be old, or the check would prove nothing."""
 
-import sys
+import functools, sys
 from rig import *
 
 PFX, NET, READS, SEED = sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
@@ -12,7 +13,11 @@ SECONDS = float(sys.argv[5]) if len(sys.argv) > 5 else 3600
 LINEARIZABLE, LOCAL, STALE, SESSION, LEASE = range(5)
 NAMES = {LINEARIZABLE: 'linearizable', STALE: 'stale', SESSION: 'session', LEASE: 'lease'}
 BOUND = 0.2  # seconds of staleness
-BATCH = 32
+BATCH = 16
+PAUSE = 0.025  # seconds between two batches of a reader
+UNANSWERED_MAX = 2048  # reads on one connection
+FAULTS = ['stop', 'kill', 'deaf', 'mute', 'isolate', 'bridge', 'replace']
+ROUNDS = 5
 
 
 class Acked:
@@ -49,7 +54,9 @@ async def main():
     await cl.leader()
     acked, counts, other, stale = Acked(), collections.Counter(), collections.Counter(), []
     end = now() + SECONDS
-    over = lambda: now() > end or all(counts[level] >= READS for level in NAMES)
+    faults = collections.Counter()
+    enough = lambda: all(counts[level] >= READS for level in NAMES) and all(faults[fault] >= ROUNDS for fault in FAULTS)
+    over = lambda: now() > end or enough()
 
     async def writer(k):
         c = Client(cl.addrs, 0.7)
@@ -57,56 +64,52 @@ async def main():
             outcome, index, generation = await c.append(0, b'%d' % k * 50, 5)
             if outcome == 'acked':
                 acked.note(index, generation)
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(0.01)
+
+    def judge(level, node, floor, read):
+        answer = ('gone',) if read.exception() else read.result()
+        if level == LOCAL:
+            other['local', 'old'] += answer[0] == 'ahead' or answer[0] == 'records' and answer[2] < floor[1]
+        elif answer[0] == 'records':
+            counts[level] += 1
+            if answer[2] < floor[1]:
+                stale.append((NAMES[level], node + 1, floor, answer[:4]))
+        elif answer[0] == 'ahead' and level != SESSION:
+            stale.append((NAMES[level], node + 1, floor, answer[:3]))
+        else:
+            other[NAMES[level], answer[0]] += 1
 
     async def reader(level, node):
+        """Does not wait for answers: a stopped leader must wake up to reads that began after its successor had acknowledged records."""
         c = None
         while not over():
-            if level != LOCAL and counts[level] >= READS:
-                return
+            await asyncio.sleep(PAUSE)
             try:
                 c = c if c and not c.dead else await Conn.open(*cl.addrs[node], timeout=1)
             except Exception:
-                await asyncio.sleep(0.05)
                 continue
             floor = acked.before(BOUND if level == STALE else 0)
-            if floor[1] == 0:
-                await asyncio.sleep(0.05)
-                continue
-            asked = [ask(c, level, floor) for _ in range(BATCH)]
-            done, late = await asyncio.wait(asked, timeout=3)
-            if late:
-                c.close()
-            for one in done:
-                answer = ('gone',) if one.exception() else one.result()
-                if level == LOCAL:
-                    other['local', 'old'] += answer[0] == 'ahead' or answer[0] == 'records' and answer[2] < floor[1]
-                elif answer[0] == 'records':
-                    counts[level] += 1
-                    if answer[2] < floor[1]:
-                        stale.append((NAMES[level], node + 1, floor, answer[:4]))
-                elif answer[0] == 'ahead' and level != SESSION:
-                    stale.append((NAMES[level], node + 1, floor, answer[:3]))
-                else:
-                    other[NAMES[level], answer[0]] += 1
-            if answer[0] != 'records' or level == LOCAL:
-                await asyncio.sleep(0.01)
+            if not c.hello[1]:
+                c.close()  # a node that is still joining does not know the cluster's tag, which tokens need
+            elif floor[1] and len(c.pend) < UNANSWERED_MAX:
+                for _ in range(1 if level == LOCAL else BATCH):
+                    ask(c, level, floor).add_done_callback(functools.partial(judge, level, node, floor))
 
     tasks = [asyncio.ensure_future(writer(k)) for k in range(2)]
     tasks += [asyncio.ensure_future(reader(level, node)) for level in [*NAMES, LOCAL] for node in range(3)]
-    faults = collections.Counter()
     while not over():
         try:
             leader = await cl.leader(timeout=5)
         except RuntimeError:
             continue
         one, two = [i for i in range(3) if i != leader]
-        fault = random.choice(['stop', 'kill', 'deaf', 'mute', 'isolate', 'bridge'])
-        faults[fault] += 1
+        fault = min(FAULTS, key=lambda kind: (faults[kind], random.random()))  # one of the rarest so far
         if fault == 'stop':
             cl.stop(leader)
         elif fault == 'kill':
             cl.kill(leader)
+        elif fault == 'replace':
+            await cl.replace(leader)
         elif fault == 'bridge':
             [cl.cut(*pair) for pair in ((leader, one), (one, leader))]
         else:
@@ -118,12 +121,13 @@ async def main():
         if fault == 'kill':
             cl.start(leader, False)
         await asyncio.sleep(random.uniform(0.5, 1.5))
+        faults[fault] += 1
     await asyncio.wait(tasks, timeout=10)
     print('answered', {NAMES[level]: counts[level] for level in NAMES}, 'faults', dict(faults))
     print('appends acknowledged', len(acked.all) - 1, 'not answered', dict(other))
     print('stale', len(stale), stale[:5])
     cl.close(False)
-    sys.exit(bool(stale) or not other['local', 'old'] or any(counts[level] < READS for level in NAMES))
+    sys.exit(bool(stale) or not other['local', 'old'] or not enough())
 
 
 asyncio.run(main())

@@ -58,11 +58,12 @@ class Cluster:
                 f'profile = {profile}\n[node]\nid = {i+1}\ndata_dir = "{self.dirs[i]}"\n[cluster]\nname = "jepsen"\nnodes = [\n{mem}\n]\npartitions = {partitions}\nreplication = {n}\n{extra}\n'
             )
 
-    def start(self, i, wait=True, timeout=60):
+    def start(self, i, wait=True, timeout=60, join=False):
         log = open(f'{self.root}/n{i+1}.log', 'a')
         e = {**os.environ, 'TIDELOG_LOG': os.environ.get('TIDELOG_LOG', 'info'), **self.env[i]}
+        command = [BIN, 'serve', '--config', f'{self.root}/n{i+1}.toml'] + (['--join', self.others(i)] if join else [])
         p = subprocess.Popen(
-            ['nsenter', f'--net=/run/netns/{self.prefix}{i+1}', BIN, 'serve', '--config', f'{self.root}/n{i+1}.toml'],
+            ['nsenter', f'--net=/run/netns/{self.prefix}{i+1}', *command],
             stdout=subprocess.PIPE,
             stderr=log,
             text=True,
@@ -113,6 +114,19 @@ class Cluster:
         self.sig(i, signal.SIGKILL)
         if self.procs[i]:
             self.procs[i].wait()
+
+    def others(self, i):
+        return ','.join(f'{host}:{port}' for k, (host, port) in enumerate(self.addrs) if k != i)
+
+    async def replace(self, i):
+        """The node is killed, loses its directory, and comes back by `tidelog member replace`."""
+        self.kill(i)
+        shutil.rmtree(self.dirs[i])
+        self.start(i, False, join=True)
+        command = [BIN, 'member', 'replace', str(i + 1), '--timeout', '60s', '--cluster', self.others(i)]
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+        if done.returncode != 0:
+            raise RuntimeError(f'member replace {i+1}: {done.stderr}')
 
     def alive(self, i):
         return self.procs[i] is not None and self.procs[i].poll() is None
