@@ -37,3 +37,35 @@ pub struct Config {
     /// Seed of the replica's own randomness (election jitter only).
     pub seed: u64,
 }
+
+/// The part of a [`Config`] that all replicas of a shard have in common.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Settings {
+    pub(crate) node: NodeId,
+    pub(crate) election_timeout: Duration,
+    pub(crate) stall_timeout: Duration,
+    pub(crate) heartbeat: Duration,
+    pub(crate) in_flight_messages_max: usize,
+    pub(crate) in_flight_bytes_max: u64,
+    pub(crate) uncommitted_entries_max: u64,
+    pub(crate) uncommitted_bytes_max: u64,
+    pub(crate) session_expiry: Duration,
+    pub(crate) fences_kept: usize,
+}
+
+impl Settings {
+    pub(crate) fn of(config: &Config) -> Settings {
+        Settings {
+            node: config.node,
+            election_timeout: config.election_timeout,
+            stall_timeout: config.stall_timeout,
+            heartbeat: config.heartbeat,
+            in_flight_messages_max: config.in_flight_messages_max,
+            in_flight_bytes_max: config.in_flight_bytes_max,
+            uncommitted_entries_max: config.uncommitted_entries_max,
+            uncommitted_bytes_max: config.uncommitted_bytes_max,
+            session_expiry: config.session_expiry,
+            fences_kept: config.fences_kept,
+        }
+    }
+}

@@ -130,8 +130,8 @@ pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Refused};
 pub use replica::{
-    AnsweredBeat, GENERATIONS_LEFT_OUT, LoadError, Marks, NoRecovery, PLEDGE_MAX, Peer, READS_MAX, Replica,
-    Retention, Role,
+    AnsweredBeat, Common, GENERATIONS_LEFT_OUT, LoadError, Marks, NoRecovery, PLEDGE_MAX, Peer, READS_MAX,
+    Replica, Retention, Role,
 };
 pub use state::base::Base;
 pub use state::damage::DamagedRange;

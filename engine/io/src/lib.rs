@@ -38,6 +38,7 @@ mod lock;
 mod op;
 mod options;
 mod parking;
+mod prefetch;
 mod preflight;
 pub mod signals;
 mod space;
@@ -60,6 +61,7 @@ pub use op::{
 };
 pub use options::{BackEnd, IoOptions, SyncMode, TaskWork};
 pub use parking::{on_this_thread, wait_on_this_thread};
+pub use prefetch::Processor;
 pub use preflight::{
     FileSystem, Latency, Limit, Preflight, SyncLatency, descriptor_limit, is_left_by_probe, measure_sync,
     probe,

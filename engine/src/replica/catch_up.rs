@@ -13,6 +13,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog_consensus::{Base, Entries, Member, Message, Repair};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
+use tidelog_types::memory::Unused;
 use tidelog_types::{Index, Monotonic, NodeId, RecordHeader, RecordKind};
 
 /// Time between two requests for a base, each to another peer.
@@ -28,6 +29,10 @@ pub(super) struct Bases {
     turn: usize,
     /// When each peer that asked got one last.
     given: BTreeMap<NodeId, Monotonic>,
+}
+
+impl Unused for Bases {
+    const UNUSED: &Bases = &Bases { ask_at: Monotonic(0), turn: 0, given: BTreeMap::new() };
 }
 
 impl LocalReplica {

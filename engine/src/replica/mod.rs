@@ -20,6 +20,7 @@ mod context;
 mod full_disk;
 mod log_writes;
 mod members;
+mod memory;
 mod messages;
 mod parked;
 mod repair;
@@ -54,6 +55,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tidelog_consensus::{Asserting, Member, Message, Outgoing, ReadOutcome, Replica, Trouble};
+use tidelog_types::memory::Rare;
 use tidelog_types::{
     Clock, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, Ticket,
 };
@@ -129,10 +131,10 @@ pub(crate) struct LocalReplica {
     waiting: WaitingList<Waiter>,
     rounds: BTreeMap<u64, Round>,
     round_next: u64,
-    parked: Parked,
+    parked: Rare<Parked>,
     machine: Option<Machine>,
     /// The state machine that a snapshot is to replace, until that counts.
-    replaced: Option<Machine>,
+    replaced: Option<Box<Machine>>,
     /// Without a state machine: everything that could have been applied.
     applied: Index,
     apply_reading: bool,
@@ -143,16 +145,16 @@ pub(crate) struct LocalReplica {
     read_again_at: Option<Monotonic>,
     /// The leader's high-water mark while it has entries above it, and since when it has stood there.
     uncommitted: Option<(Index, Monotonic)>,
-    repairs: Repairs,
-    bases: Bases,
+    repairs: Rare<Repairs>,
+    bases: Rare<Bases>,
     /// Peers that fetch the present snapshot.
     fetchers: Fetchers,
     marks: Arc<SharedMarks>,
     /// As the handles were shown it last.
     shown: Option<Leadership>,
     /// A planned transfer of the leadership that has no outcome yet.
-    transfer: Option<transfer::Transfer>,
-    keep: Keep,
+    transfer: Option<Box<transfer::Transfer>>,
+    keep: Arc<Keep>,
     done: Done,
     /// The entry of the newest configuration at the last look.
     configured: Option<Position>,
@@ -182,7 +184,7 @@ impl LocalReplica {
             waiting: WaitingList::new(),
             rounds: BTreeMap::new(),
             round_next: 0,
-            parked: Parked::default(),
+            parked: Rare::default(),
             machine,
             replaced: None,
             applied,
@@ -191,13 +193,13 @@ impl LocalReplica {
             reads_at: None,
             read_again_at: None,
             uncommitted: None,
-            repairs: Repairs::default(),
-            bases: Bases::default(),
+            repairs: Rare::default(),
+            bases: Rare::default(),
             fetchers: Fetchers::default(),
             marks,
             shown: None,
             transfer: None,
-            keep,
+            keep: Arc::new(keep),
             done: Done::since(clock.now),
             configured: None,
             bond: (None, Generation::ZERO),
@@ -222,7 +224,7 @@ impl LocalReplica {
 
     /// Gives the state machine back, for the shard's next life.
     pub(crate) fn into_machine(self) -> Option<Machine> {
-        self.replaced.or(self.machine)
+        self.replaced.map(|machine| *machine).or(self.machine)
     }
 
     /// What its state machine has applied, if it has one.
@@ -268,24 +270,6 @@ impl LocalReplica {
     pub(crate) fn leadership(&self) -> Leadership {
         let replica = &self.replica;
         Leadership { generation: replica.generation(), leader: replica.leader(), role: replica.role() }
-    }
-
-    /// Reads a word of each part that an append and its durability touch: see [`Replica::warm`].
-    pub(crate) fn warm(&self) -> u64 {
-        let waiting = self.waiting.first().map_or(0, |at| at.index.0);
-        let lists = self.held.len() + self.unwritten.len() + self.rounds.len() + self.fetches.len();
-        let marks = self.marks.load().high_water.0;
-        [
-            self.durable.0,
-            waiting,
-            lists as u64,
-            marks,
-            self.applied.0,
-            self.done.upkeep.0,
-            self.replica.warm(),
-        ]
-        .into_iter()
-        .fold(self.id.0, u64::wrapping_add)
     }
 
     // --- input -------------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ use crate::request::{Records, Reply, RequestError, UnavailableReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
+use tidelog_types::memory::Unused;
 use tidelog_types::{Index, Monotonic, filled};
 
 /// Most reads of a partition that wait for an entry or for the state machine.
@@ -50,6 +51,16 @@ pub(super) struct Parked {
     rests_until: Monotonic,
     /// ... though there are some that could have an answer.
     rests: bool,
+}
+
+impl Unused for Parked {
+    const UNUSED: &Parked = &Parked {
+        reads: BTreeMap::new(),
+        deadlines: BTreeSet::new(),
+        last: 0,
+        rests_until: Monotonic(0),
+        rests: false,
+    };
 }
 
 impl Parked {
@@ -102,8 +113,9 @@ impl LocalReplica {
     /// Forgets the reads of those who are gone. Whether others wait.
     pub(crate) fn forget_readers(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
         let gone_too = |_: &Place, wanted: &mut Wanted| gone(&wanted.origin);
-        for (place, wanted) in self.parked.reads.extract_if(.., gone_too) {
-            wanted.until.into_iter().for_each(|until| _ = self.parked.deadlines.remove(&(until, place)));
+        let Some(parked) = self.parked.used() else { return false };
+        for (place, wanted) in parked.reads.extract_if(.., gone_too) {
+            wanted.until.into_iter().for_each(|until| _ = parked.deadlines.remove(&(until, place)));
         }
         self.parked.len() > 0
     }

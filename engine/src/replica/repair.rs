@@ -23,6 +23,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{DamagedRange, Entries, Member, Repair};
 use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::memory::Unused;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position};
 use tidelog_wal::{ReadError, Run};
 
@@ -59,6 +60,21 @@ pub(super) struct Repairs {
     denied: (Index, BTreeSet<NodeId>),
     /// What peers asked for that lost it: from which entry on, and when.
     lacking: BTreeMap<NodeId, (Index, Monotonic)>,
+}
+
+impl Unused for Repairs {
+    const UNUSED: &Repairs = &Repairs {
+        asked: None,
+        at: Index::ZERO,
+        in_vain: 0,
+        turn: 0,
+        not_before: Monotonic(0),
+        decided_in: Generation::ZERO,
+        place: String::new(),
+        known: 0,
+        denied: (Index::ZERO, BTreeSet::new()),
+        lacking: BTreeMap::new(),
+    };
 }
 
 impl LocalReplica {

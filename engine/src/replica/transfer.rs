@@ -72,7 +72,7 @@ impl LocalReplica {
             tracing::info!(%partition, %to, "the leadership is being handed over");
             // Two stages of the transfer, and an election if the target fails.
             let until = cx.clock.now.after(self.replica.election_timeout() * 5);
-            self.transfer = Some(Transfer { to, generation, asked: Vec::new(), until });
+            self.transfer = Some(Box::new(Transfer { to, generation, asked: Vec::new(), until }));
         }
         self.settle(cx, Source::None);
         Ok(())

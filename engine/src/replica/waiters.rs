@@ -2,6 +2,7 @@
 //! first, and then applied (R20).
 
 use std::collections::{BTreeMap, VecDeque};
+use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, Position};
 
 /// Requests waiting for entries that this node proposed, or found again, as the leader of one generation.
@@ -31,11 +32,6 @@ impl<W> WaitingList<W> {
 
     pub(crate) fn len(&self) -> usize {
         self.proposed.len() + self.found.values().map(Vec::len).sum::<usize>()
-    }
-
-    /// The first entry waited for among those proposed by this leader.
-    pub(crate) fn first(&self) -> Option<Position> {
-        self.proposed.front().map(|(position, _)| *position)
     }
 
     /// `waiter` waits for the entry just proposed.
@@ -104,6 +100,16 @@ impl<W> WaitingList<W> {
         while let Some((_, waiters)) = self.found.pop_first() {
             waiters.into_iter().for_each(|(_, waiter)| unknown(waiter));
         }
+    }
+
+    /// Prefetches the memory that the next entry touches.
+    pub(crate) fn prefetch<P: Prefetch>(&self) {
+        P::ends(&self.proposed);
+    }
+
+    /// Gives back memory that it does not use now.
+    pub(crate) fn shrink(&mut self) {
+        self.proposed.shrink_to_fit();
     }
 }
 

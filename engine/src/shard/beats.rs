@@ -22,6 +22,7 @@
 
 use super::Shard;
 use super::schedule::Partitions;
+use super::schedule::Visits;
 use super::turn::{Life, Replicas, split};
 use crate::node::feature_level::BEATS;
 use crate::transport::{Beat, ENDED_MAX, MARKS_MAX, PeerShard, Transport};
@@ -288,8 +289,15 @@ impl Beats {
     }
 
     /// The marks of partitions that this shard leads, for the peers that have all their entries.
-    pub(super) fn tell_marks(&mut self, partitions: &mut Partitions, ids: &[PartitionId]) {
+    pub(super) fn tell_marks(
+        &mut self,
+        partitions: &mut Partitions,
+        ids: &[PartitionId],
+        visits: &mut Visits,
+    ) {
+        visits.begin(partitions, ids.iter().copied());
         for id in ids {
+            visits.next(partitions, None);
             let Some(p) = partitions.get_mut(*id) else { continue };
             p.take_marks(|node, generation, mark| {
                 let peer = self.holder(node, *id);
@@ -446,7 +454,9 @@ impl Shard {
                         replicas.touched.insert(*id);
                     }
                 }
+                self.visits.begin(&replicas.partitions, beat.marks.iter().map(|(id, ..)| *id));
                 for (id, generation, mark) in &beat.marks {
+                    self.visits.next(&replicas.partitions, Some(cx.wal));
                     if let Some(p) = replicas.partitions.get_mut(*id) {
                         p.learn_mark(&mut cx, from.node, *generation, *mark);
                         replicas.touched.insert(*id);

@@ -42,7 +42,7 @@ impl Shard {
         if self.commands.is_empty() {
             self.commands.extend(std::iter::from_fn(|| self.inbox.next()).take(AHEAD));
             let ahead = self.commands.iter().filter_map(|command| command.request.partition());
-            life.replicas.partitions.warm(ahead, Some(&life.wal));
+            life.replicas.partitions.prefetch(ahead, Some(&life.wal));
         }
         self.commands.pop_front()
     }

@@ -5,8 +5,12 @@
 //! in which a turn visits replicas follows from the inputs, so that a simulated run can be repeated; nothing
 //! else is promised about it.
 
+use crate::keep::Keep;
 use crate::replica::LocalReplica;
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tidelog_consensus::Common;
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Monotonic, PartitionId};
 use tidelog_wal::Wal;
@@ -15,10 +19,14 @@ use tidelog_wal::Wal;
 #[derive(Default)]
 pub(crate) struct Partitions {
     slots: Vec<Option<Box<LocalReplica>>>,
+    /// The values that they share.
+    common: Common,
+    keep: Option<Arc<Keep>>,
 }
 
 impl Partitions {
-    pub(crate) fn insert(&mut self, id: PartitionId, partition: LocalReplica) {
+    pub(crate) fn insert(&mut self, id: PartitionId, mut partition: LocalReplica) {
+        partition.share(&mut self.common, &mut self.keep);
         let at = slot(id).expect("the configuration's partitions are checked against the limit");
         if self.slots.len() <= at {
             self.slots.resize_with(at + 1, || None);
@@ -45,18 +53,17 @@ impl Partitions {
         self.slots.len() >= MANY
     }
 
-    /// Reads the parts of these replicas, and of their logs if `wal` is given, that a visit touches. It does so
-    /// before the first visit: the misses in the processor's caches, which visits would take one after the
-    /// other, then overlap. Only this function calls the `warm` of a replica and of the log.
-    pub(crate) fn warm(&self, ids: impl Iterator<Item = PartitionId>, wal: Option<&Wal>) {
-        if !self.are_many() {
-            return;
+    /// Prefetches the parts of these replicas, and of their logs if `wal` is given, that a visit touches. The misses in
+    /// the processor's caches, which visits would take one after the other, then overlap.
+    pub(crate) fn prefetch(&self, ids: impl Iterator<Item = PartitionId> + Clone, wal: Option<&Wal>) {
+        for depth in (0..DEPTHS).filter(|_| self.are_many()) {
+            ids.clone().for_each(|id| self.prefetch_one(id, depth, wal));
         }
-        let read = |id| {
-            let replica = self.get(id).map_or(0, LocalReplica::warm);
-            replica.wrapping_add(wal.map_or(0, |wal| wal.warm(id)))
-        };
-        core::hint::black_box(ids.map(read).fold(0, u64::wrapping_add));
+    }
+
+    fn prefetch_one(&self, id: PartitionId, depth: usize, wal: Option<&Wal>) {
+        self.get(id).into_iter().for_each(|replica| replica.prefetch(depth));
+        wal.into_iter().for_each(|wal| wal.prefetch(id, depth));
     }
 
     /// All of them, in the order of their numbers.
@@ -79,6 +86,9 @@ impl Partitions {
 /// As many replicas are read ahead of their visits: enough for their misses to overlap, few enough to stay in
 /// the nearest caches until then.
 pub(crate) const AHEAD: usize = 16;
+
+/// A replica and its parts are prefetched in so many steps, each of which follows pointers of the one before.
+const DEPTHS: usize = 4;
 
 /// So many replicas stay in a core's own caches (some 3 KiB each).
 const MANY: usize = 256;
@@ -118,8 +128,15 @@ impl Visits {
 
     /// The next of them follows. `wal`: its visit touches its log, too.
     pub(crate) fn next(&mut self, partitions: &Partitions, wal: Option<&Wal>) {
-        if self.visited.is_multiple_of(AHEAD) && self.visited < self.ids.len() {
-            partitions.warm(self.ids.iter().skip(self.visited).take(AHEAD).copied(), wal);
+        // Each replica passes through the depths during the visits before its own.
+        for depth in (0..DEPTHS).filter(|_| !self.ids.is_empty()) {
+            let last = self.visited + DEPTHS - depth;
+            let first = if self.visited == 0 { 0 } else { last };
+            self.ids
+                .iter()
+                .take(last + 1)
+                .skip(first)
+                .for_each(|id| partitions.prefetch_one(*id, depth, wal));
         }
         self.visited += 1;
     }
@@ -153,6 +170,38 @@ impl Touched {
             }
         }
         emptied
+    }
+}
+
+/// Finds replicas that were in use and have become idle, so that they give memory back.
+#[derive(Debug, Default)]
+pub(crate) struct Idle {
+    /// Replicas that were visited in this period, and in the one before.
+    used: Touched,
+    before: Vec<PartitionId>,
+    ends: Monotonic,
+}
+
+impl Idle {
+    /// A replica is idle when it was not visited for a whole period.
+    const PERIOD: Duration = Duration::from_secs(1);
+    /// Most replicas that one turn looks at.
+    const LOOKS_MAX: usize = 256;
+
+    /// A turn has visited these replicas. Calls `idle` for some that have become idle.
+    pub(crate) fn turn(&mut self, now: Monotonic, visited: &[PartitionId], idle: impl FnMut(PartitionId)) {
+        visited.iter().for_each(|id| self.used.insert(*id));
+        if now < self.ends {
+            return;
+        }
+        let looked_at = self.before.drain(self.before.len().saturating_sub(Idle::LOOKS_MAX)..);
+        looked_at
+            .filter(|id| slot(*id).and_then(|at| self.used.marked.get(at)) != Some(&true))
+            .for_each(idle);
+        if self.before.is_empty() {
+            self.before = self.used.take(core::mem::take(&mut self.before));
+            self.ends = now.after(Idle::PERIOD);
+        }
     }
 }
 
@@ -216,6 +265,16 @@ mod tests {
         assert_eq!(touched.take(Vec::new()), []);
         touched.insert(PartitionId(u64::MAX));
         assert_eq!(touched.take(Vec::new()), [], "there is none of this number");
+    }
+
+    #[test]
+    fn a_replica_is_idle_once_after_a_whole_period_without_a_visit() {
+        let (mut idle, mut found) = (Idle::default(), Vec::new());
+        for tenth in 0..60 {
+            let visited = if tenth <= 15 { &P[..2] } else { &P[..1] };
+            idle.turn(Monotonic(0).after(Idle::PERIOD / 10 * tenth), visited, |id| found.push((tenth, id)));
+        }
+        assert_eq!(found, [(30, P[1])]);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 use super::Shard;
 use super::arrivals::Arrivals;
 use super::members::FormerReplicas;
-use super::schedule::{AHEAD, Partitions, Ticks, Touched};
+use super::schedule::{AHEAD, Idle, Partitions, Ticks, Touched};
 use crate::error::Error;
 use crate::handle::inbox::RETRY_AFTER;
 use crate::handle::marks::Leadership;
@@ -54,6 +54,7 @@ pub(super) struct Replicas {
     pub(super) touched: Touched,
     /// An emptied list of those.
     pub(super) visited: Vec<PartitionId>,
+    pub(super) idle: Idle,
     /// Entries wait for the log's next batch before they can be sent.
     pub(super) unsent: Vec<PartitionId>,
     /// Peer messages of this turn.
@@ -239,7 +240,9 @@ impl Shard {
         // does not wait behind them.
         let pool = cx.io.buffers();
         let mut messages = std::mem::take(&mut replicas.messages);
+        self.visits.begin(&replicas.partitions, messages.iter().map(|(_, message)| message.partition));
         for (from, message) in messages.drain(..) {
+            self.visits.next(&replicas.partitions, Some(cx.wal));
             let waits = !message.records.is_empty() && !replicas.arrivals.is_empty();
             let left = if waits { Some(message) } else { replicas.give_message(&mut cx, from, message) };
             if let Some(left) = left {
@@ -395,7 +398,7 @@ impl Shard {
                 let (partitions, former) = (&replicas.partitions, &replicas.former);
                 cx.wal.flush_saving(cx.io, &mut |id, out| {
                     if (id.0 as usize).is_multiple_of(AHEAD) {
-                        partitions.warm((id.0..).take(AHEAD).map(PartitionId), None);
+                        partitions.prefetch((id.0..).take(AHEAD).map(PartitionId), None);
                     }
                     match (partitions.get(id), former.get(&id)) {
                         (Some(p), _) => p.replica().save(out),
@@ -411,7 +414,7 @@ impl Shard {
             self.visits.begin(&replicas.partitions, touched.iter().copied());
             let mut led_otherwise = false;
             for &id in &touched {
-                self.visits.next(&replicas.partitions, None);
+                self.visits.next(&replicas.partitions, Some(cx.wal));
                 let Some(p) = replicas.partitions.get_mut(id) else { continue };
                 p.seek_repair(&mut cx);
                 if p.pump(&mut cx) {
@@ -447,6 +450,10 @@ impl Shard {
                 }
                 replicas.ticks.want(id, p.deadline());
             }
+            replicas.idle.turn(now, &touched, |id| {
+                replicas.partitions.get_mut(id).into_iter().for_each(LocalReplica::shrink);
+                cx.wal.shrink(id);
+            });
             replicas.visited = touched;
             if led_otherwise {
                 self.spread.note_change(now, self.options.balance_after);
@@ -468,7 +475,7 @@ impl Shard {
             if life.shared.beats.are_due(self.clock.now, self.options.heartbeat) {
                 let Replicas { partitions, marked, visited, .. } = &mut life.replicas;
                 let ids = marked.take(std::mem::take(visited));
-                life.shared.beats.tell_marks(partitions, &ids);
+                life.shared.beats.tell_marks(partitions, &ids, &mut self.visits);
                 *visited = ids;
             }
             life.shared.beats.send(&mut *self.transport, when, (opening, life.disk), level);

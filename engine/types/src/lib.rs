@@ -13,6 +13,7 @@ mod hash;
 mod ids;
 pub mod limits;
 mod little_endian;
+pub mod memory;
 mod position;
 pub mod record;
 

@@ -16,7 +16,9 @@ impl<T> PerNode<T> {
         members: impl Iterator<Item = Member>,
         mut value: impl FnMut(Member) -> T,
     ) -> PerNode<T> {
-        PerNode { values: members.map(|member| (member, value(member))).collect() }
+        let mut values = Vec::with_capacity(members.size_hint().1.unwrap_or(0));
+        values.extend(members.map(|member| (member, value(member))));
+        PerNode { values }
     }
 
     /// The members are `members` from now on. Those that stay keep their values. A node that left and came

@@ -255,7 +255,7 @@ impl Replica {
     /// When a quiet leader sends its next heartbeat. Thousands of them do not send theirs at once.
     pub(super) fn quiet_until(&self, leader: &Leader) -> Monotonic {
         let whole = self.config.election_timeout * QUIET_TIMEOUTS;
-        let part = whole / 2 / 64 * u32::try_from(self.config.partition.0 % 64).unwrap_or(0);
+        let part = whole / 2 / 64 * u32::try_from(self.partition.0 % 64).unwrap_or(0);
         leader.heartbeat_deadline.after(whole / 2 + part)
     }
 

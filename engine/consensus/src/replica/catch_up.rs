@@ -23,7 +23,6 @@ use crate::effects::{Effects, LogOpKind};
 use crate::membership::Member;
 use crate::message::{Append, Entries, Free};
 use crate::state::base::{Base, Begun, Known};
-use crate::state::damage::Damage;
 use crate::state::snapshot_meta::SnapshotMeta;
 use tidelog_types::{Clock, Generation, Index, NodeId, Position, Ticket};
 
@@ -204,7 +203,7 @@ impl Replica {
         let Begun { log, sessions, log_starts, log_size, configurations, stamp } = base.begin();
         (self.log, self.sessions, self.log_starts) = (log, sessions, log_starts);
         (self.log_size, self.configurations) = (log_size, configurations);
-        self.damage = Damage::default();
+        self.damage = Default::default();
         self.stamp = self.stamp.max(stamp);
         (self.high_water, self.verified) = (start.index, start.index);
         self.tickets.cut(Index::ZERO);
@@ -214,12 +213,12 @@ impl Replica {
         let ticket =
             self.order(LogOpKind::Base { start, keeps: false, snapshot, base: base.encode() }, effects);
         self.ordered.snapshot = snapshot.then_some((ticket, start));
-        self.beginning = Some(Beginning { ticket, marks, log_start });
+        self.beginning = Some(Box::new(Beginning { ticket, marks, log_start }));
     }
 
     /// Tickets were reported: a base that is durable now holds.
     pub(super) fn settle_base(&mut self, effects: &mut Effects) {
-        if self.beginning.is_some_and(|beginning| self.tickets.is_durable(beginning.ticket)) {
+        if self.beginning.as_ref().is_some_and(|beginning| self.tickets.is_durable(beginning.ticket)) {
             self.beginning = None;
             effects.committed = Some(self.high_water);
             self.serve_follower_reads(effects);

@@ -54,7 +54,7 @@ impl Replica {
             added: self.member().added,
             removed: self.removed,
         };
-        let parts = (&self.damage, &self.sessions, &self.configurations);
+        let parts = (&*self.damage, &self.sessions, &self.configurations);
         write(&marks, &self.log, &self.log_starts, &self.log_size, parts, out);
     }
 }

@@ -239,7 +239,7 @@ impl Replica {
         assert!(
             keep >= self.high_water,
             "partition {}: in generation {} the log is to be cut at {}, at or below the high-water mark {}",
-            self.config.partition,
+            self.partition,
             self.generation,
             keep.next(),
             self.high_water,

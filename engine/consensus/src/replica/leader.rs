@@ -78,7 +78,7 @@ pub(super) struct Leader {
     /// When it began, if nothing happened since: then its messages have not left yet.
     round_begun: Option<Monotonic>,
     /// Rounds and their sending times, thinned out: a round's own time is at or after that of its sample.
-    samples: VecDeque<(u64, Monotonic)>,
+    pub(super) samples: VecDeque<(u64, Monotonic)>,
     pub(super) heartbeat_deadline: Monotonic,
     /// Lack of evidence counts from here at the earliest.
     pub(super) grace: Monotonic,

@@ -25,6 +25,7 @@ mod leader;
 mod lease;
 mod lost_quorum;
 mod marks;
+mod memory;
 mod nack;
 mod progress;
 mod read_index;
@@ -42,11 +43,12 @@ use generation_step::Step;
 pub use lease::PLEDGE_MAX;
 pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
 pub use marks::Marks;
+pub use memory::Common;
 pub use read_index::READS_MAX;
 pub use retention::{Peer, Retention};
 
 use crate::codec::NUMBER_MAX;
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::disk::Disk;
 use crate::effects::{Effects, LogOp, LogOpKind, Outgoing};
 use crate::membership::{Configuration, Member, Membership, PerNode};
@@ -67,7 +69,10 @@ use nack::Deciding;
 use retention::Ordered;
 use std::sync::Arc;
 use tickets::Tickets;
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, ReplicatedMs, Ticket};
+use tidelog_types::memory::Rare;
+use tidelog_types::{
+    Clock, Generation, Index, Monotonic, NodeId, PartitionId, Position, ReplicatedMs, Ticket,
+};
 
 /// Most promises that wait for the disk at once. On a disk that hangs, each generation that the others come
 /// to would add one.
@@ -107,7 +112,7 @@ enum State {
     Candidate {
         votes: Votes,
         ticket: Ticket,
-        deciding: Option<Deciding>,
+        deciding: Option<Box<Deciding>>,
     },
     /// The majority is lost: leads alone once the ticket of its promise is durable.
     GoesOnAlone(Ticket),
@@ -117,7 +122,8 @@ enum State {
 /// One replica of one partition.
 #[derive(Clone, Debug)]
 pub struct Replica {
-    config: Config,
+    config: Arc<Settings>,
+    partition: PartitionId,
     /// Follows from `configurations`: the newest, by which this replica counts.
     membership: Membership,
     /// The configurations that entries of `log` made, ...
@@ -142,7 +148,7 @@ pub struct Replica {
     log: Log,
     sessions: Sessions,
     /// Damaged entries of `log`.
-    damage: Damage,
+    damage: Rare<Damage>,
     tickets: Tickets,
     /// Log starts that entries of the log ask for.
     log_starts: LogStarts,
@@ -153,7 +159,7 @@ pub struct Replica {
     /// Marks on their way to the disk.
     ordered: Ordered,
     /// The log begins behind a base that is not durable yet.
-    beginning: Option<Beginning>,
+    beginning: Option<Box<Beginning>>,
     /// The partition has a state machine here, which needs every entry or a snapshot.
     applies: bool,
     /// The leader has removed what comes next here, and a base does not do.
@@ -268,7 +274,7 @@ impl Replica {
             beginning: None,
             applies: false,
             needs_snapshot: None,
-            damage,
+            damage: if damage.is_empty() { Rare::default() } else { damage.into() },
             stamp,
             high_water,
             verified: Index::ZERO,
@@ -295,7 +301,8 @@ impl Replica {
             jumps: 0,
             contradicted: None,
             barred: false,
-            config,
+            partition: config.partition,
+            config: Arc::new(Settings::of(&config)),
         };
         if !replica.is_alone() || !replica.damage.is_empty() {
             replica.await_leader(clock); // otherwise it has nobody to wait for
@@ -306,40 +313,6 @@ impl Replica {
             replica.high_water = replica.log.last().index;
         }
         replica
-    }
-
-    /// Reads a word of each part that a proposal and its durability touch, so that they are in the
-    /// processor's caches soon: with thousands of replicas they seldom are, and one miss after the other
-    /// costs more than the step itself. The sum means nothing.
-    pub fn warm(&self) -> u64 {
-        let leader = match &self.state {
-            State::Leader(leader) => {
-                let uncommitted = leader.uncommitted.back().map_or(0, |bytes| u64::from(*bytes));
-                leader.since.0 ^ uncommitted ^ leader.grace.0 ^ leader.round ^ leader.uncommitted_bytes
-            }
-            _ => 0,
-        };
-        [
-            self.config.uncommitted_bytes_max,
-            self.membership.configuration().voters().first().map_or(0, |node| node.0),
-            self.promised.0,
-            self.log.last().generation.0,
-            self.log.base().index.0,
-            self.sessions.len() as u64,
-            u64::from(self.damage.is_empty()),
-            self.tickets.index().0,
-            self.tickets.next_reported().0,
-            self.log_starts.committed().0,
-            self.log_size.bytes(),
-            self.snapshot.index.0,
-            u64::from(self.ordered.marks().0.is_some()),
-            self.stamp.0,
-            self.high_water.0,
-            self.election_deadline.0,
-            leader,
-        ]
-        .into_iter()
-        .fold(0, u64::wrapping_add)
     }
 
     /// A message of another replica to this one, and the entries that came with it.

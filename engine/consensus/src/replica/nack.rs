@@ -51,7 +51,7 @@ impl Replica {
             let votes = core::mem::take(votes);
             self.lead(clock, &votes, effects);
         } else if deciding.is_none() {
-            *deciding = Some(Deciding::default());
+            *deciding = Some(Box::default());
         }
     }
 
@@ -92,7 +92,7 @@ impl Replica {
         }
         let State::Candidate { deciding: Some(deciding), .. } = &mut self.state else { return };
         if deciding.at != entry.index {
-            *deciding = Deciding { at: entry.index, by: Vec::new() };
+            **deciding = Deciding { at: entry.index, by: Vec::new() };
         }
         if !deciding.by.contains(&from.node) {
             deciding.by.push(from.node);

@@ -10,6 +10,7 @@ use super::replicated_time::Witness;
 use crate::disk::Disk;
 use core::time::Duration;
 use std::collections::VecDeque;
+use tidelog_types::memory::Prefetch;
 use tidelog_types::{Index, Monotonic, Position};
 
 /// An append on its way.
@@ -378,6 +379,16 @@ impl Progress {
             _ => return,
         }
         self.repeats = self.repeats.saturating_add(1);
+    }
+
+    /// Prefetches the memory that the next entry touches.
+    pub(super) fn prefetch<P: Prefetch>(&self) {
+        P::ends(&self.flights);
+    }
+
+    /// Gives back memory that it does not use now.
+    pub(super) fn shrink(&mut self) {
+        self.flights.shrink_to_fit();
     }
 }
 

@@ -207,13 +207,16 @@ impl Replica {
 
     /// Repairs become durable with their tickets.
     pub(super) fn repairs_durable(&mut self, ticket: Ticket) {
-        self.damage.report(ticket);
+        if let Some(damage) = self.damage.used() {
+            damage.report(ticket);
+        }
     }
 
     /// Whether a leader has had damage above its mark for an election time-out: nothing behind it can be sent
     /// or committed, and nobody gave it back. Others may lead instead, with or without these entries.
     pub(super) fn is_crippled(&mut self, clock: Clock) -> bool {
-        let since = self.damage.lasts_from(self.high_water.next(), clock.now);
+        let since =
+            self.damage.used().and_then(|damage| damage.lasts_from(self.high_water.next(), clock.now));
         since.is_some_and(|since| clock.now.since(since) >= self.config.election_timeout)
     }
 }

@@ -67,7 +67,7 @@ impl Replica {
     /// First index that readers may see: what a committed log start says, 1 if there is none. The low-water
     /// mark may be higher (a snapshot covers the rest) or lower (something holds the bytes).
     pub fn log_start(&self) -> Index {
-        let start = self.beginning.as_ref().map_or(self.log_starts.committed(), Beginning::log_start);
+        let start = self.beginning.as_deref().map_or(self.log_starts.committed(), Beginning::log_start);
         start.max(Index(1))
     }
 
@@ -177,7 +177,9 @@ impl Replica {
             self.ordered.low_water = None;
             self.log.begin_behind(first.prev());
             self.log_size.begin_at(first);
-            self.damage.let_go(first);
+            if let Some(damage) = self.damage.used() {
+                damage.let_go(first);
+            }
             self.configurations.forget(first.prev(), self.high_water);
         }
     }

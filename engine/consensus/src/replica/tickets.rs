@@ -8,6 +8,7 @@
 use super::{Replica, State};
 use crate::message::Asserting;
 use std::collections::VecDeque;
+use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, Ticket};
 
 /// The state of the disk once `ticket` is durable.
@@ -91,11 +92,6 @@ impl Tickets {
         self.promises.len()
     }
 
-    /// The first ticket that is not reported yet; 0 if all are.
-    pub(super) fn next_reported(&self) -> Ticket {
-        self.pending.front().map_or(Ticket(0), |pending| pending.ticket)
-    }
-
     /// Last index durable here.
     pub(super) fn index(&self) -> Index {
         self.index
@@ -119,6 +115,17 @@ impl Tickets {
         let at = self.pending.partition_point(|pending| pending.last < index);
         let pending = self.pending.get(at);
         pending.map(|p| p.ticket).expect("an entry of the log is durable or has a ticket")
+    }
+
+    /// Prefetches the memory that the next entry touches.
+    pub(super) fn prefetch<P: Prefetch>(&self) {
+        P::ends(&self.pending);
+    }
+
+    /// Gives back memory that it does not use now.
+    pub(super) fn shrink(&mut self) {
+        self.pending.shrink_to_fit();
+        self.promises.shrink_to_fit();
     }
 }
 

@@ -14,6 +14,7 @@
 use crate::codec::{DecodeError, Input};
 use crate::state::index_set::IndexSet;
 use std::collections::VecDeque;
+use tidelog_types::memory::Unused;
 use tidelog_types::{Generation, Index, Monotonic, Ticket};
 
 /// Entries of one generation without their bytes.
@@ -44,6 +45,11 @@ pub(crate) struct Damage {
     repairs: VecDeque<Repair>,
     /// Since when a leader has damage above its mark: it can feed nobody behind it.
     since: Option<Monotonic>,
+}
+
+impl Unused for Damage {
+    const UNUSED: &Damage =
+        &Damage { all: IndexSet::EMPTY, suspect: IndexSet::EMPTY, repairs: VecDeque::new(), since: None };
 }
 
 impl Damage {

@@ -10,6 +10,8 @@ pub(crate) struct IndexSet {
 }
 
 impl IndexSet {
+    pub(crate) const EMPTY: IndexSet = IndexSet { runs: Vec::new() };
+
     pub(crate) fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }

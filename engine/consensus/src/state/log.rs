@@ -10,6 +10,7 @@
 //! does not know which entries are committed: its caller answers for never moving the base above the
 //! high-water mark.
 
+use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, Position};
 
 /// Most runs remembered that lie wholly below the base.
@@ -145,6 +146,16 @@ impl Log {
         self.base = Position::new(base, generation);
         let below = self.runs.partition_point(|run| run.first <= base).saturating_sub(1);
         self.runs.drain(..below.saturating_sub(RUNS_BELOW_MAX));
+    }
+
+    /// Prefetches the memory that the next entry touches.
+    pub(crate) fn prefetch<P: Prefetch>(&self) {
+        self.runs.last().into_iter().for_each(P::part);
+    }
+
+    /// Gives back memory that it does not use now.
+    pub(crate) fn shrink(&mut self) {
+        self.runs.shrink_to_fit();
     }
 }
 

@@ -9,6 +9,7 @@
 
 use crate::codec::{DecodeError, Input, put};
 use std::collections::VecDeque;
+use tidelog_types::memory::Prefetch;
 use tidelog_types::{EntryMeta, Index, RecordKind, ReplicatedMs};
 
 /// Most samples kept; when there are more, every second one goes. With thousands of partitions these are most
@@ -147,11 +148,6 @@ impl LogSize {
         self.last_of_client >= first && self.last_of_client > Index::ZERO
     }
 
-    /// Bytes of all entries that went through it.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.end
-    }
-
     /// Bytes from `first` to the end, or a little more.
     pub(crate) fn bytes_from(&self, first: Index) -> u64 {
         if first > self.last {
@@ -178,6 +174,16 @@ impl LogSize {
             .checked_sub(1)
             .and_then(|at| self.samples.get(at))
             .map_or(Index::ZERO, |sample| sample.index.next())
+    }
+
+    /// Prefetches the memory that the next entry touches.
+    pub(crate) fn prefetch<P: Prefetch>(&self) {
+        P::ends(&self.samples);
+    }
+
+    /// Gives back memory that it does not use now.
+    pub(crate) fn shrink(&mut self) {
+        self.samples.shrink_to_fit();
     }
 }
 

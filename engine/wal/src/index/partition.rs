@@ -344,7 +344,12 @@ impl PartitionLog {
         if index < self.low_water || index > self.last.index || index == Index::ZERO {
             return None;
         }
-        let behind = self.spans.partition_point(|s| s.first <= index);
+        // Most searches are for the newest entries, or for those before all spans.
+        let behind = match (self.spans.front(), self.spans.back()) {
+            (_, Some(newest)) if newest.first <= index => self.spans.len(),
+            (Some(oldest), _) if oldest.first > index => 0,
+            _ => self.spans.partition_point(|s| s.first <= index),
+        };
         if let Some(at) = behind.checked_sub(1)
             && self.spans.get(at).is_some_and(|s| s.last() >= index)
         {

@@ -6,8 +6,10 @@
 
 use crate::index::partition::PartitionLog;
 use std::collections::BTreeMap;
+use tidelog_io::Processor;
 use tidelog_types::PartitionId;
 use tidelog_types::limits::PARTITIONS_MAX;
+use tidelog_types::memory::Prefetch;
 
 /// See the module.
 #[derive(Clone, Debug, Default)]
@@ -36,23 +38,13 @@ impl Partitions {
         }
     }
 
-    /// Reads the parts of a log that an append touches, so that they are in the processor's caches soon. The
-    /// sum means nothing.
-    pub(crate) fn warm(&self, id: PartitionId) -> u64 {
-        let Some(log) = self.get(id) else { return 0 };
-        let span = log.spans.back().map_or(0, |span| span.lsn.0 ^ u64::from(span.held));
-        [
-            log.last.index.0,
-            log.sequenced.0,
-            log.high_water_written.0,
-            log.ticket.0,
-            log.ticket_slot.0,
-            log.footer_span.0,
-            log.runs.len() as u64,
-            span,
-        ]
-        .into_iter()
-        .fold(0, u64::wrapping_add)
+    /// Prefetches the memory that an append touches: at depth 0 the log's own, at depth 1 its newest span.
+    pub(crate) fn prefetch(&self, id: PartitionId, depth: usize) {
+        match (self.get(id), depth) {
+            (Some(log), 0) => Processor::part(log),
+            (Some(log), 1) => log.spans.back().into_iter().for_each(Processor::part),
+            _ => {}
+        }
     }
 
     /// The log of `id`, which begins now if there was none.

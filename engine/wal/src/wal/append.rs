@@ -475,10 +475,16 @@ impl Wal {
         self.core.message_bytes_max()
     }
 
-    /// Reads what an append to `partition` touches, so that it is in the processor's caches
-    /// soon. The sum means nothing.
-    pub fn warm(&self, partition: PartitionId) -> u64 {
-        self.core.partitions.warm(partition)
+    /// Prefetches the memory that an append to `partition` touches. Depth 1 follows the pointers that depth 0 fetches.
+    pub fn prefetch(&self, partition: PartitionId, depth: usize) {
+        self.core.partitions.prefetch(partition, depth);
+    }
+
+    /// Gives back memory that the index of an idle partition does not use.
+    pub fn shrink(&mut self, partition: PartitionId) {
+        if let Some(log) = self.core.partitions.get_mut(partition) {
+            log.spans.shrink_to_fit();
+        }
     }
 
     /// Notes a high-water mark, as far as it lies within the log; it is written as a hint now and then.

@@ -284,7 +284,7 @@ impl Sessions {
             self.forgotten = self.forgotten.max(self.fences.settle(high_water));
         }
         self.time.note(index, stamp);
-        self.time.settle(high_water);
+        self.settle_time(high_water);
         Ok(())
     }
 

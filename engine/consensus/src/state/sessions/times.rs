@@ -4,12 +4,17 @@
 //! entries said, so only what is settled is thinned out: of the entries far enough below the high-water mark,
 //! the newest stays.
 
+use super::Sessions;
 use std::collections::VecDeque;
+use tidelog_types::memory::Prefetch;
 use tidelog_types::{Index, ReplicatedMs};
 
 /// Entries below the high-water mark whose stamps are told apart: a table of the past can be told as far
 /// back, and a snapshot is of what was applied, which may be a little behind what is committed.
 const TOLD_APART: u64 = 1024;
+/// The same for a log that never had a session. No table of its past needs a stamp, and thousands of partitions would
+/// each keep 16 KiB of them, in memory and in every checkpoint.
+const TOLD_APART_UNUSED: u64 = 4;
 
 /// Entries and their stamps, where those rose. Ascending in both.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -60,10 +65,33 @@ impl Times {
 
     /// Everything up to `high_water` stays.
     pub(super) fn settle(&mut self, high_water: Index) {
-        let settled = Index(high_water.0.saturating_sub(TOLD_APART));
+        self.thin_out(high_water, TOLD_APART);
+    }
+
+    fn thin_out(&mut self, high_water: Index, told_apart: u64) {
+        let settled = Index(high_water.0.saturating_sub(told_apart));
         while self.0.get(1).is_some_and(|(at, _)| *at <= settled) {
             self.0.pop_front();
         }
+    }
+}
+
+impl Sessions {
+    /// Thins out the stamps of the log as a whole.
+    pub(super) fn settle_time(&mut self, high_water: Index) {
+        let never_had_one =
+            self.sessions.is_empty() && self.forgotten == Index::ZERO && self.unknown.is_empty();
+        self.time.thin_out(high_water, if never_had_one { TOLD_APART_UNUSED } else { TOLD_APART });
+    }
+
+    /// Prefetches the memory that the next entry touches.
+    pub(crate) fn prefetch<P: Prefetch>(&self) {
+        P::ends(&self.time.0);
+    }
+
+    /// Gives back memory that it does not use now.
+    pub(crate) fn shrink(&mut self) {
+        self.time.0.shrink_to_fit();
     }
 }
 

@@ -209,7 +209,7 @@ impl Checkpoints {
         for (at, &id) in ids.iter().enumerate() {
             if at.is_multiple_of(AHEAD) {
                 let ahead = ids.iter().skip(at).take(AHEAD);
-                std::hint::black_box(ahead.map(|id| core.partitions.warm(*id)).fold(0, u64::wrapping_add));
+                (0..2).for_each(|depth| ahead.clone().for_each(|id| core.partitions.prefetch(*id, depth)));
             }
             if let Some(log) = core.partitions.get(id) {
                 state.clear();

@@ -1,0 +1,72 @@
+//! The memory of a replica, of which a shard may have tens of thousands. Nothing here changes what a replica does.
+
+use super::{Replica, State};
+use crate::config::Settings;
+use crate::membership::{Configuration, Membership};
+use std::sync::Arc;
+use tidelog_types::memory::Prefetch;
+
+/// Most different values of one kind that are shared.
+const SHARED_MAX: usize = 64;
+
+/// Values that many replicas of a shard have in common: see [`Replica::share`].
+#[derive(Debug, Default)]
+pub struct Common {
+    settings: Vec<Arc<Settings>>,
+    configurations: Vec<Arc<Configuration>>,
+}
+
+fn share<T: PartialEq>(own: &mut Arc<T>, known: &mut Vec<Arc<T>>) {
+    if let Some(same) = known.iter().find(|known| *known == own) {
+        *own = Arc::clone(same);
+    } else if known.len() < SHARED_MAX {
+        known.push(Arc::clone(own));
+    }
+}
+
+impl Replica {
+    /// Drops its copies of the settings and of its first configuration, where other replicas have the same.
+    pub fn share(&mut self, common: &mut Common) {
+        let is_in_force = self.membership.is_of(&self.formed);
+        share(&mut self.config, &mut common.settings);
+        share(&mut self.formed, &mut common.configurations);
+        if is_in_force {
+            self.membership = Membership::new(self.member(), Arc::clone(&self.formed));
+        }
+    }
+
+    /// Gives back the memory of queues that have become empty. It is meant for a replica that has been idle for a while.
+    pub fn shrink(&mut self) {
+        self.tickets.shrink();
+        self.log.shrink();
+        self.log_size.shrink();
+        self.sessions.shrink();
+        if let State::Leader(leader) = &mut self.state {
+            leader.uncommitted.shrink_to_fit();
+            leader.samples.shrink_to_fit();
+            leader.progress.iter_mut().for_each(|(_, peer)| peer.shrink());
+        }
+    }
+
+    /// Prefetches the memory that an append touches, `depth` pointers away from the replica: 1 to 3. Each depth reads
+    /// the memory of the one before.
+    pub fn prefetch<P: Prefetch>(&self, depth: usize) {
+        if depth == 1 {
+            P::part(self.membership.peers());
+            self.tickets.prefetch::<P>();
+            self.log.prefetch::<P>();
+            self.log_size.prefetch::<P>();
+            self.sessions.prefetch::<P>();
+        }
+        let State::Leader(leader) = &self.state else { return };
+        match depth {
+            1 => P::part(&**leader),
+            2 => {
+                P::part(leader.progress.as_slice());
+                P::ends(&leader.uncommitted);
+                P::ends(&leader.samples);
+            }
+            _ => leader.progress.iter().for_each(|(_, peer)| peer.prefetch::<P>()),
+        }
+    }
+}

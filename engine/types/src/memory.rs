@@ -1,0 +1,62 @@
+//! Tools for state of which a shard has thousands of copies: parts that take no memory until they are used, and parts
+//! that are fetched into the processor's caches before they are needed.
+
+use core::ops::{Deref, DerefMut};
+use std::collections::VecDeque;
+
+/// A type with a constant that stands for every value of it that was never changed.
+pub trait Unused: Default + 'static {
+    /// The same value as the default one.
+    const UNUSED: &'static Self;
+}
+
+/// A part that few of its owners ever change. It takes one word until it is first borrowed mutably.
+#[derive(Clone, Default)]
+pub struct Rare<T>(Option<Box<T>>);
+
+impl<T> Rare<T> {
+    /// The part, for changes that would leave an unused one as it is.
+    pub fn used(&mut self) -> Option<&mut T> {
+        self.0.as_deref_mut()
+    }
+}
+
+impl<T> From<T> for Rare<T> {
+    fn from(part: T) -> Rare<T> {
+        Rare(Some(Box::new(part)))
+    }
+}
+
+impl<T: Unused> Deref for Rare<T> {
+    type Target = T;
+    fn deref(&self) -> &T {
+        self.0.as_deref().unwrap_or(T::UNUSED)
+    }
+}
+
+impl<T: Unused> DerefMut for Rare<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        self.0.get_or_insert_default()
+    }
+}
+
+impl<T: Unused + core::fmt::Debug> core::fmt::Debug for Rare<T> {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        T::fmt(self, f)
+    }
+}
+
+/// A way to ask the processor for memory that is needed soon. It does not wait, so many cache misses overlap.
+pub trait Prefetch {
+    /// Asks for the bytes of `part`, but not for memory that it points to.
+    fn part<T: ?Sized>(part: &T);
+
+    /// Asks for the first and the last element of a queue. Of an empty one, for the place of the next element.
+    fn ends<T>(queue: &VecDeque<T>) {
+        match queue.front().zip(queue.back()) {
+            Some((first, last)) => [first, last].into_iter().for_each(Self::part),
+            None if queue.capacity() > 0 => Self::part(queue.as_slices().0),
+            None => {}
+        }
+    }
+}
