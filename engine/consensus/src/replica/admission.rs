@@ -315,7 +315,7 @@ mod tests {
     fn a_full_table_has_room_again_when_sessions_expire_and_goes_on_forgetting_them() {
         let (mut replica, noop, mut effects) = leader();
         // So short that it is the same for all.
-        replica.config.session_expiry = Duration::from_secs(60);
+        std::sync::Arc::make_mut(&mut replica.config).session_expiry = Duration::from_secs(60);
         let mut ticket = noop.0;
         let mut open = |replica: &mut Replica, ms: u64, key: u64| {
             let clock = Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
