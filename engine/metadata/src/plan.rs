@@ -15,7 +15,8 @@
 //! A replica on a node that is away stays where it is: the node may come back with all its data. An operator drains
 //! or replaces a node that is gone for good.
 //!
-//! A node whose disk is full keeps its replicas and gets no new ones. A move to it that has begun waits for space.
+//! A node whose disk is full keeps its replicas and gets no new ones. A move to it that has begun waits for space,
+//! unless it holds up a drain that another node could help with.
 
 use crate::map::{Held, Map};
 use crate::order::{Order, Reason};
@@ -51,7 +52,7 @@ pub struct Planned {
 /// A node of the cluster, as the core's leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Site {
-    /// The node is connected, or was a moment ago.
+    /// The node is connected, or was a moment ago, and its disk has not been hanging for long.
     pub is_up: bool,
 }
 
@@ -213,8 +214,15 @@ impl Planner<'_> {
         let map = self.map;
         for (partition, order) in map.orders() {
             let (come, _) = order.moved();
-            let stuck =
-                order.reason != Reason::Cancelled && come.iter().any(|node| !self.open.contains(node));
+            let holds_up_a_drain = || {
+                order.from.voters.iter().any(|node| map.is_drained(*node))
+                    && self.open.iter().any(|node| !map.is_full(*node) && !order.from.has(*node))
+            };
+            let cannot = |node: &NodeId| {
+                !self.open.contains(node)
+                    || map.is_full(*node) && !order.from.has(*node) && holds_up_a_drain()
+            };
+            let stuck = order.reason != Reason::Cancelled && come.iter().any(cannot);
             if stuck && !self.is_full() {
                 self.give(partition, Some(order), order.from.voters.clone(), Reason::Cancelled);
             }

@@ -380,7 +380,10 @@ impl Shard {
             if is_other && now.learners.contains(&node) {
                 lost = self.addresses.newcomer(node);
             }
-            presence.insert(node, (how, away));
+            // A node whose disk hangs takes a replica no better than one that is away.
+            let disk = life.shared.beats.answered(node, core).map(|beat| beat.disk);
+            let hangs = Duration::from_millis(disk.map_or(0, |disk| disk.oldest_ms));
+            presence.insert(node, (how, away.max(hangs)));
         }
         let seen: BTreeMap<NodeId, Presence> =
             presence.iter().map(|(node, (how, _))| (*node, *how)).collect();

@@ -371,3 +371,17 @@ fn a_move_to_a_disk_that_gets_full_waits() {
     report_disk(&mut cluster, 4, true);
     assert_eq!(plan(&cluster.map, &cluster.sites), []);
 }
+
+/// The drain waited for moves to the full disk, though another node had room.
+#[test]
+fn a_move_to_a_full_disk_gives_way_to_a_drain() {
+    let mut cluster = Cluster::new(4, 16, 3);
+    cluster.join(5);
+    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+    let drained = cluster.map.orders().next().unwrap().1.from.voters[0];
+    report_disk(&mut cluster, 5, true);
+    cluster.map.apply(Command::Drain { node: drained, drained: true });
+    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+    let mut of_drained = cluster.map.orders().filter(|(_, order)| order.from.has(drained));
+    assert!(of_drained.all(|(_, order)| !order.to.has(NodeId(5))));
+}

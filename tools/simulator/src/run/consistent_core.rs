@@ -97,6 +97,23 @@ mod tests {
         }
     }
 
+    /// The moves waited for as long as the disk hung, and kept their partitions from moving elsewhere.
+    #[test]
+    fn moves_to_a_disk_that_hangs_are_taken_back() {
+        let mut run = with_an_empty_node(71, 2);
+        run.world.hang_disk(4, std::time::Duration::from_secs(600));
+        run.workload.command_core(&Command::Move {
+            partition: PartitionId(0),
+            from: NodeId(1),
+            to: NodeId(4),
+        });
+        for moves in [true, false] {
+            let limit = run.world.now() + REST_MAX_NS;
+            let is_so = |run: &mut Run| run.leading_map().is_some_and(|map| map.holds(NodeId(4)) == moves);
+            assert!(run.until(limit, is_so).unwrap(), "{:?}", run.leading_map());
+        }
+    }
+
     /// A node that joins the core gets its share of the partitions, and a drained one gives everything away.
     #[test]
     fn partitions_follow_the_nodes() {
