@@ -273,9 +273,18 @@ impl Cluster<'_> {
     /// The nodes of the cluster, as members of the consistent core.
     fn members(&self) -> Result<Nodes, Failure> {
         let core = self.core()?.ok_or_else(|| Failure::failed("the cluster has no consistent core"))?;
-        let view = self.look(core)?.ok_or_else(|| {
-            Failure::failed("no node that answers leads the consistent core").advise("see `tidelog status`")
-        })?;
+        // The leadership may be on its way to another node.
+        let until = clock::now().after(ELECTION);
+        let view = loop {
+            match self.look(core)? {
+                Some(view) => break view,
+                None if clock::now() < until => std::thread::park_timeout(LOOK),
+                None => {
+                    return Err(Failure::failed("no node that answers leads the consistent core")
+                        .advise("see `tidelog status`"));
+                }
+            }
+        };
         Ok(&(&view.voters | &view.outgoing) | &view.learners)
     }
 
@@ -401,6 +410,8 @@ fn each(args: &MemberArgs, wanted: impl Fn(&View, u64) -> Members) -> Result<Exi
 pub(crate) const LOOK: Duration = Duration::from_millis(100);
 /// Time that a leader has to answer before all nodes are asked.
 const LEADER: Duration = Duration::from_millis(500);
+/// Time for which a command waits for a leader of the core.
+const ELECTION: Duration = Duration::from_secs(3);
 /// Time that a single request may take; then the leader is looked for again.
 const REQUEST: Duration = Duration::from_secs(5);
 

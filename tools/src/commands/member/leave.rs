@@ -72,19 +72,10 @@ pub(super) fn leave(cluster: &Cluster<'_>, args: &MemberArgs) -> Result<Exit, Fa
     let (node, until) = (args.node, clock::now().after(args.how.timeout));
     let core = cluster.client.consistent_core();
     let holds = || core.partitions().wait().map(|views| held_by(node, &views)).map_err(Failure::failed);
-    if !cluster.members()?.contains(&node) {
-        return match holds()? {
-            0 => said(
-                &args.how.output,
-                cluster.map_version()?,
-                &format!("node {node} is no member of the cluster: nothing is to be done"),
-            ),
-            held => Err(Failure::failed(format!(
-                "node {node} is no member of the cluster, and still has replicas of {}",
-                count(held as u64, "partition")
-            ))
-            .advise(format!("take them away one by one: `tidelog member remove {node} --partition P`"))),
-        };
+    // After a recovery of the core, a lost node is no member and still holds partitions.
+    if !cluster.members()?.contains(&node) && holds()? == 0 {
+        let text = format!("node {node} is no member of the cluster: nothing is to be done");
+        return said(&args.how.output, cluster.map_version()?, &text);
     }
     if args.how.dry_run {
         let text = match has_no_place(cluster, node)? {

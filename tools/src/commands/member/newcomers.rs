@@ -64,7 +64,9 @@ pub(super) fn add(args: &MemberArgs, address: SocketAddr) -> Result<Exit, Failur
     let left = !members(&nodes).any(|member| member == node);
     for partition in partitions {
         let steps = [format!("node {node} becomes a learner, on the data directory that waits at {address}")];
-        let Some(view) = admit(&cluster, &args.how, partition, (node, address), left, &steps)? else {
+        let Some(view) =
+            admit(&cluster, &args.how, partition, (node, address), Admits::Anybody { left }, &steps)?
+        else {
             continue;
         };
         if core == Some(partition) {
@@ -107,6 +109,10 @@ pub(super) fn replace(args: &NewcomerArgs) -> Result<Exit, Failure> {
         None => cluster.partitions()?.collect(),
     };
     let (mut is_member, mut told) = (false, false);
+    // A recovery of the core has left the lost nodes out of the cluster.
+    let core = cluster.core()?.filter(|_| args.partition.is_none());
+    let is_outside =
+        core.map(|core| cluster.look(core)).transpose()?.flatten().is_some_and(|view| !view.has(node));
     // A partition without a leader holds up no other one.
     loop {
         let mut views = cluster.views(args.partition)?;
@@ -145,7 +151,10 @@ pub(super) fn replace(args: &NewcomerArgs) -> Result<Exit, Failure> {
         return Err(Failure::failed(format!("node {node} is a member of no partition"))
             .advise(format!("`tidelog member add {node} --address ADDRESS` adds a node")));
     }
-    Ok(Exit::Done)
+    match address.or_else(|| cluster.client.nodes().get(&NodeId(node)).copied()) {
+        Some(address) if is_outside => add(args, address),
+        _ => Ok(Exit::Done),
+    }
 }
 
 /// Replaces the node in these partitions, which have it as a member.
@@ -175,7 +184,7 @@ fn replace_in(
             format!("node {node} becomes a voter again"),
         ];
         let steps = if votes { &steps[..] } else { &steps[1..2] };
-        let Some(view) = admit(cluster, &args.how, partition, (node, address), true, steps)? else {
+        let Some(view) = admit(cluster, &args.how, partition, (node, address), Admits::Member, steps)? else {
             continue;
         };
         if core == Some(partition) {
@@ -189,7 +198,7 @@ fn replace_in(
         reach(cluster, &args.how, &[partition], Others::GoOn, |view| {
             // The core may have given the place to another node meanwhile.
             let taken = core.is_some() && !view.voters.contains(&node) && view.voters.len() >= replication;
-            let own = if taken { BTreeSet::new() } else { BTreeSet::from([node]) };
+            let own = if taken || !view.has(node) { BTreeSet::new() } else { BTreeSet::from([node]) };
             Members { voters: &view.voters | &own, learners: &view.learners - &BTreeSet::from([node]) }
         })?;
     }
@@ -237,21 +246,32 @@ fn placed(nodes: &[NodeStatus], node: u64) -> Result<Vec<u64>, Failure> {
     Ok(placed)
 }
 
+/// The nodes that a command admits.
+#[derive(Clone, Copy)]
+enum Admits {
+    /// A member, on another data directory.
+    Member,
+    /// Any node. One that has left all partitions may have another data directory than before.
+    Anybody { left: bool },
+}
+
 /// Asks for the next step until the node is a member on the data directory at its address. None after a dry
-/// run.
+/// run, and if the member that was to be replaced has left meanwhile.
 fn admit(
     cluster: &Cluster<'_>,
     how: &HowArgs,
     partition: u64,
     (node, address): (u64, SocketAddr),
-    replace: bool,
+    admits: Admits,
     steps: &[String],
 ) -> Result<Option<View>, Failure> {
     let until = clock::now().after(how.timeout);
     let mut told = String::new();
+    let replace = !matches!(admits, Admits::Anybody { left: false });
     loop {
         let why = match cluster.look(partition)? {
             None => "no node that answers leads it".to_owned(),
+            Some(view) if matches!(admits, Admits::Member) && !view.has(node) => return Ok(None),
             Some(view) if how.dry_run => {
                 let mut out = Printer::new();
                 match how.output.output {

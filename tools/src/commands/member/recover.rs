@@ -280,14 +280,14 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
                 .advise("start them, and give the command again; or name them with --lost, too"));
         }
     }
-    let (mut out, mut exit) = (Printer::new(), Exit::Done);
-    let mut partitions = Vec::new();
+    let mut out = Printer::new();
+    let (mut partitions, mut others) = (Vec::new(), Vec::new());
     for found in &found {
         match found.outcome {
             Outcome::Recoverable => partitions.push(found.partition),
             Outcome::Works if left_behind(found.partition, &nodes, &lost).is_empty() => {}
             Outcome::Works => partitions.push(found.partition),
-            Outcome::Waits | Outcome::Damaged | Outcome::Gone => exit = Exit::Failed,
+            Outcome::Waits | Outcome::Damaged | Outcome::Gone => others.push(found.partition),
         }
         if found.outcome != Outcome::Works {
             say(&mut out, &args.how.output, found)?;
@@ -300,7 +300,11 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     if !args.how.dry_run {
         go_on(&cluster, args, &lost, &partitions)?;
     }
-    Ok(exit)
+    match super::without(others.into_iter(), &[]) {
+        none if none.is_empty() => Ok(Exit::Done),
+        others => Err(Failure::failed(format!("this command does not recover {others}"))
+            .advise("`tidelog recover plan` says why")),
+    }
 }
 
 /// Has the chosen replicas go on, and gives the other ones that are left their places back.
