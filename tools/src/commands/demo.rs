@@ -44,7 +44,8 @@ pub(crate) struct Args {
     /// Shards of each node
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16))]
     pub(crate) shards: u32,
-    /// Duration of the load, in seconds
+    /// Duration of the load, in seconds; 110 with --tour, whose steps take some more
+    #[arg(default_value_if("tour", "true", "110"))]
     #[arg(long, value_name = "S", default_value_t = 20, value_parser = clap::value_parser!(u64).range(4..=86_400))]
     pub(crate) seconds: u64,
     /// Records offered per second, 2000 by default
@@ -66,9 +67,9 @@ pub(crate) struct Args {
     /// Do not kill the leader half-way
     #[arg(long)]
     pub(crate) no_kill: bool,
-    /// A tour of half a minute: a leader is killed, a node joins, one is drained, and one loses its disk and is replaced. All of it
+    /// A tour of two minutes: a leader is killed, a node joins, one is drained, and one loses its disk and is replaced. All of it
     /// under load, with the commands that an operator would give
-    #[arg(long, conflicts_with_all = ["input", "seconds", "no_kill", "nodes", "shards"])]
+    #[arg(long, conflicts_with_all = ["input", "no_kill", "nodes", "shards"])]
     pub(crate) tour: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,

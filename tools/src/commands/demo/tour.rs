@@ -1,10 +1,10 @@
 //! `tidelog demo --tour`: a cluster whose nodes fail, come and go while it is under load.
 //!
-//! The tour gives the commands that an operator would give, and shows them with their answers. A tail follows one
-//! partition all the time. In the end, the clients' own list is compared with the tail and with every replica.
+//! The tour gives the commands that an operator would give, and shows them with their answers. A tail follows each
+//! partition all the time. In the end, the clients' own list is compared with the tails and with every replica.
 
 use super::drive::{Load, client, read_back};
-use super::ledger::number_of;
+use super::ledger::{Findings, number_of};
 use super::report::{Copy, Outcome};
 use super::{Args, Talk, check};
 use crate::failure::Failure;
@@ -17,14 +17,12 @@ use tidelog_net::client::{From, PartitionView, Tailed};
 use tidelog_net::{Client, RequestQueue, Target};
 use tidelog_types::{NodeId, PartitionId};
 
-/// Time under load between two steps.
-const BETWEEN: Duration = Duration::from_secs(4);
+/// The times under load before, between and after the steps. They share `--seconds`.
+const PAUSES: u32 = 5;
 /// Longest that partitions may take to come to rest.
 const REST_MAX: Duration = Duration::from_secs(60);
 /// Time between two looks.
 const LOOK: Duration = Duration::from_millis(200);
-/// The partition that the tail follows.
-const TAILED: PartitionId = PartitionId(0);
 /// The end of the tail is not known yet.
 const GOES_ON: u64 = u64::MAX;
 
@@ -35,6 +33,7 @@ struct Tour<'a> {
     talk: &'a Talk,
     client: Client,
     contact: String,
+    pause: Duration,
 }
 
 impl Tour<'_> {
@@ -97,28 +96,29 @@ pub(super) fn run(
     let contact: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
     let load = Load::begin(rate, partitions, args.payload as usize, REST_MAX);
     let (bulk, contact) = (client.request_queue(), contact.join(","));
-    let mut tour = Tour { load, bulk, talk, client: client.clone(), contact };
-    let end = AtomicU64::new(GOES_ON);
+    let pause = Duration::from_secs(args.seconds) / PAUSES;
+    let mut tour = Tour { load, bulk, talk, client: client.clone(), contact, pause };
+    let ends: Vec<_> = (0..partitions).map(|partition| (partition, AtomicU64::new(GOES_ON))).collect();
     let (tailed, views) = std::thread::scope(|scope| {
-        let tail = scope.spawn(|| follow(&client, &end));
+        let tails: Vec<_> =
+            ends.iter().map(|(partition, end)| scope.spawn(|| follow(&client, *partition, end))).collect();
         let views = steps(&mut tour, cluster, leaders.get(&0).copied().unwrap_or(1));
         let bulk = std::mem::replace(&mut tour.bulk, client.request_queue());
         tour.load.end(bulk, talk);
         // Also after a failure: nobody waits for a tail without an end.
-        end.store(tour.load.ledger.acked_to(TAILED.get()), Ordering::Release);
-        let tailed = tail.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let mut tailed = Findings::default();
+        for ((partition, end), tail) in ends.iter().zip(tails) {
+            end.store(tour.load.ledger.acked_to(*partition), Ordering::Release);
+            let seen = tail.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            tailed.add(&tour.load.ledger.compare(*partition, seen.into_iter()));
+        }
         views.map(|views| (tailed, views))
     })?;
     let Tour { load, .. } = tour;
     let seconds = load.time().as_secs_f64();
 
     talk.say("\nreading every replica back");
-    let mut copies = vec![Copy {
-        node: 0,
-        source: "tail",
-        findings: load.ledger.compare(TAILED.get(), tailed.into_iter()),
-        sha256: None,
-    }];
+    let mut copies = vec![Copy { node: 0, source: "tail", findings: tailed, sha256: None }];
     for node in cluster.nodes() {
         let held = views.iter().filter(|view| view.members.voters.iter().any(|voter| voter.get() == node));
         copies.push(read_back(&client, node, held.map(|view| view.partition.get()), &load.ledger)?);
@@ -151,7 +151,7 @@ fn steps(
     cluster: &mut LocalCluster,
     leader: u64,
 ) -> Result<Vec<PartitionView>, Failure> {
-    let go_on = |tour: &mut Tour<'_>| tour.load.go_on(BETWEEN, &mut tour.bulk, tour.talk);
+    let go_on = |tour: &mut Tour<'_>| tour.load.go_on(tour.pause, &mut tour.bulk, tour.talk);
     go_on(tour);
 
     tour.say(&format!("1. Node {leader}, the leader of partition 0, is killed. The others go on."));
@@ -186,8 +186,8 @@ fn steps(
 }
 
 /// Follows a partition until the index `end` names, once it does. Returns the indexes, and who made the records.
-fn follow(client: &Client, end: &AtomicU64) -> Vec<(u64, Option<u64>)> {
-    let (mut tail, mut seen) = (client.tail(TAILED, From::First, Target::Leader), Vec::new());
+fn follow(client: &Client, partition: u64, end: &AtomicU64) -> Vec<(u64, Option<u64>)> {
+    let (mut tail, mut seen) = (client.tail(PartitionId(partition), From::First, Target::Leader), Vec::new());
     let mut last = 0;
     // After the end is known, what was acknowledged comes soon, or not at all.
     let mut patience = 100;
