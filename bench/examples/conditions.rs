@@ -1,20 +1,23 @@
 //! Appends under conditions against plain ones, in pairs that take turns: `cargo run --release -p
 //! tidelog-bench --example conditions -- DIR [ROUNDS]`. One line for each kind: the median of records/s with the condition, divided by that of
-//! the plain appends right before.
+//! the plain appends beside it. The two of a pair are measured in short turns: a disk is faster after a pause, so
+//! whichever came first would win.
 
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::{AppendOptions, Engine, Fence, Partition};
 use tidelog_bench::clock::now;
 
-const ROUND: Duration = Duration::from_millis(700);
+/// The length of a turn, and the turns of each of a pair.
+const TURN: Duration = Duration::from_millis(50);
+const TURNS: u32 = 14;
 const PAYLOAD: [u8; 1024] = [7; 1024];
 
 /// One writer, which waits for each record: records/s.
 fn one_writer(orders: &Partition, expect: bool) -> Result<f64, tidelog::RequestError> {
     let (begin, mut count) = (now(), 0);
     let mut end = orders.append(PAYLOAD.to_vec()).wait()?.position;
-    while now().since(begin) < ROUND {
+    while now().since(begin) < TURN {
         let options = if expect { AppendOptions::new().expect(end) } else { AppendOptions::new() };
         end = orders.append_with(options, PAYLOAD.to_vec()).wait()?.position;
         count += 1;
@@ -28,7 +31,7 @@ fn many(engine: &Engine, orders: &Partition, fence: Option<Fence>) -> Result<f64
     options.fence = fence;
     let mut queue = engine.request_queue(256);
     let (begin, mut count, mut done) = (now(), 0, Vec::new());
-    while now().since(begin) < ROUND {
+    while now().since(begin) < TURN {
         while queue.in_flight() < 256 {
             queue.append_with(orders, options, 0, PAYLOAD.to_vec())?;
         }
@@ -44,6 +47,18 @@ fn many(engine: &Engine, orders: &Partition, fence: Option<Fence>) -> Result<f64
     Ok(f64::from(count) / now().since(begin).as_secs_f64())
 }
 
+/// Records/s without the condition and with it.
+fn pair(
+    turn: impl Fn(bool) -> Result<f64, tidelog::RequestError>,
+) -> Result<(f64, f64), tidelog::RequestError> {
+    turn(false)?;
+    let mut means = [0.0; 2];
+    for with in [false, true, true, false].into_iter().cycle().take(2 * TURNS as usize) {
+        means[usize::from(with)] += turn(with)? / f64::from(TURNS);
+    }
+    Ok(means.into())
+}
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut words = std::env::args().skip(1);
     let dir = words.next().ok_or("name a directory on the disk that is to be measured")?;
@@ -54,9 +69,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut expecting = Vec::new();
     let mut fenced = Vec::new();
     for _ in 0..rounds {
-        expecting.push((one_writer(&orders, false)?, one_writer(&orders, true)?));
+        expecting.push(pair(|with| one_writer(&orders, with))?);
         let fence = Fence { resource: 7, token: 3 };
-        fenced.push((many(&engine, &orders, None)?, many(&engine, &orders, Some(fence))?));
+        fenced.push(pair(|with| many(&engine, &orders, with.then_some(fence)))?);
     }
     for (name, mut pairs) in [("expected end, one writer", expecting), ("fence, 256 in flight", fenced)] {
         pairs.sort_by(|a, b| (a.1 / a.0).total_cmp(&(b.1 / b.0)));

@@ -1,33 +1,57 @@
-"""Three nodes on loopback, and a client that appends to them without a pause. Needs no root."""
+"""Some nodes on loopback, and a client that appends to them without a pause. Needs no root."""
 
-import collections, json, os, shutil, signal, socket, subprocess, sys, threading, time
+import collections, contextlib, json, os, shutil, signal, socket, statistics, subprocess, sys, threading, time
 
 BIN = os.environ.get('TIDELOG', 'target/release/tidelog')
 
 
-def free_port():
-    with socket.socket() as s:
-        s.bind(('127.0.0.1', 0))
-        return s.getsockname()[1]
+def free_addresses(count):
+    with contextlib.ExitStack() as held:
+        sockets = [held.enter_context(socket.create_server(('127.0.0.1', 0))) for _ in range(count)]
+        return [f'127.0.0.1:{s.getsockname()[1]}' for s in sockets]
 
 
 class Cluster:
-    def __init__(self, name, partitions=1, extra=''):
+    """`shards`: those of each founder. `address`: that of shard 0 of each node. As a context, it runs."""
+
+    def __init__(self, name, partitions=1, extra='', shards=(1, 1, 1), replication=3):
         self.root = os.environ.get('CHAOS_DIR', '/tmp/tidelog-chaos') + f'/{name}-{os.getpid()}'
         shutil.rmtree(self.root, ignore_errors=True)
         os.makedirs(self.root)
-        self.nodes = (1, 2, 3)
-        ports = [free_port() for _ in self.nodes]
-        self.address = {i: f'127.0.0.1:{p}' for i, p in zip(self.nodes, ports)}
+        self.nodes = tuple(range(1, len(shards) + 1))
+        free = free_addresses(sum(shards))
+        self.addresses = {i: [free.pop() for _ in range(count)] for i, count in zip(self.nodes, shards)}
+        self.address = {i: each[0] for i, each in self.addresses.items()}
         self.all = ','.join(self.address.values())
         self.procs = {}
-        members = ',\n'.join(f'{{ id = {i}, address = "{a}" }}' for i, a in self.address.items())
-        for i in self.nodes:
-            with open(f'{self.root}/n{i}.toml', 'w') as config:
-                config.write(
-                    f'profile = ["laptop", "balanced"]\n[node]\nid = {i}\ndata_dir = "{self.dir(i)}"\n[cluster]\nname = "{name}"\n'
-                    f'nodes = [\n{members}\n]\npartitions = {partitions}\nreplication = 3\n{extra}'
-                )
+        members = ',\n'.join(f'{{ id = {i}, addresses = {json.dumps(each)} }}' for i, each in self.addresses.items())
+        self.common = f'[cluster]\nname = "{name}"\nnodes = [\n{members}\n]\npartitions = {partitions}\nreplication = {replication}\n{extra}'
+        for i, count in zip(self.nodes, shards):
+            self.configure(i, count)
+
+    def __enter__(self):
+        try:
+            self.start_all()
+        except BaseException:
+            self.end()
+            raise
+        return self
+
+    def __exit__(self, *_):
+        self.end()
+
+    def configure(self, i, shards):
+        with open(f'{self.root}/n{i}.toml', 'w') as config:
+            config.write(f'profile = ["laptop", "balanced"]\n[node]\nid = {i}\nshards = {shards}\ndata_dir = "{self.dir(i)}"\n{self.common}')
+
+    def newcomer(self):
+        """Starts one more node, which waits for `member add`."""
+        i = max(self.address) + 1
+        self.address[i] = free_addresses(1)[0]
+        self.common = self.common.replace('nodes = [\n', f'nodes = [\n{{ id = {i}, address = "{self.address[i]}" }},\n')
+        self.configure(i, 1)
+        self.start(i, join=True)
+        return i
 
     def dir(self, i):
         return f'{self.root}/d{i}'
@@ -59,16 +83,22 @@ class Cluster:
     def run(self, *args, **options):
         return subprocess.run([BIN, *args, '--cluster', self.all], capture_output=True, text=True, **options)
 
+    def bench(self, *args):
+        """The report of one round of `tidelog bench append`."""
+        servers = ['--servers', ','.join(str(p.pid) for p in self.procs.values())] if '--rate' not in args else []
+        said = self.run('bench', 'append', *map(str, args), *servers, '--rounds', '1', '--no-device', '--output', 'json')
+        return json.loads(said.stdout or sys.exit(said.stderr))
+
     def leader(self):
         """The leader of partition 0, when all nodes agree."""
         end = time.monotonic() + 30
         while time.monotonic() < end:
             nodes = [json.loads(line) for line in self.run('status', '--output', 'json').stdout.splitlines()]
             known = {p['leader'] for n in nodes for p in n['partitions'] if p['partition'] == 0}
-            if len(known) == 1 and None not in known and sum(n['reachable'] for n in nodes) == 3:
+            if len(known) == 1 and None not in known and sum(n['reachable'] for n in nodes) == len(self.address):
                 return known.pop()
             time.sleep(0.05)
-        sys.exit('the nodes do not agree on a leader')
+        sys.exit(f'the nodes do not agree on a leader: {nodes}')
 
     def end(self):
         for p in self.procs.values():
@@ -140,3 +170,10 @@ class Load:
 
 def percentile(values, part):
     return sorted(values)[min(len(values) - 1, int(part * len(values)))]
+
+
+def medians(reports):
+    """The medians of some reports of `Cluster.bench`, as text."""
+    rate, cpu = (statistics.median(report[field] for report in reports) for field in ('records_per_s', 'cpu_servers_us_per_record'))
+    p99 = statistics.median(report['latency_us']['p99'] for report in reports) / 1000
+    return f'{rate:,.0f} records/s, p99 {p99:.1f} ms, {cpu:.1f} µs of the servers for each'

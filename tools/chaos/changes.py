@@ -1,0 +1,111 @@
+"""The cost of changes of a cluster for the appends that go on meanwhile. Needs no root.
+
+    changes.py replace ROUNDS MEGABYTES     a follower with a log of this size loses its directory and is replaced
+    changes.py join ROUNDS PARTITIONS       a fourth node joins, and is drained again
+    changes.py sizes ROUNDS                 one partition on 1, 3, 5 and 7 nodes
+
+The load is an open loop of 1,000 records/s of 1 KiB. Each change is made twice: once to learn its length, and then under a
+measurement of that length. Times without a change are measured for just as long, before and after it.
+"""
+
+import json, shutil, statistics, sys, time
+from concurrent.futures import ThreadPoolExecutor
+from loopback import Cluster, medians
+
+MODE, ROUNDS = sys.argv[1], int(sys.argv[2])
+WARM_UP = 1
+
+
+def p99(cluster, partitions, seconds):
+    report = cluster.bench('--rate', 1000, '--partitions', partitions, '--seconds', seconds, '--warmup', WARM_UP)
+    if report['errors']:
+        print('appends failed:', report['error_kinds'])
+    return report['latency_us']['p99'] / 1000
+
+
+def beside(cluster, partitions, seconds, change):
+    """The time that the change takes, and the p99 in ms of appends in its first `seconds`."""
+    with ThreadPoolExecutor() as pool:
+        load = pool.submit(p99, cluster, partitions, seconds)
+        time.sleep(WARM_UP)
+        begun = time.monotonic()
+        change()
+        return time.monotonic() - begun, load.result()
+
+
+def compare(cluster, partitions, changes):
+    """`changes`: name -> function. The last one leaves the cluster as it was."""
+    length = {name: beside(cluster, partitions, 25, change)[0] for name, change in changes.items()}
+    ratios = {name: [] for name in changes}
+    before = p99(cluster, partitions, max(length.values()))
+    for _ in range(ROUNDS):
+        for name, change in changes.items():
+            took, meanwhile = beside(cluster, partitions, length[name], change)
+            after = p99(cluster, partitions, length[name])
+            ratios[name].append(2 * meanwhile / (before + after))
+            print(f'{name}: {took:.1f} s; p99 in ms: {before:.1f} before, {meanwhile:.1f} meanwhile, {after:.1f} after', flush=True)
+            before, length[name] = after, took
+    for name, each in ratios.items():
+        print(f'{name}: p99 is {statistics.median(each):.2f} times the usual one at the median')
+
+
+def fill(cluster, partitions, megabytes):
+    cluster.bench('--rate', 20000, '--partitions', partitions, '--seconds', megabytes / 20.48, '--warmup', 0)
+
+
+def replace(megabytes):
+    def change():
+        node = cluster.leader() % 3 + 1
+        cluster.kill(node)
+        # Deleting the files would hold up the disk that all nodes share here.
+        shutil.move(cluster.dir(node), f'{cluster.dir(node)}-{time.time()}')
+        cluster.start(node, join=True)
+        cluster.run('member', 'replace', str(node), check=True)
+
+    with Cluster('changes') as cluster:
+        fill(cluster, 1, megabytes)
+        compare(cluster, 1, {'replace': change})
+
+
+def join(partitions):
+    def replicas():
+        """Each (partition, node), when nothing moves."""
+        while cluster.run('partition', 'list', '--moving', '--output', 'json', check=True).stdout:
+            time.sleep(0.5)
+        listed = map(json.loads, cluster.run('partition', 'list', '--output', 'json', check=True).stdout.splitlines())
+        return {(line['partition'], node) for line in listed for node in line['voters']}
+
+    def begun():
+        return sum(open(f'{cluster.root}/n{i}.log').read().count('has a replica on this node from now on') for i in cluster.procs)
+
+    def change(command, goal):
+        before = begun()
+        cluster.run(*command, check=True)
+        while sum(node == new for _, node in replicas()) != goal:
+            time.sleep(0.5)
+        print(f'  {begun() - before} replicas were copied; the least is {share}')
+
+    with Cluster('changes', partitions) as cluster:
+        fill(cluster, partitions, 50)
+        new, share = cluster.newcomer(), partitions * 3 // 4
+        comes = iter([('member', 'add', str(new), '--address', cluster.address[new])])
+        changes = {
+            'join': lambda: change(next(comes, ('node', 'undrain', str(new))), share),
+            'drain': lambda: change(('node', 'drain', str(new)), 0),
+        }
+        compare(cluster, partitions, changes)
+
+
+def sizes():
+    reports = {}
+    for _ in range(ROUNDS):
+        for size in (1, 3, 5, 7):
+            with Cluster('changes', shards=(1,) * size, replication=size) as cluster:
+                cluster.leader()
+                for writers in (1, 256):
+                    reports.setdefault((size, writers), []).append(cluster.bench('--closed', writers, '--seconds', 1.5, '--warmup', 0.5))
+    for (size, writers), each in reports.items():
+        print(f'{size} nodes, W={writers}: {medians(each)}')
+
+
+{'replace': replace, 'join': join, 'sizes': sizes}[MODE](*map(int, sys.argv[3:]))
