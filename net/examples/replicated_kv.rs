@@ -18,6 +18,7 @@ use std::error::Error;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use store::{FILLING, Kv, measured, set, show};
 use tidelog::config::Config;
@@ -29,6 +30,8 @@ const P: PartitionId = PartitionId(0);
 const NODES: [u64; 3] = [1, 2, 3];
 /// Time after which the nodes have come to rest behind a bulk load.
 const SETTLES: Duration = Duration::from_secs(10);
+/// The usual times of appends are measured for this long, which includes some new segments.
+const USUAL: Duration = Duration::from_secs(20);
 /// Between two looks at a node.
 const LOOK: Duration = Duration::from_millis(20);
 
@@ -136,7 +139,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         if rate == 0 {
             return Ok(f64::NAN);
         }
-        Ok(show(name, &measured(append, rate, |elapsed| elapsed < Duration::from_secs(10))?))
+        Ok(show(name, &measured(append, rate, |elapsed| elapsed < USUAL)?))
     };
     let quiet = measure("no fault")?;
 
@@ -153,21 +156,40 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let began = Instant::now();
     nodes[lost] = start(&dir, id, &addresses, every, true)?;
+    let is_back = AtomicBool::new(false);
     let whole = std::thread::scope(|scope| {
         let back = scope.spawn(|| {
             while !replace(&client, id, addresses[lost], &nodes[leader]) {
                 std::thread::sleep(LOOK);
             }
+            is_back.store(true, Ordering::Relaxed);
             began.elapsed()
         });
+        let sent = scope.spawn(|| {
+            let is_there = |now: PartitionStatus| {
+                now.snapshot > 0
+                    || now.receives_snapshot.is_some_and(|of| of.bytes > 0 && of.received_bytes == of.bytes)
+            };
+            // A short log is sent without a snapshot.
+            while !is_back.load(Ordering::Relaxed) && !nodes[lost].status().is_some_and(is_there) {
+                std::thread::sleep(LOOK);
+            }
+            println!("the state has arrived after {:.1} s", began.elapsed().as_secs_f64());
+        });
         if rate > 0 {
-            let times = measured(append, rate, |_| !back.is_finished())?;
-            let meanwhile = show("while it is replaced", &times);
-            println!(
-                "p99: {:.2} x without a fault, {:.2} x while it is away",
-                meanwhile / quiet,
-                meanwhile / away
-            );
+            let compare = |name: &str, times: &[Duration]| {
+                let meanwhile = show(name, times);
+                println!(
+                    "  p99: {:.2} x without a fault, {:.2} x while it is away",
+                    meanwhile / quiet,
+                    meanwhile / away
+                );
+            };
+            let mut times = measured(append, rate, |_| !sent.is_finished())?;
+            compare("while the snapshot is sent", &times);
+            times.extend(measured(append, rate, |_| !back.is_finished())?);
+            times.sort_unstable();
+            compare("in the whole replacement", &times);
         }
         back.join().map_err(|_| io::Error::other("the thread that replaces the node panicked"))
     })?;

@@ -17,8 +17,10 @@ use tidelog_consensus::Member;
 use tidelog_io::{FileId, IoError, Op, OpenMode, Output};
 use tidelog_types::{Monotonic, PartitionId, Position};
 
-/// Most bytes of a piece. It holds at least one chunk, wherever it begins.
+/// Most bytes of a piece while the log is busy. It holds at least one chunk, wherever it begins.
 const PIECE_BYTES: usize = 2 * CHUNK_BYTES;
+/// While the log is idle, a piece is up to so many times as long.
+const IDLE_PIECES: usize = 8;
 /// Most requests that wait. Further ones are dropped: the peers repeat them.
 const WAITING_MAX: usize = 64;
 /// A file that nobody asked for in this time is closed.
@@ -149,7 +151,8 @@ impl Giving {
             }
             return;
         };
-        match cx.transport.room(wanted.to.node, wanted.partition) {
+        let room = cx.transport.room(wanted.to.node, wanted.partition);
+        match room {
             0 => return, // the peer is away, or asks again
             room if room < 2 * PIECE_BYTES => {
                 self.waiting.push_back(wanted);
@@ -171,7 +174,9 @@ impl Giving {
                 }
                 cx.reads.catch_up.has_read(&cx.shared.load, now, wanted.to.node, PIECE_BYTES);
                 let (file, offset) = (open.file, wanted.at);
-                let op = Op::Read { file, offset, buffer: cx.io.buffers().take(PIECE_BYTES) };
+                let most = if cx.shared.load.is_idle(now) { IDLE_PIECES } else { 1 };
+                let bytes = PIECE_BYTES * most.min(room / (2 * PIECE_BYTES));
+                let op = Op::Read { file, offset, buffer: cx.io.buffers().take(bytes) };
                 self.submit(cx, tokens, op, Doing::Read(wanted));
             }
             Some(open) => {
