@@ -91,7 +91,7 @@ def join(partitions):
         comes = iter([('member', 'add', str(new), '--address', cluster.address[new])])
         changes = {
             'join': lambda: change(next(comes, ('node', 'undrain', str(new))), share),
-            'drain': lambda: change(('node', 'drain', str(new)), 0),
+            'drain': lambda: change(('node', 'drain', str(new), '--timeout', '10min'), 0),
         }
         compare(cluster, partitions, changes)
 

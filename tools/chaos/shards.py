@@ -82,15 +82,16 @@ async def kills():
     count, acked, missing = 10000, {}, 0
     with Cluster('shards', count, shards=(2, 1, 4)) as cluster:
         settle(cluster, 1)
-        numbers = itertools.count()
+        numbers, over = itertools.count(), False
 
         async def write():
             client = Client(map(address, cluster.address.values()))
-            for number in numbers:
+            for number in itertools.takewhile(lambda _: not over, numbers):
                 partition, payload = 1 + number % (count - 1), b'%d' % number
                 outcome, index, _ = await client.append(partition, payload, 30)
                 if outcome == 'acked':
                     acked[partition, payload] = index
+            client.close()
 
         async def more():
             goal = len(acked) + count // 2
@@ -104,16 +105,16 @@ async def kills():
             await asyncio.wait_for(more(), 120)
             cluster.start(node)
             await asyncio.to_thread(cluster.ready, node)
-        for writer in writers:
-            writer.cancel()
+        over = True
+        await asyncio.gather(*writers)
         for node in cluster.nodes:
             conn, left, end = await Conn.open(*address(cluster.address[node])), dict(acked), time.monotonic() + 120
+            # The node that was killed last may still be catching up.
             while left and time.monotonic() < end:
-                for partition in {partition for partition, _ in left}:
-                    answer = await conn.read(partition, 1, level=LOCAL)
-                    for _, index, _, payload, *_ in records(answer[4]) if answer[0] == 'records' else []:
-                        if left.get((partition, payload)) == index:
-                            del left[partition, payload]
+                for (partition, payload), index in list(left.items()):
+                    answer = await conn.read(partition, index, index, 1, LOCAL)
+                    if answer[0] == 'records' and [(record[1], record[3]) for record in records(answer[4])] == [(index, payload)]:
+                        del left[partition, payload]
             missing += len(left)
     print(f'{3 * ROUNDS} nodes killed, {len(acked)} records acknowledged, {missing} missing on some node')
     sys.exit(bool(missing))
