@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake};
 use std::time::Duration;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::formation::{Formed, Hello, Member};
 use tidelog::internal::transport::{Event, Transport};
 use tidelog_io::{BackEnd, IoOptions, Wait, Waker, open_back_end};
 use tidelog_net::client::{Client, ClientError, ClientOptions, ClientRequest, Target};
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_protocol::{InvalidReason, NodeStatus, Reply, Request, RequestError};
-use tidelog_types::{Generation, Incarnation, Index, NodeId, PartitionId, Position, filled};
+use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, filled};
 
 const P: PartitionId = PartitionId(0);
 
@@ -53,6 +53,10 @@ impl Server {
                 payload_bytes_max: 2 << 20,
                 feature_level: 1,
                 heartbeat_ms: 50,
+                formed: Some(Formed {
+                    cluster: ClusterId(7),
+                    members: vec![Member { node: NodeId(1), incarnation: Incarnation(1) }],
+                }),
                 ..Hello::default()
             };
             let address = net.start(io.as_mut(), hello).unwrap().unwrap();

@@ -162,7 +162,8 @@ fn operators_decide_about_zones_and_balance() {
 /// way of the next replica on its node.
 #[test]
 fn a_replica_ends_though_all_members_that_it_knew_left_while_it_was_away() {
-    let mut cluster = Cluster::start(&Shape { nodes: 6, ..Shape::default() });
+    let mut cluster = Cluster::prepare(&Shape { nodes: 6, ..Shape::default() });
+    cluster.start_all();
     cluster.append_all("first\n", &[]);
     lines(&cluster, &["partition", "balance", "off"]);
     let old: Vec<u64> = loads(&cluster).into_keys().collect();

@@ -154,12 +154,13 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
 /// `member replace` waited for a leader of every partition before it did anything.
 #[test]
 fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
-    let mut cluster = Cluster::start(&Shape {
+    let mut cluster = Cluster::prepare(&Shape {
         nodes: 5,
         partitions: 8,
         extra: "replication = 2\n[wal]\n",
         ..Shape::default()
     });
+    cluster.start_all();
     let members =
         wait_for("leaders", || Some(command(&cluster, &["member", "list"])).filter(|said| said.code == 0))
             .json();
