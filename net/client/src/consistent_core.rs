@@ -186,7 +186,8 @@ impl ConsistentCore {
             }
             earlier = Some(error);
         }
-        Err(earlier.unwrap_or_else(unknown))
+        let why = "the consistent core has not answered, and may still carry the command out. Check with `tidelog status` that a majority of its voters runs and has disk space. The command can be given again";
+        Err(ClientError::Unknown { why: why.into() })
     }
 
     /// A command that is sent once. None: it was carried out, and another node leads since, which does not know what came

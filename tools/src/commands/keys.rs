@@ -307,7 +307,7 @@ fn changed(
         Outcome::Unknown => Failure::failed(format!(
             "no answer came from the consistent core: the key {key:?} may or may not have been changed"
         ))
-        .advise(format!("look with tidelog core get {key}")),
+        .advise(format!("see with `tidelog status` whether a majority of the core's voters runs and has disk space. Until then the change may still be made; afterwards look with tidelog core get {key}")),
         _ => Failure::failed(error),
     });
     let version = match done? {

@@ -141,7 +141,10 @@ impl ClientCore {
         (link.knows_routes, link.is_formed) = (hello.knows_routes, hello.cluster.is_some());
         link.in_flight_max = usize::try_from(hello.in_flight_max).unwrap_or(usize::MAX).max(1);
         let address = link.address;
-        self.sites.entry(address).or_default().worked();
+        // The waits between connections to a node without a cluster go on growing.
+        if hello.cluster.is_some() {
+            self.sites.entry(address).or_default().worked();
+        }
         self.note(address, format!("answers as node {}", hello.node));
         self.heard(address);
         self.nodes.insert(hello.node, address);

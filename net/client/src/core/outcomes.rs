@@ -270,7 +270,9 @@ impl ClientCore {
             let Some(asked) = self.requests.get_mut(request) else { continue };
             let sent = matches!(asked.place, Place::Sent(_));
             self.routes.entry(asked.route).or_default().not_there(address, &self.addresses);
-            if sent && asked.is_plain_append() {
+            // An answer with routes may have broken the connection: the next redirects ask again.
+            let asks_for_routes = asked.question && matches!(asked.request, Request::Routes { .. });
+            if asks_for_routes || sent && asked.is_plain_append() {
                 self.give_up(request, &why);
             } else {
                 asked.busy = None;

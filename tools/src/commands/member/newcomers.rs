@@ -117,6 +117,10 @@ pub(super) fn replace(args: &NewcomerArgs) -> Result<Exit, Failure> {
     loop {
         let mut views = cluster.views(args.partition)?;
         views.retain(|view| left.remove(&view.partition) && view.has(node));
+        let missing = without(left.iter().copied(), &[]);
+        if !left.is_empty() && !std::mem::replace(&mut told, true) {
+            let _ = writeln!(std::io::stderr(), "waiting: no node that answers leads {missing}");
+        }
         if !views.is_empty() {
             is_member = true;
             replace_in(&cluster, args, *address, views)?;
@@ -125,7 +129,6 @@ pub(super) fn replace(args: &NewcomerArgs) -> Result<Exit, Failure> {
         if left.is_empty() {
             break;
         }
-        let missing = without(left.iter().copied(), &[]);
         let rest = if is_member && !args.how.dry_run {
             format!("; node {node} is replaced in all others")
         } else {
@@ -141,9 +144,6 @@ pub(super) fn replace(args: &NewcomerArgs) -> Result<Exit, Failure> {
         let why = format!("no node that answers leads {missing}{rest}");
         if clock::now() >= until {
             return Err(Failure::failed(why).advise("give the command again when it has a leader"));
-        }
-        if !std::mem::replace(&mut told, true) {
-            let _ = writeln!(std::io::stderr(), "waiting: {why}");
         }
         std::thread::park_timeout(LOOK);
     }
@@ -271,7 +271,11 @@ fn admit(
     loop {
         let why = match cluster.look(partition)? {
             None => "no node that answers leads it".to_owned(),
-            Some(view) if matches!(admits, Admits::Member) && !view.has(node) => return Ok(None),
+            Some(view) if matches!(admits, Admits::Member) && !view.has(node) => {
+                let _ =
+                    writeln!(std::io::stderr(), "partition {partition}: node {node} has left it meanwhile");
+                return Ok(None);
+            }
             Some(view) if how.dry_run => {
                 let mut out = Printer::new();
                 match how.output.output {
