@@ -38,14 +38,14 @@ pub(super) struct Tickets {
 
 impl Tickets {
     /// After a recovery: all that was found is durable. `issued`: the step that began the replica, if it is
-    /// on its way to the disk; otherwise 0.
+    /// on its way to the disk; otherwise 0. The promise of an earlier replica may then be on its way, too.
     pub(super) fn new(last: Index, generation: Generation, issued: Ticket) -> Tickets {
         let begins = (issued > Ticket(0)).then_some(Pending { ticket: issued, last, generation });
         Tickets {
             issued,
             reported: Ticket(0),
             index: last,
-            generation,
+            generation: if begins.is_some() { Generation::ZERO } else { generation },
             pending: begins.into_iter().collect(),
             promises: VecDeque::new(),
             newest: generation,
@@ -157,6 +157,17 @@ mod tests {
     use proptest::prelude::*;
 
     const G: Generation = Generation(1);
+
+    /// A replica left and a new one began while the disk hung. It told a generation that only the memory had.
+    #[test]
+    fn a_promise_taken_over_from_an_earlier_replica_is_durable_with_the_first_step() {
+        let mut tickets = Tickets::new(Index::ZERO, Generation(8), Ticket(5));
+        assert_eq!(tickets.generation(), Generation::ZERO);
+        tickets.report(Ticket(4));
+        assert_eq!(tickets.generation(), Generation::ZERO);
+        tickets.report(Ticket(5));
+        assert_eq!(tickets.generation(), Generation(8));
+    }
 
     #[test]
     fn a_completion_does_not_credit_what_was_cut_since() {
