@@ -125,6 +125,11 @@ impl Founding {
         Ok(Founding { founders, placement, core })
     }
 
+    /// Whether a partition is the consistent core.
+    pub(crate) fn is_core(&self, partition: PartitionId) -> bool {
+        self.core.as_ref().is_some_and(|(core, _)| *core == partition)
+    }
+
     /// The nodes of the cluster at its formation.
     pub(crate) fn founders(&self) -> &[NodeId] {
         &self.founders

@@ -10,7 +10,8 @@
 //! Each makes the moves of its own leaderships. Counts over partitions with different voters would differ
 //! from node to node, and leaderships could go to and fro for ever. The same holds for partitions that are in one
 //! shard on this node and in several on another one. So partitions are counted together if each of their voters has
-//! all of them in one shard.
+//! all of them in one shard. The consistent core is not counted: it carries little load, and a node that leads only the
+//! core would be idle beside one that leads two partitions.
 //!
 //! **Moves.** A partition's replica that is to go to another node gets no leadership: it would only have to hand it over
 //! again.
@@ -163,7 +164,7 @@ impl Spread {
     ) -> Vec<Move> {
         let mut groups: BTreeMap<(&[NodeId], u64), Group> = BTreeMap::new();
         let mut steps: BTreeMap<&[NodeId], u64> = BTreeMap::new();
-        for (id, partition) in life.replicas.partitions.iter() {
+        for (id, partition) in life.replicas.partitions.iter().filter(|(id, _)| !life.founding.is_core(*id)) {
             let replica = partition.replica();
             let voters = replica.voters();
             let step = *steps.entry(voters).or_insert_with(|| step(voters));
