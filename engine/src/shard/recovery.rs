@@ -91,8 +91,13 @@ impl Replay for Recovering {
     fn joined(&mut self, partition: PartitionId, added: Position) {
         self.of(partition).begin(added);
     }
-    fn left(&mut self, partition: PartitionId) {
-        self.of(partition).remove();
+    fn left(&mut self, partition: PartitionId, added: Position) {
+        let restored = self.of(partition);
+        // An opening may have dropped the record that gave the replica this number.
+        if added > restored.added() {
+            restored.begin(added);
+        }
+        restored.remove();
     }
     fn base(&mut self, partition: PartitionId, start: Position, keeps: bool, base: Option<&[u8]>) {
         self.of(partition).base(start, keeps, base);
@@ -239,4 +244,18 @@ pub(crate) fn describe(report: &RecoveryReport) -> String {
         out.push_str(&format!("; {finding}"));
     }
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With an older number, a late message to the replica that has left would begin it again, with an empty log.
+    #[test]
+    fn a_replica_that_left_keeps_its_number_without_the_record_of_its_beginning() {
+        let (partition, added) = (PartitionId(3), Position::new(Index(378), Generation(8)));
+        let mut recovering = Recovering::new([partition].into_iter());
+        recovering.left(partition, added);
+        assert_eq!(recovering.take(partition).unwrap().added(), added);
+    }
 }

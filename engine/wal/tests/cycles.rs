@@ -5,6 +5,7 @@ mod common;
 use common::{NODE, Naming, Rig, seeds, tiny, whole};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, DiskFaults, Moment, Random, Rate};
+use tidelog_types::{Generation, Index, PartitionId, Position};
 use tidelog_wal::{OpenError, Options};
 
 const MOMENTS: [Moment; 3] = [Moment::Before, Moment::Inside, Moment::After];
@@ -61,6 +62,22 @@ fn a_replica_that_joined_and_began_behind_a_base_is_still_that_replica() {
     rig.drain();
     rig.join(0, (5, 1)).unwrap();
     rig.begin(0, 9, false, &[7; 50]).unwrap();
+    rig.drain();
+    for opening in 1..4 {
+        rig.world.crash(NODE);
+        rig.open().unwrap();
+        assert_eq!(rig.part(0).added, (5, 1), "opening {opening}");
+    }
+}
+
+/// An opening wrote again that a replica had left, and not that it had joined.
+#[test]
+fn a_replica_that_joined_and_left_is_still_that_replica() {
+    let mut rig = Rig::new(1, whole());
+    rig.open().unwrap();
+    rig.promise(0, 1, 0).unwrap();
+    rig.join(0, (5, 1)).unwrap();
+    rig.wal().append_left(PartitionId(0), Position::new(Index(5), Generation(1))).unwrap();
     rig.drain();
     for opening in 1..4 {
         rig.world.crash(NODE);

@@ -177,9 +177,11 @@ impl Opening<'_, '_> {
         // A base begins the log anew, but the replica stays the one that had joined.
         let resets = last_of(&batches, &[RecordKind::Joined, RecordKind::Left, RecordKind::Base]);
         let members = last_of(&batches, &[RecordKind::Joined, RecordKind::Left]);
+        // The log goes on saying which replica it was that has left.
+        let joins = last_of(&batches, &[RecordKind::Joined]);
         let is_past = |batch: usize, record: usize, partition: PartitionId| {
             resets.get(&partition).is_some_and(|reset| (batch, record) < *reset)
-                && members.get(&partition) != Some(&(batch, record))
+                && [&members, &joins].iter().all(|kept| kept.get(&partition) != Some(&(batch, record)))
         };
         // Entries are forgotten from where the window begins to say something about them, and noted again.
         let mut before = Vec::new();

@@ -268,7 +268,7 @@ impl State {
             }
             RecordKind::Left => {
                 log.clear(&mut self.files);
-                replay.left(record.partition);
+                replay.left(record.partition, record.position());
             }
             RecordKind::Base => {
                 if record.index <= log.high_water {

@@ -31,8 +31,10 @@ pub trait Replay {
         let _ = added;
         self.cut(partition, Position::ZERO);
     }
-    /// The partition does not have the replica any more: everything is gone, but for the promise.
-    fn left(&mut self, partition: PartitionId) {
+    /// The partition does not have the replica any more that the entry `added` had added: everything is gone, but for
+    /// the promise.
+    fn left(&mut self, partition: PartitionId, added: Position) {
+        let _ = added;
         self.cut(partition, Position::ZERO);
     }
     /// The log begins behind the entry `start`. `keeps`: it has that entry, and what lies behind it stays;
