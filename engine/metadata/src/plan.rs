@@ -7,7 +7,7 @@
 //! 2. replicas on nodes that are drained or leave;
 //! 3. partitions with fewer replicas than they are to have;
 //! 4. partitions with two replicas in one zone, though another zone has room;
-//! 5. nodes whose loads differ by more than one replica.
+//! 5. nodes whose loads differ by more than one replica. This waits for a drain, which changes the loads anyway.
 //!
 //! Each step lowers one of these counts and raises none that stands above it, so planning comes to an end. Among
 //! equals, the order of preference on the ring of virtual nodes decides ([`tidelog_cluster::Ring`]).
@@ -64,7 +64,9 @@ pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>) -> Vec<Planned> {
     planner.end_learners();
     if !map.is_frozen() {
         planner.separate();
-        planner.level();
+        if !planner.drains {
+            planner.level();
+        }
     }
     planner.planned
 }
@@ -79,6 +81,8 @@ struct Planner<'a> {
     loads: BTreeMap<NodeId, usize>,
     /// Changes in which each node takes part.
     busy: BTreeMap<NodeId, usize>,
+    /// A drained node has replicas that wait for their turn to move.
+    drains: bool,
     planned: Vec<Planned>,
 }
 
@@ -105,7 +109,7 @@ impl Planner<'_> {
             come.into_iter().chain(go).for_each(|node| *busy.entry(node).or_default() += 1);
         }
         let ring = Ring::new(open.iter().copied());
-        Planner { map, open, ring, voters, loads, busy, planned: Vec::new() }
+        Planner { map, open, ring, voters, loads, busy, drains: false, planned: Vec::new() }
     }
 
     fn is_full(&self) -> bool {
@@ -256,6 +260,7 @@ impl Planner<'_> {
                 None => continue,
             };
             if from.is_some_and(|from| !self.has_time(from)) {
+                self.drains = true;
                 continue;
             }
             // An operator may have given it more replicas than it is to have.

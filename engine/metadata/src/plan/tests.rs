@@ -115,6 +115,16 @@ fn a_drained_node_gives_everything_away_and_gets_it_back() {
     assert!(cluster.spread() <= 1);
 }
 
+/// The three others were levelled again and again during the drain: 934 replicas moved where 750 had to.
+#[test]
+fn a_drain_moves_only_the_replicas_of_its_node() {
+    let mut cluster = Cluster::new(3, 400, 3);
+    cluster.join(4);
+    cluster.settle();
+    cluster.map.apply(Command::Drain { node: NodeId(4), drained: true });
+    assert_eq!(cluster.settle(), 300);
+}
+
 #[test]
 fn a_drained_node_of_three_keeps_what_nobody_else_can_hold() {
     let mut cluster = Cluster::new(3, 8, 3);
