@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidelog_consensus::{Free, Message, Outgoing};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Index, Monotonic, NodeId};
-use tidelog_wal::Run;
+use tidelog_wal::{Run, Wal};
 
 /// A partition that has a majority commits its entries within this time.
 const COMMITS_WITHIN: Duration = Duration::from_millis(100);
@@ -74,7 +74,9 @@ impl LocalReplica {
                                     *reads_at = Some(reads.catch_up.next_at(peer));
                                 } else if let Some(read) = reads.start(ReadFor::Peer { partition: id, peer })
                                 {
-                                    wal.read(*io, read, id, first, last, bytes);
+                                    let paced = !urgent && reads.catch_up.is_paced(load, now);
+                                    let begin = if paced { Wal::read_paced } else { Wal::read };
+                                    begin(wal, *io, read, id, first, last, bytes);
                                     fetches.insert(peer, Fetch::Reading);
                                 }
                                 None

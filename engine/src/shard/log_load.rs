@@ -68,11 +68,16 @@ impl CatchUp {
 
     /// How much of `bytes` may be read for a peer now; nothing: later, at [`Self::next_at`].
     pub(crate) fn may_read(&self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) -> usize {
-        match self.rate == 0 || load.is_idle(now) {
-            true => bytes,
-            false if now < self.next_at(peer) => 0,
-            false => bytes.min(PIECE_BYTES),
+        match self.is_paced(load, now) {
+            false => bytes,
+            true if now < self.next_at(peer) => 0,
+            true => bytes.min(PIECE_BYTES),
         }
+    }
+
+    /// Whether the rate is limited now.
+    pub(crate) fn is_paced(&self, load: &LogLoad, now: Monotonic) -> bool {
+        self.rate > 0 && !load.is_idle(now)
     }
 
     /// When the next read for a peer may begin on a busy log.

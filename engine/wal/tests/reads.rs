@@ -5,7 +5,7 @@ mod common;
 use common::{Rig, tiny};
 use tidelog_io::{Io, Wait};
 use tidelog_types::{Index, PartitionId};
-use tidelog_wal::{Options, ReadError, Wal};
+use tidelog_wal::{Options, ReadError, ReadId, Wal};
 
 fn cached(wal: &Wal, partition: u64, first: u64, last: u64, bytes_max: usize) -> Option<tidelog_wal::Run> {
     wal.cached(PartitionId(partition), Index(first), Index(last), bytes_max)
@@ -107,6 +107,23 @@ fn a_cut_that_races_a_read_wins() {
 /// once, not once for each partition.
 #[test]
 fn entries_of_many_partitions_are_read_together() {
+    for begin in [Wal::read, Wal::read_paced] {
+        let times = amplification(48, begin);
+        assert!(times < 4, "{times} bytes were read for each one");
+    }
+}
+
+/// A partition of 250 KB moved to another node, and 48 MB were read for it.
+#[test]
+fn a_partition_that_moves_does_not_read_the_entries_of_all_others() {
+    let (whole, paced) = (amplification(1, Wal::read), amplification(1, Wal::read_paced));
+    assert!(paced <= 8 && whole > 24, "{paced} and {whole} bytes were read for each one");
+}
+
+type Begin = fn(&mut Wal, &mut dyn Io, ReadId, PartitionId, Index, Index, usize);
+
+/// Bytes read from the disk for each byte that so many of 48 partitions want.
+fn amplification(readers: u64, begin: Begin) -> u64 {
     const PARTITIONS: u64 = 48;
     const ENTRIES: u64 = 100;
     let mut rig = Rig::new(
@@ -123,13 +140,23 @@ fn entries_of_many_partitions_are_read_together() {
         }
         rig.drain();
     }
-    let mut next = vec![1; PARTITIONS as usize];
+    let mut next = vec![1; readers as usize];
     let mut from_disk = 0;
     while next.iter().any(|next| *next <= ENTRIES) {
-        let behind = (0..PARTITIONS).filter(|partition| next[*partition as usize] <= ENTRIES);
-        let reads: Vec<_> = behind
-            .map(|partition| {
-                (partition, rig.start_read(partition, next[partition as usize], ENTRIES, 1 << 20))
+        let behind = (0..readers).filter(|partition| next[*partition as usize] <= ENTRIES);
+        let reads: Vec<u64> = behind
+            .inspect(|&partition| {
+                let (first, last) = (Index(next[partition as usize]), Index(ENTRIES));
+                let wal = rig.wal.as_mut().unwrap();
+                begin(
+                    wal,
+                    rig.io.as_mut().unwrap(),
+                    ReadId(partition),
+                    PartitionId(partition),
+                    first,
+                    last,
+                    1 << 20,
+                );
             })
             .collect();
         rig.tick(); // what is in memory is there at once
@@ -137,16 +164,15 @@ fn entries_of_many_partitions_are_read_together() {
             rig.poll(Wait::Forever);
             rig.tick();
         }
-        for (partition, read) in reads {
-            let run = rig.reads.remove(&read).unwrap().unwrap();
+        for partition in reads {
+            let run = rig.reads.remove(&partition).unwrap().unwrap();
             rig.check_run(partition, &run);
             next[partition as usize] = run.last.0 + 1;
             from_disk += run.read_bytes as u64;
         }
     }
-    let written = PARTITIONS * ENTRIES * 1000;
-    assert!(from_disk < 4 * written, "{from_disk} bytes were read of {written}");
     assert!(rig.check_all());
+    from_disk / (readers * ENTRIES * 1000)
 }
 
 #[test]

@@ -2,19 +2,25 @@
 //!
 //! A node that comes back needs the same part of the log for each of its partitions, and their entries lie side by side.
 //! Without this, that part would be read once for each partition.
+//!
+//! Partitions that move to another node are read a few at a time. Whole extents would then be read for a few entries each.
 
 use crate::wal::read::job::ReadJob;
 use bytes::Bytes;
 use core::time::Duration;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Lsn, Monotonic};
+use tidelog_types::{Lsn, Monotonic, PartitionId};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 /// So many extents fit at least.
 const EXTENTS_MIN: usize = 4;
 /// Extents that nobody needs for so long make room for recent batches.
 const KEPT_FOR: Duration = Duration::from_secs(2);
+/// An operation of the disk costs as much as so many bytes more.
+const OPERATION_BYTES: usize = 16 << 10;
+/// So many of the last reads show how many partitions are being read.
+const RECENT_MAX: usize = 64;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -26,6 +32,8 @@ pub(crate) struct Extents {
     used: Monotonic,
     /// Positions and lengths of those that are being read.
     reading: Vec<(Lsn, usize)>,
+    /// The partitions of the last paced reads.
+    recent: VecDeque<PartitionId>,
 }
 
 /// The memory that an extent takes: the pool gives buffers of such sizes.
@@ -41,6 +49,22 @@ impl Extents {
     /// Bytes of memory.
     pub(crate) const fn held(&self) -> usize {
         self.held
+    }
+
+    /// Reduces a paced read to its first span, if all partitions that are being read get their entries more cheaply that way.
+    pub(crate) fn spare(&mut self, job: &mut ReadJob) {
+        if !job.paced {
+            return;
+        }
+        if self.recent.len() >= RECENT_MAX {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(job.partition);
+        let readers = || self.recent.iter().collect::<BTreeSet<_>>().len();
+        // Its spans are all that the partition has in `bytes_max` of the log.
+        if job.is_sparse() && readers() * job.cost_by_spans(OPERATION_BYTES) < job.bytes_max {
+            job.keep_first_span();
+        }
     }
 
     /// Whether what a read brings is to be kept for other partitions: most of it is theirs. Such reads are of equal blocks of the

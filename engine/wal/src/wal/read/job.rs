@@ -69,6 +69,8 @@ pub(crate) struct ReadJob {
     pub(crate) extent_bytes: usize,
     /// What is read is kept for other partitions.
     pub(crate) shared: bool,
+    /// Its caller may read only so many bytes in a second.
+    pub(crate) paced: bool,
     spans: Vec<LookupSpan>,
 }
 
@@ -94,6 +96,7 @@ impl ReadJob {
             extent: Lsn(0),
             extent_bytes: 0,
             shared: false,
+            paced: false,
             spans: Vec::new(),
         }
     }
@@ -160,14 +163,25 @@ impl ReadJob {
         let begins = self.range().0.0 / block * block;
         let (from, to) = (begins.max(self.base.0), (begins + block).min(end.0 / PAGE * PAGE));
         let fit = self.spans.iter().take_while(|span| span.lsn.0 >= from && span.end().0 <= to).count();
-        self.spans.truncate(fit.max(1));
         if fit > 0 {
+            self.spans.truncate(fit);
             (self.extent, self.extent_bytes) = (Lsn(from), (to - from) as usize); // less than a block
         } else {
-            let bytes = self.range().1.0.saturating_sub(self.extent.0);
-            self.extent_bytes = bytes.next_multiple_of(PAGE) as usize; // of one span
+            self.keep_first_span();
         }
         fit > 0
+    }
+
+    /// Makes it read only the pages of its first span.
+    pub(crate) fn keep_first_span(&mut self) {
+        self.spans.truncate(1);
+        let bytes = self.range().1.0.saturating_sub(self.extent.0);
+        self.extent_bytes = bytes.next_multiple_of(PAGE) as usize; // of one span
+    }
+
+    /// The cost in bytes of reading each span by itself, if an operation counts for `operation_bytes`.
+    pub(crate) fn cost_by_spans(&self, operation_bytes: usize) -> usize {
+        self.spans.iter().map(|span| span.bytes as usize + operation_bytes).sum()
     }
 
     /// Its part in an extent; none if it does not begin there.

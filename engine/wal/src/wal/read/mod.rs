@@ -1,5 +1,6 @@
 //! Reading entries back, from recent batches in memory or from the disk.
 
+mod calls;
 mod extents;
 pub(crate) mod job;
 pub(crate) mod reader;

@@ -73,7 +73,7 @@ impl Reader {
     }
 
     /// Reads in flight, and those that wait.
-    fn under_way(&self) -> usize {
+    pub(super) fn under_way(&self) -> usize {
         self.in_flight + self.waiting.len()
     }
 
@@ -102,7 +102,7 @@ impl Reader {
     }
 
     /// See [`Wal::cached`].
-    fn cached(
+    pub(super) fn cached(
         &self,
         core: &LogCore,
         partition: PartitionId,
@@ -147,43 +147,7 @@ impl Reader {
 }
 
 impl Wal {
-    /// Records `first ..= last` from memory as far as `bytes_max` goes, at least one; none if the first is
-    /// not in the tail cache or not in a submitted batch.
-    pub fn cached(&self, partition: PartitionId, first: Index, last: Index, bytes_max: usize) -> Option<Run> {
-        self.reader.cached(&self.core, partition, first, last, bytes_max)
-    }
-
-    /// Reads records `first ..= last` as far as `bytes_max` goes, at least one, from memory or from the disk.
-    /// The result comes as an event of a later `complete` or `tick`; it may end before `last`. It is the
-    /// log's state when the result was made: a cut between that and the event does not take it back.
-    pub fn read(
-        &mut self,
-        io: &mut dyn Io,
-        read: ReadId,
-        partition: PartitionId,
-        first: Index,
-        last: Index,
-        bytes_max: usize,
-    ) {
-        self.core.clock = io.clock();
-        let log_last = self.last(partition);
-        if self.core.fenced {
-            return self.tell(read, Err(ReadError::Closed));
-        }
-        let last = last.min(self.sequenced(partition));
-        if first == Index::ZERO || first > last {
-            return self.tell(read, Err(ReadError::NotHere { first, last: log_last }));
-        }
-        if let Some(run) = self.cached(partition, first, last, bytes_max) {
-            return self.tell(read, Ok(run));
-        }
-        if self.reader.under_way() >= READS_MAX {
-            return self.tell(read, Err(ReadError::Busy));
-        }
-        self.start_read(io, ReadJob::new(read, partition, first, last, bytes_max));
-    }
-
-    fn tell(&mut self, read: ReadId, result: Result<Run, ReadError>) {
+    pub(super) fn tell(&mut self, read: ReadId, result: Result<Run, ReadError>) {
         self.core.events.push(WalEvent::Read { read, result });
     }
 
@@ -385,6 +349,7 @@ impl Wal {
             let extents = &mut self.reader.extents;
             let end =
                 self.core.files.holding(job.base).map_or(job.base, |(_, end)| end.min(self.core.durable));
+            extents.spare(&mut job);
             let shared = extents.shares(&mut job, end);
             match extents.find(&job, self.core.clock.now) {
                 Some((part, bytes)) => {

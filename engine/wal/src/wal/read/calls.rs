@@ -1,0 +1,68 @@
+//! The calls by which the owner of a log reads entries.
+
+use crate::error::ReadError;
+use crate::event::{ReadId, Run};
+use crate::wal::Wal;
+use crate::wal::read::job::{READS_MAX, ReadJob};
+use tidelog_io::Io;
+use tidelog_types::{Index, PartitionId};
+
+impl Wal {
+    /// Records `first ..= last` from memory as far as `bytes_max` goes, at least one; none if the first is
+    /// not in the tail cache or not in a submitted batch.
+    pub fn cached(&self, partition: PartitionId, first: Index, last: Index, bytes_max: usize) -> Option<Run> {
+        self.reader.cached(&self.core, partition, first, last, bytes_max)
+    }
+
+    /// Reads records `first ..= last` as far as `bytes_max` goes, at least one, from memory or from the disk.
+    /// The result comes as an event of a later `complete` or `tick`; it may end before `last`. It is the
+    /// log's state when the result was made: a cut between that and the event does not take it back.
+    pub fn read(
+        &mut self,
+        io: &mut dyn Io,
+        read: ReadId,
+        partition: PartitionId,
+        first: Index,
+        last: Index,
+        bytes_max: usize,
+    ) {
+        self.accept_read(io, ReadJob::new(read, partition, first, last, bytes_max));
+    }
+
+    /// [`Self::read`] for a caller whose rate is bounded by [`Run::read_bytes`]. Entries that lie far apart are read one
+    /// by one, unless many partitions are being read.
+    pub fn read_paced(
+        &mut self,
+        io: &mut dyn Io,
+        read: ReadId,
+        partition: PartitionId,
+        first: Index,
+        last: Index,
+        bytes_max: usize,
+    ) {
+        let mut job = ReadJob::new(read, partition, first, last, bytes_max);
+        job.paced = true;
+        self.accept_read(io, job);
+    }
+
+    fn accept_read(&mut self, io: &mut dyn Io, mut job: ReadJob) {
+        let ReadJob { read, partition, first, last, bytes_max, .. } = job;
+        self.core.clock = io.clock();
+        let log_last = self.last(partition);
+        if self.core.fenced {
+            return self.tell(read, Err(ReadError::Closed));
+        }
+        let last = last.min(self.sequenced(partition));
+        if first == Index::ZERO || first > last {
+            return self.tell(read, Err(ReadError::NotHere { first, last: log_last }));
+        }
+        if let Some(run) = self.cached(partition, first, last, bytes_max) {
+            return self.tell(read, Ok(run));
+        }
+        if self.reader.under_way() >= READS_MAX {
+            return self.tell(read, Err(ReadError::Busy));
+        }
+        (job.last, job.wanted) = (last, last);
+        self.start_read(io, job);
+    }
+}
