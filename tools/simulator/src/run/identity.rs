@@ -28,7 +28,7 @@ const WIPED_NS: (u64, u64) = (SECOND / 10, 3 * SECOND);
 const FORMATION_OPERATIONS: u64 = 40;
 
 /// A machine whose disk is not its node's own.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) enum Impostor {
     /// Emptied: it can come to nothing.
     Wiped(DiskImage),
@@ -204,7 +204,7 @@ impl Run {
 
     /// What a machine with another disk did in its turn.
     pub(super) fn check_impostor(&mut self, id: u64) -> Verdict {
-        let Some(impostor) = self.impostors.get(&id).cloned() else { return Ok(()) };
+        let Some(impostor) = self.impostors.get(&id) else { return Ok(()) };
         let Some(node) = self.cluster.nodes.get_mut(&id) else { return Ok(()) };
         let sent = node.take_sent();
         node.take_applied();
