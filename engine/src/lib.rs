@@ -63,7 +63,7 @@ pub use tidelog_config as config;
 pub use tidelog_consensus::Role;
 pub use tidelog_protocol::tail::{From, TailError, Tailed};
 pub use tidelog_protocol::{
-    Appended, BusyReason, FollowerStatus, InvalidReason, Level, NoToken, NodeStatus, Outcome,
+    Appended, BoundStatus, BusyReason, FollowerStatus, InvalidReason, Level, NoToken, NodeStatus, Outcome,
     PartitionStatus, Read, Record, RequestError, ScrubStatus, SessionScope, SnapshotProgress, Token,
     TransferReason, UnavailableReason,
 };

@@ -29,6 +29,24 @@ pub fn connections_max(config: &Config) -> usize {
     limits.client_connections + limits.unspoken_connections + REFUSED_CONNECTIONS_MAX + peers
 }
 
+/// How full a queue is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Queue {
+    /// Its name in the status, which ends with the unit.
+    pub name: &'static str,
+    /// How much it holds.
+    pub used: usize,
+    /// How much it takes; none if that follows from other bounds.
+    pub limit: Option<usize>,
+}
+
+impl Queue {
+    /// A queue with a limit of its own.
+    pub const fn new(name: &'static str, used: usize, limit: usize) -> Queue {
+        Queue { name, used, limit: Some(limit) }
+    }
+}
+
 /// A message between two nodes about a partition, without its address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PeerBody {
@@ -269,6 +287,10 @@ pub trait Transport {
     fn respond(&mut self, client: ClientRef, response: Response);
     /// End of the turn: everything queued leaves, gathered into one send a connection.
     fn flush(&mut self, io: &mut dyn Io);
+    /// Its queues, for the status.
+    fn queues(&self) -> Vec<Queue> {
+        Vec::new()
+    }
 }
 
 /// The transport of a single node without a network.

@@ -19,10 +19,22 @@ use tidelog_types::limits::APPEND_BYTES_MAX;
 const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
 
 /// A message, behind the names of its replicas if it has any.
-type Slots = (Option<[u8; SLOT_BYTES]>, [u8; SLOT_BYTES]);
+#[derive(Debug)]
+struct Slots {
+    both: [[u8; SLOT_BYTES]; 2],
+    has_names: bool,
+}
 
-fn bytes_of(slots: Slots) -> impl Iterator<Item = u8> {
-    slots.0.into_iter().flatten().chain(slots.1)
+impl Slots {
+    fn of(message: &PeerMessage) -> Slots {
+        let names = encode_ends(message.partition, message.ends);
+        let both = [names.unwrap_or([0; SLOT_BYTES]), encode_message(message.partition, &message.message)];
+        Slots { both, has_names: names.is_some() }
+    }
+
+    fn bytes(&self) -> &[u8] {
+        if self.has_names { self.both.as_flattened() } else { &self.both[1] }
+    }
 }
 
 /// Something small that is queued.
@@ -35,7 +47,7 @@ enum Urgent {
 #[derive(Debug)]
 struct BulkFrame {
     kind: FrameKind,
-    meta: Vec<u8>,
+    meta: Slots,
     records: Vec<Bytes>,
     bytes: usize,
 }
@@ -81,10 +93,7 @@ impl Lanes {
 
     /// Queues a message; false if its lane is full.
     pub(crate) fn push(&mut self, message: PeerMessage) -> bool {
-        let slots: Slots = (
-            encode_ends(message.partition, message.ends),
-            encode_message(message.partition, &message.message),
-        );
+        let slots = Slots::of(&message);
         let records: usize = message.records.iter().map(Bytes::len).sum();
         assert!(records <= APPEND_BYTES_MAX, "an append message of {records} bytes is over the limit");
         if records == 0 {
@@ -94,8 +103,7 @@ impl Lanes {
             }
             return room;
         }
-        let meta: Vec<u8> = bytes_of(slots).collect();
-        let bytes = HEADER_BYTES + meta.len() + records;
+        let bytes = HEADER_BYTES + slots.bytes().len() + records;
         // A single message larger than the budget may still go when nothing else is queued.
         let room = self.bulk.len() < self.messages_max
             && (self.bulk_bytes == 0 || self.bulk_bytes + bytes <= self.bytes_max);
@@ -105,7 +113,7 @@ impl Lanes {
                 PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command => FrameKind::Fetched,
                 PeerBody::Raft(_) => FrameKind::Append,
             };
-            self.bulk.push_back(BulkFrame { kind, meta, records: message.records, bytes });
+            self.bulk.push_back(BulkFrame { kind, meta: slots, records: message.records, bytes });
         }
         room
     }
@@ -119,6 +127,11 @@ impl Lanes {
     /// Beats that are queued. Whoever sends bounds them.
     pub(crate) fn beats(&self) -> usize {
         self.beats
+    }
+
+    /// Bytes of bulk data that are queued or being sent.
+    pub(crate) fn bulk_bytes(&self) -> usize {
+        self.bulk_bytes
     }
 
     /// Bytes of bulk data that may still be queued.
@@ -142,7 +155,7 @@ impl Lanes {
                 && let Some(Urgent::Message(slots)) =
                     self.urgent.pop_front_if(|next| matches!(next, Urgent::Message(_)))
             {
-                meta.extend(bytes_of(slots));
+                meta.extend_from_slice(slots.bytes());
                 count += 1;
             }
             if count > 0 {
@@ -155,6 +168,7 @@ impl Lanes {
             }
         }
         let urgent = gather.bytes();
+        gather.reserve(self.bulk.len().min(SEND_PIECES_MAX / 2), HEADER_BYTES + SLOT_BYTES);
         while let Some(frame) = self.bulk.front() {
             let first = gather.bytes() == urgent;
             let fits = gather.bytes() + frame.bytes <= SEND_BYTES_MAX
@@ -162,7 +176,7 @@ impl Lanes {
             if !first && !fits {
                 break;
             }
-            gather.frame_with(frame.kind, fields, &frame.meta, &frame.records);
+            gather.frame_with(frame.kind, fields, frame.meta.bytes(), &frame.records);
             self.sending += frame.bytes;
             self.bulk.pop_front();
         }

@@ -93,6 +93,23 @@ pub struct NodeStatus {
     /// Results of scrubbing for each shard, since its log was opened.
     #[serde(default)]
     pub scrub: Vec<ScrubStatus>,
+    /// How full the node's queues are. Only the piece of a status that begins with partition 0 has them.
+    #[serde(default)]
+    pub bounds: Vec<BoundStatus>,
+}
+
+/// One bounded queue, in the shard in which it is fullest.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BoundStatus {
+    /// Its name in `docs/limits.md`, which ends with the unit.
+    pub name: String,
+    /// The shard.
+    pub shard: u32,
+    /// How much it holds now.
+    pub used: u64,
+    /// How much it takes, in one shard.
+    pub limit: u64,
 }
 
 /// Results of scrubbing one shard's log.

@@ -38,12 +38,15 @@ use catch_up::Bases;
 pub(crate) use context::{Context, Origin, Shared};
 use log_writes::{Source, Write};
 pub(crate) use members::has_another_directory;
+pub(crate) use parked::PARKED_MAX;
 use parked::Parked;
 use repair::Repairs;
 use replicate::Fetch;
 use retention::Done;
+pub(crate) use serve::READS_WAITING_MAX;
 use snapshots::Fetchers;
 pub(crate) use snapshots::Heard;
+pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
 
 use crate::handle::marks::{Leadership, Marks, SharedMarks};
 use crate::keep::Keep;

@@ -14,7 +14,7 @@ use tidelog_types::memory::Unused;
 use tidelog_types::{Index, Monotonic, filled};
 
 /// Most reads of a partition that wait for an entry or for the state machine.
-const PARKED_MAX: usize = 16 << 10;
+pub(crate) const PARKED_MAX: usize = 16 << 10;
 /// So many questions that have no answer yet are asked again with each change ...
 const ASKED_AT_ONCE: u32 = 64;
 /// ... and for each further one, none is asked again for so long: about ten times what one costs. Otherwise thousands of them

@@ -17,7 +17,7 @@ use tidelog_types::{Index, Position, filled};
 use tidelog_wal::Run;
 
 /// Most linearizable reads waiting for their round in one partition.
-const READS_WAITING_MAX: usize = 4096;
+pub(crate) const READS_WAITING_MAX: usize = 4096;
 
 impl LocalReplica {
     /// A read, or one that goes on after it has waited.

@@ -11,7 +11,7 @@ use tidelog_consensus::NoTransfer;
 use tidelog_types::{Generation, Monotonic, NodeId};
 
 /// Most requests that wait for one transfer.
-const WAITING_MAX: usize = 64;
+pub(crate) const WAITING_MAX: usize = 64;
 
 /// A transfer whose outcome is not known yet.
 #[derive(Debug)]

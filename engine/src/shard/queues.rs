@@ -1,24 +1,77 @@
-//! The lengths of the shard's queues that are bounded by count. `docs/limits.md` has their bounds.
+//! How full the shard's queues are. `docs/limits.md` says what happens at each bound.
 
 use super::Shard;
-use crate::replica::LocalReplica;
+use super::reads::{READS_MAX, WAITING_MAX};
+use super::siblings::Siblings;
+use crate::replica::{LocalReplica, PARKED_MAX, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
+use crate::request::BoundStatus;
+use crate::snapshot::PIECES_WAITING_MAX;
+use crate::transport::Queue;
+use tidelog_types::filled;
 
 impl Shard {
-    /// Each queue by its name, and its length. Of queues that each partition has, the longest. For checkers.
-    pub fn queues(&self) -> Vec<(&'static str, usize)> {
-        let Some(life) = &self.life else { return Vec::new() };
-        let longest = |length: fn(&LocalReplica) -> usize| {
-            life.replicas.partitions.iter().map(|(_, replica)| length(replica)).max().unwrap_or(0)
+    /// The queues whose bounds do not depend on the configuration. Of queues that each partition has, the longest.
+    pub fn queues(&self) -> impl Iterator<Item = Queue> {
+        self.life.iter().flat_map(|life| {
+            let lengths = [
+                LocalReplica::held,
+                LocalReplica::rounds,
+                LocalReplica::parked,
+                LocalReplica::asked_transfers,
+            ];
+            let mut longest = [0; 4];
+            for (_, replica) in life.replicas.partitions.iter() {
+                longest.iter_mut().zip(lengths).for_each(|(most, length)| *most = length(replica).max(*most));
+            }
+            let [held, rounds, parked, transfers] = longest;
+            [
+                Queue { name: "peer_messages", used: life.replicas.messages.len(), limit: None },
+                Queue { name: "held_answers", used: held, limit: None },
+                Queue::new("disk_reads", life.reads.in_flight(), READS_MAX),
+                Queue::new("queued_reads", life.reads.waiting(), WAITING_MAX),
+                Queue::new("unconfirmed_reads", rounds, READS_WAITING_MAX),
+                Queue::new("parked_reads", parked, PARKED_MAX),
+                Queue::new("snapshot_requests", life.snapshots.asked_pieces(), PIECES_WAITING_MAX),
+                Queue::new("transfer_requests", transfers, TRANSFERS_WAITING_MAX),
+            ]
+        })
+    }
+
+    /// All queues of the shard and of its transport that have a limit of their own.
+    pub(super) fn bounds(&self) -> Vec<BoundStatus> {
+        let options = &self.options;
+        let mut queues = self.transport.queues();
+        queues.push(Queue::new("inbox_requests", self.inbox.len(), options.inbox_max));
+        queues.extend(self.siblings.as_ref().map(Siblings::queue));
+        if let Some(life) = &self.life {
+            let leaders = life.replicas.partitions.iter().map(|(_, p)| p.replica()).filter(|r| r.is_leader());
+            let uncommitted = leaders.map(|r| r.marks().last.get() - r.marks().high_water.get()).max();
+            let count = |entries: u64| usize::try_from(entries).unwrap_or(usize::MAX);
+            queues.extend([
+                Queue::new("peer_bytes", life.replicas.arrivals.bytes(), options.peer_bytes_max),
+                Queue::new("cache_bytes", life.wal.stats().cache_bytes, options.cache_bytes_max),
+                Queue::new(
+                    "uncommitted_entries",
+                    uncommitted.map_or(0, count),
+                    count(options.uncommitted_entries_max),
+                ),
+            ]);
+        }
+        let status = |Queue { name, used, limit }| {
+            let (name, shard) = (name.to_owned(), options.shard.get());
+            Some(filled!(BoundStatus { name, shard, used: used as u64, limit: limit? as u64 }))
         };
-        vec![
-            ("messages of peers", life.replicas.messages.len()),
-            ("reads from disk", life.reads.in_flight()),
-            ("reads that wait for their turn", life.reads.waiting()),
-            ("requests for pieces of snapshots", life.snapshots.asked_pieces()),
-            ("answers that wait for the disk", longest(LocalReplica::held)),
-            ("reads that wait for a leadership check", longest(LocalReplica::rounds)),
-            ("reads that wait for entries", longest(LocalReplica::parked)),
-            ("requests that wait for a transfer", longest(LocalReplica::asked_transfers)),
-        ]
+        queues.into_iter().chain(self.queues()).filter_map(status).collect()
+    }
+}
+
+/// Adds the bounds of another shard to those of the node: the fullest shard stands for all.
+pub(super) fn add_bounds(all: &mut Vec<BoundStatus>, part: Vec<BoundStatus>) {
+    for bound in part {
+        match all.iter_mut().find(|known| known.name == bound.name) {
+            Some(known) if known.used < bound.used => *known = bound,
+            Some(_) => {}
+            None => all.push(bound),
+        }
     }
 }

@@ -14,7 +14,7 @@ use tidelog_types::{Index, NodeId, PartitionId};
 use tidelog_wal::ReadId;
 
 /// Most disk reads in flight.
-const READS_MAX: usize = 64;
+pub(super) const READS_MAX: usize = 64;
 /// Of these, most for clients: peers and state machines always find room.
 const CLIENT_READS_MAX: usize = 32;
 /// Most bytes that clients' disk reads in flight may bring, a single one aside.
@@ -24,7 +24,7 @@ pub(crate) const TURN_BYTES_MAX: usize = 1 << 20;
 /// Most clients' reads that are looked at in one turn.
 pub(crate) const TURN_READS_MAX: usize = 1024;
 /// Most clients' reads in line.
-const WAITING_MAX: usize = 16 << 10;
+pub(super) const WAITING_MAX: usize = 16 << 10;
 
 /// Of these, most for peers whose log is damaged.
 const REPAIR_READS_MAX: usize = 2;

@@ -12,6 +12,7 @@ use crate::node::board::Board;
 use crate::node::router;
 use crate::replica::Origin;
 use crate::request::{NodeStatus, Reply, Request, RequestError, Response, UnavailableReason};
+use crate::transport::Queue;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -74,6 +75,11 @@ struct Gathering {
 }
 
 impl Siblings {
+    /// The requests that other shards have not answered.
+    pub(super) fn queue(&self) -> Queue {
+        Queue::new("hop_requests", self.asked.len(), ASKED_MAX)
+    }
+
     pub(super) fn new(board: Arc<Board>, waker: tidelog_io::Waker) -> Siblings {
         Siblings {
             board,
@@ -277,6 +283,7 @@ fn add_status(all: &mut NodeStatus, part: NodeStatus) {
     if all.disk_trouble.is_empty() {
         all.disk_trouble = part.disk_trouble;
     }
+    super::queues::add_bounds(&mut all.bounds, part.bounds);
     all.scrub.extend(part.scrub);
     all.scrub.sort_by_key(|scrub| scrub.shard);
 }

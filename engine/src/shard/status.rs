@@ -106,6 +106,7 @@ impl Shard {
             disk_needed_bytes: Need::of(&self.options).bytes(),
             disk_log_bytes: self.log_bytes(),
             disk_trouble: self.space_trouble().unwrap_or_default(),
+            bounds: if first == PartitionId(0) { self.bounds() } else { Vec::new() },
             scrub: self.life.iter().map(|life| scrub(self.options.shard, life.wal.scrubbed())).collect(),
         })
     }

@@ -22,7 +22,7 @@ const PIECE_BYTES: usize = 2 * CHUNK_BYTES;
 /// While the log is idle, a piece is up to so many times as long.
 const IDLE_PIECES: usize = 8;
 /// Most requests that wait. Further ones are dropped: the peers repeat them.
-const WAITING_MAX: usize = 64;
+pub(crate) const WAITING_MAX: usize = 64;
 /// A file that nobody asked for in this time is closed.
 const CLOSE_AFTER: Duration = Duration::from_secs(2);
 /// Time between two looks at a channel that is full of other data.

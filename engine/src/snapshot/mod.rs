@@ -31,5 +31,6 @@ mod take;
 pub(crate) mod tests;
 
 pub(crate) use driver::{Beginning, Snapshots};
+pub(crate) use give::WAITING_MAX as PIECES_WAITING_MAX;
 pub(crate) use job::Begun;
 pub(crate) use restore::{Restore, Restored, Restores};

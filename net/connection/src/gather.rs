@@ -42,6 +42,12 @@ impl Gather {
         &mut self.small
     }
 
+    /// Makes room for so many more frames, each with a head of `head_bytes` and a payload in one piece.
+    pub fn reserve(&mut self, frames: usize, head_bytes: usize) {
+        self.small.reserve(frames * head_bytes);
+        self.pieces.reserve(frames);
+    }
+
     /// Adds a frame without payload.
     pub fn frame(&mut self, kind: FrameKind, fields: [u64; 5], meta: &[u8]) {
         put_frame(&mut self.small, kind, fields, meta);

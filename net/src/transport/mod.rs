@@ -28,7 +28,7 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::formation::{Hello, HelloRefused};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
-    Beat, ClientRef, Event, NotFound, PeerMessage, PeerShard, REFUSED_CONNECTIONS_MAX, Transport,
+    Beat, ClientRef, Event, NotFound, PeerMessage, PeerShard, Queue, REFUSED_CONNECTIONS_MAX, Transport,
 };
 use tidelog_connection::{Inbound, Key, NetOp, Pipe, Slab, of_token};
 use tidelog_io::{Completion, ConnId, Foreground, Io, IoErrorKind, ListenerId, Op, Output};
@@ -401,6 +401,21 @@ impl Transport for NetTransport {
             self.hello = Some(hello);
             self.judge_again(io, true);
         }
+    }
+
+    fn queues(&self) -> Vec<Queue> {
+        let limits = &self.options.limits;
+        let unsent = self.conns.iter().filter_map(|(_, conn)| match &conn.role {
+            Role::Peer(channel) => Some(channel.lanes.bulk_bytes()),
+            _ => None,
+        });
+        vec![
+            Queue::new("client_connections", self.clients, limits.client_connections_max),
+            Queue::new("unspoken_connections", self.fresh_count, limits.fresh_connections_max),
+            Queue::new("client_bytes", self.budget.bytes(), limits.client_bytes_max),
+            Queue::new("peer_shards", self.peers.len(), nodes::PEERS_MAX),
+            Queue::new("unsent_peer_bytes", unsent.max().unwrap_or(0), limits.peer_bytes_max),
+        ]
     }
 
     fn note_durable(&mut self, epoch: u64, batch: u64) {

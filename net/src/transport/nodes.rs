@@ -14,7 +14,7 @@ use tidelog_io::{Io, IoError, Op, Output};
 use tidelog_types::{Incarnation, NodeId, PartitionId, ShardId};
 
 /// Most shards of other nodes that a shard knows.
-const PEERS_MAX: usize = 4 * NODES_MAX;
+pub(super) const PEERS_MAX: usize = 4 * NODES_MAX;
 /// Most searches at the same time.
 const SEEKS_MAX: usize = 16;
 

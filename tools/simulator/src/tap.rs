@@ -11,7 +11,9 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::formation::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::Response;
-use tidelog::internal::transport::{Beat, ClientRef, Event, PeerBody, PeerMessage, PeerShard, Transport};
+use tidelog::internal::transport::{
+    Beat, ClientRef, Event, PeerBody, PeerMessage, PeerShard, Queue, Transport,
+};
 use tidelog_consensus::{Asserting, Free, Message};
 use tidelog_io::{BufferPool, Completion, ConnId, FileId, Io, Op, Token, TokenClass, Wait, Waker};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
@@ -224,6 +226,9 @@ impl Transport for TapTransport {
     }
     fn introduce(&mut self, io: &mut dyn Io, hello: Hello) {
         self.inner.introduce(io, hello);
+    }
+    fn queues(&self) -> Vec<Queue> {
+        self.inner.queues()
     }
     fn note_durable(&mut self, epoch: u64, batch: u64) {
         self.inner.note_durable(epoch, batch);

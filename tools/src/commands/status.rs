@@ -20,6 +20,7 @@ use tidelog_types::{PartitionId, filled};
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog status --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   tidelog status --cluster 127.0.0.1:7101 --output json
+  tidelog status --cluster 127.0.0.1:7101 --bounds
 
 One address is enough: the other nodes of the cluster are found through it. Exit code 1 if a node could not be reached.";
 
@@ -34,6 +35,9 @@ const LOOK: Duration = Duration::from_millis(20);
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
+    /// Show how full each queue of a node is, instead of its partitions. The JSON output always has both
+    #[arg(long)]
+    bounds: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
@@ -136,6 +140,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     for line in &lines {
         match args.output.output {
             Output::Json => out.object(line)?,
+            Output::Text if args.bounds && line.reachable => print_bounds(&mut out, &line.status)?,
             Output::Text => print(&mut out, line)?,
         }
     }
@@ -244,6 +249,18 @@ fn clocks_apart(lines: &[Line]) -> Option<String> {
             ahead.2, behind.2
         )
     })
+}
+
+fn print_bounds(out: &mut Printer, status: &NodeStatus) -> std::io::Result<()> {
+    out.line(format!("node {} at {}:", status.node, status.address))?;
+    if status.bounds.is_empty() {
+        return out.line("  its build does not report queues");
+    }
+    out.line(format!("  {:<22} {:>12} {:>12}  fullest shard", "queue", "used", "limit"))?;
+    for bound in &status.bounds {
+        out.line(format!("  {:<22} {:>12} {:>12}  {}", bound.name, bound.used, bound.limit, bound.shard))?;
+    }
+    Ok(())
 }
 
 fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {

@@ -44,6 +44,32 @@ fn a_node_needs_the_addresses_of_all_its_shards() {
 
 /// Each node in turn, whatever it leads.
 #[test]
+fn the_status_shows_each_queue_in_its_fullest_shard() {
+    let cluster = start();
+    let (partition, address) = (PARTITION.to_string(), cluster.address(3).to_string());
+    let load = Load::start(&cluster, "load", &["--partition", &partition, "--in-flight", "4"]);
+    load.wait_acked(2000);
+    cluster.wait_high_water(3, PARTITION, last_acked(&load.finish()));
+    let bounds =
+        |node| cluster.status(node).expect("it answers")["bounds"].as_array().cloned().expect("a list");
+    let named = |node, name: &str| bounds(node).into_iter().find(|bound| bound["name"] == name).expect(name);
+    assert_eq!(named(3, "cache_bytes")["shard"], 1, "the shard with the load");
+    assert_eq!(named(2, "peer_shards")["used"], 2 + 4);
+    let limit = |node| named(node, "client_connections")["limit"].as_u64().expect("a number");
+    assert_eq!(limit(3), limit(2) / 4, "a shard has its share");
+
+    let table = tidelog(&["status", "--bounds", "--cluster", &address]);
+    for bound in bounds(3) {
+        let name = bound["name"].as_str().expect("a text");
+        assert!(table.stdout.contains(name), "{name} in {table:?}");
+        assert!(
+            include_str!("../../../docs/limits.md").contains(&format!("| `{name}` |")),
+            "{name} is explained"
+        );
+    }
+}
+
+#[test]
 fn nodes_with_different_numbers_of_shards_are_killed_under_load() {
     let mut cluster = start();
     let (partition, patient) = (PARTITION.to_string(), ["--in-flight", "64", "--timeout", "20s"]);

@@ -100,14 +100,14 @@ pub(crate) struct Checkers {
 /// The longest that queues of a node may be, by `docs/limits.md`. Tickets in flight times members of a partition are
 /// the most answers that wait for the disk: of each kind the newest counts.
 const QUEUES: [(&str, usize); 8] = [
-    ("messages of peers", 0),
-    ("reads from disk", 64),
-    ("reads that wait for their turn", 16_384),
-    ("requests for pieces of snapshots", 64),
-    ("answers that wait for the disk", 256),
-    ("reads that wait for a leadership check", 4_096),
-    ("reads that wait for entries", 16_384),
-    ("requests that wait for a transfer", 64),
+    ("peer_messages", 0),
+    ("disk_reads", 64),
+    ("queued_reads", 16_384),
+    ("snapshot_requests", 64),
+    ("held_answers", 256),
+    ("unconfirmed_reads", 4_096),
+    ("parked_reads", 16_384),
+    ("transfer_requests", 64),
 ];
 
 impl Checkers {
@@ -455,7 +455,8 @@ impl Checkers {
         ensure(26, process.hurried <= HURRIED_MAX, || {
             format!("node {} wanted its next turn at once {HURRIED_MAX} times in a row", node.id)
         })?;
-        for (queue, length) in process.shards().flat_map(Shard::queues) {
+        for (queue, length) in process.shards().flat_map(Shard::queues).map(|queue| (queue.name, queue.used))
+        {
             let bound = QUEUES.iter().find(|(name, _)| *name == queue).map(|(_, bound)| *bound);
             ensure(17, bound.is_some_and(|bound| length <= bound), || {
                 format!("node {}: {length} {queue}, where there may be {bound:?}", node.id)
