@@ -319,6 +319,19 @@ impl Shard {
         life.shared.barred.get_or_insert(Barred::Older { by });
     }
 
+    /// The configurations of these partitions have changed. If they and the core still say all that is known of
+    /// newcomers, and no more, the other partitions need no look.
+    pub(super) fn follow_newcomers_of(&mut self, io: &mut dyn Io, changed: &[PartitionId]) {
+        let ids = changed.iter().copied().chain(self.options.core_partition());
+        let book =
+            self.addresses.followed(ids.filter_map(|id| self.replica(id)).map(Replica::configurations));
+        let known =
+            if self.siblings.is_some() { self.newcomers.known_here.as_ref() } else { Some(&self.addresses) };
+        if known != Some(&book) {
+            self.follow_newcomers(io);
+        }
+    }
+
     /// The configuration of some partition has changed: newcomers may have come, moved or gone.
     pub(super) fn follow_newcomers(&mut self, io: &mut dyn Io) {
         let Some(life) = &self.life else { return };

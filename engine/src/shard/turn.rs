@@ -375,7 +375,7 @@ impl Shard {
     pub(super) fn finish(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let now = self.clock.now;
         self.sealing = None;
-        let mut members_changed = false;
+        let mut reconfigured = Vec::new();
         if let Some((replicas, mut cx)) =
             split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
         {
@@ -429,7 +429,7 @@ impl Shard {
                     self.core.note(now, id);
                 }
                 if p.has_other_members() {
-                    members_changed = true;
+                    reconfigured.push(id);
                     self.core.note(now, id);
                 }
                 p.rely_on(&cx.shared.beats, now);
@@ -465,8 +465,8 @@ impl Shard {
                 "what a step of one replica asks for is done before the next one's"
             );
         }
-        if members_changed {
-            self.follow_newcomers(io);
+        if !reconfigured.is_empty() {
+            self.follow_newcomers_of(io, &reconfigured);
         }
         if let Some(life) = &mut self.life {
             self.transport.note_durable(life.wal.epoch(), life.wal.reported_batch());

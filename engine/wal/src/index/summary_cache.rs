@@ -10,6 +10,8 @@ use crate::index::span::LookupSpan;
 
 /// Most bytes kept.
 const CACHE_BYTES_MAX: usize = 4 << 20;
+/// Most pairs of a piece and a partition whose spans are kept decoded.
+const DECODED_MAX: usize = 16;
 
 /// Spans of a whole segment, as reading it gave them.
 pub(crate) type SegmentSpans = FixedMap<PartitionId, Vec<LookupSpan>>;
@@ -38,6 +40,8 @@ pub(crate) struct SummaryCache {
     /// The one used last at the end.
     kept: VecDeque<(Lsn, Block)>,
     bytes: usize,
+    /// The spans that a piece has of a partition; those used last at the end.
+    decoded: VecDeque<((Lsn, PartitionId), Vec<LookupSpan>)>,
 }
 
 impl SummaryCache {
@@ -47,6 +51,22 @@ impl SummaryCache {
         let block = found.1.clone();
         self.kept.push_back(found);
         Some(block)
+    }
+
+    /// The spans that a piece has of a partition. A partition whose entries lie far apart asks once for each entry, and
+    /// `decode` goes through the spans of all partitions.
+    pub(crate) fn spans(
+        &mut self,
+        of: (Lsn, PartitionId),
+        decode: impl FnOnce() -> Vec<LookupSpan>,
+    ) -> &[LookupSpan] {
+        let known =
+            self.decoded.iter().position(|(key, _)| *key == of).and_then(|at| self.decoded.remove(at));
+        if self.decoded.len() >= DECODED_MAX {
+            self.decoded.pop_front();
+        }
+        self.decoded.push_back(known.unwrap_or_else(|| (of, decode())));
+        self.decoded.back().map_or(&[], |(_, spans)| spans)
     }
 
     /// Takes in a block; the newest one stays whatever its size.
@@ -67,6 +87,7 @@ impl SummaryCache {
     }
 
     fn remove_if(&mut self, gone: impl Fn(Lsn) -> bool) {
+        self.decoded.retain(|((lsn, _), _)| !gone(*lsn));
         let mut freed = 0;
         self.kept.retain(|(lsn, block)| {
             let gone = gone(*lsn);

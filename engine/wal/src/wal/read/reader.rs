@@ -230,13 +230,10 @@ impl Wal {
             for piece in candidates {
                 match self.reader.summaries.get(piece.lsn) {
                     Some(Block::Piece(bytes)) => {
-                        let mut take = |partition: PartitionId, span: SummarySpan| {
-                            if partition == job.partition {
-                                spans.push(resident(&span, base));
-                            }
-                        };
-                        // It was verified when it was read.
-                        let _ = visit_summary(&bytes, &mut take);
+                        let decode = || spans_in(&bytes, job.partition, base);
+                        spans.extend_from_slice(
+                            self.reader.summaries.spans((piece.lsn, job.partition), decode),
+                        );
                     }
                     _ => return self.read_piece(io, job, piece),
                 }
@@ -603,4 +600,13 @@ fn verified_piece(record: &[u8], all: &Bytes, store: tidelog_types::Incarnation)
         return None;
     }
     Some(all.slice_ref(payload))
+}
+
+/// The spans of a partition in a piece of the summary of the segment at `base`.
+fn spans_in(piece: &[u8], partition: PartitionId, base: Lsn) -> Vec<LookupSpan> {
+    let mut spans = Vec::new();
+    // It was verified when it was read.
+    let _ =
+        visit_summary(piece, &mut |of, span| spans.extend((of == partition).then(|| resident(&span, base))));
+    spans
 }
