@@ -4,8 +4,9 @@
     changes.py join ROUNDS PARTITIONS       a fourth node joins, and is drained again
     changes.py sizes ROUNDS                 one partition on 1, 3, 5 and 7 nodes
 
-The load is an open loop of 1,000 records/s of 1 KiB. Each change is made twice: once to learn its length, and then under a
+The load is an open loop of 1,000 records/s of 1 KiB. A replacement is made twice: once to learn its length, and then under a
 measurement of that length. Times without a change are measured for just as long, before and after it.
+Moves take longer as the logs grow, so each round of `join` has a new cluster. It prints the median and the worst p99 of windows of 3 s.
 """
 
 import json, shutil, statistics, sys, time
@@ -13,11 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 from loopback import Cluster, medians
 
 MODE, ROUNDS = sys.argv[1], int(sys.argv[2])
-WARM_UP = 1
+WARM_UP, WINDOW = 1, 3
 
 
-def p99(cluster, partitions, seconds):
-    report = cluster.bench('--rate', 1000, '--partitions', partitions, '--seconds', seconds, '--warmup', WARM_UP)
+def p99(cluster, partitions, seconds, warm_up=WARM_UP):
+    report = cluster.bench('--rate', 1000, '--partitions', partitions, '--seconds', seconds, '--warmup', warm_up)
     if report['errors']:
         print('appends failed:', report['error_kinds'])
     return report['latency_us']['p99'] / 1000
@@ -33,20 +34,16 @@ def beside(cluster, partitions, seconds, change):
         return time.monotonic() - begun, load.result()
 
 
-def compare(cluster, partitions, changes):
-    """`changes`: name -> function. The last one leaves the cluster as it was."""
-    length = {name: beside(cluster, partitions, 25, change)[0] for name, change in changes.items()}
-    ratios = {name: [] for name in changes}
-    before = p99(cluster, partitions, max(length.values()))
+def compare(cluster, change):
+    length, ratios = beside(cluster, 1, 25, change)[0], []
+    before = p99(cluster, 1, length)
     for _ in range(ROUNDS):
-        for name, change in changes.items():
-            took, meanwhile = beside(cluster, partitions, length[name], change)
-            after = p99(cluster, partitions, length[name])
-            ratios[name].append(2 * meanwhile / (before + after))
-            print(f'{name}: {took:.1f} s; p99 in ms: {before:.1f} before, {meanwhile:.1f} meanwhile, {after:.1f} after', flush=True)
-            before, length[name] = after, took
-    for name, each in ratios.items():
-        print(f'{name}: p99 is {statistics.median(each):.2f} times the usual one at the median')
+        took, meanwhile = beside(cluster, 1, length, change)
+        after = p99(cluster, 1, length)
+        ratios.append(2 * meanwhile / (before + after))
+        print(f'{took:.1f} s; p99 in ms: {before:.1f} before, {meanwhile:.1f} meanwhile, {after:.1f} after', flush=True)
+        before, length = after, took
+    print(f'p99 is {statistics.median(ratios):.2f} times the usual one at the median')
 
 
 def fill(cluster, partitions, megabytes):
@@ -64,7 +61,7 @@ def replace(megabytes):
 
     with Cluster('changes') as cluster:
         fill(cluster, 1, megabytes)
-        compare(cluster, 1, {'replace': change})
+        compare(cluster, change)
 
 
 def join(partitions):
@@ -84,16 +81,24 @@ def join(partitions):
         while sum(node == new for _, node in replicas()) != goal:
             time.sleep(0.5)
         print(f'  {begun() - before} replicas were copied; the least is {share}')
+        return time.monotonic()
 
-    with Cluster('changes', partitions) as cluster:
-        fill(cluster, partitions, 50)
-        new, share = cluster.newcomer(), partitions * 3 // 4
-        comes = iter([('member', 'add', str(new), '--address', cluster.address[new])])
-        changes = {
-            'join': lambda: change(next(comes, ('node', 'undrain', str(new))), share),
-            'drain': lambda: change(('node', 'drain', str(new), '--timeout', '10min'), 0),
-        }
-        compare(cluster, partitions, changes)
+    def measure(name, *how):
+        window = lambda: p99(cluster, partitions, WINDOW, 0.3)
+        before, meanwhile, start = [window() for _ in range(4)], [], time.monotonic()
+        with ThreadPoolExecutor() as pool:
+            made = pool.submit(change, *how)
+            while not made.done():
+                meanwhile.append(window())
+        shown = (f'{statistics.median(each):.1f} (worst {max(each):.1f})' for each in (before, meanwhile))
+        print(f'{name}: {made.result() - start:.1f} s;', 'p99 in ms: {} before, {} meanwhile'.format(*shown), flush=True)
+
+    for _ in range(ROUNDS):
+        with Cluster('changes', partitions) as cluster:
+            fill(cluster, partitions, 50)
+            new, share = cluster.newcomer(), partitions * 3 // 4
+            measure('join', ('member', 'add', str(new), '--address', cluster.address[new]), share)
+            measure('drain', ('node', 'drain', str(new), '--timeout', '10min'), 0)
 
 
 def sizes():
