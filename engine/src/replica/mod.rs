@@ -142,8 +142,6 @@ pub(crate) struct LocalReplica {
     applied: Index,
     apply_reading: bool,
     fetches: BTreeMap<NodeId, Fetch>,
-    /// When the next read for a peer that is behind may begin, if one waits.
-    reads_at: Option<Monotonic>,
     /// The log could not take a read: none begins before this, or each turn would ask for it at once again.
     read_again_at: Option<Monotonic>,
     /// The leader's high-water mark while it has entries above it, and since when it has stood there.
@@ -193,7 +191,6 @@ impl LocalReplica {
             applied,
             apply_reading: false,
             fetches: BTreeMap::new(),
-            reads_at: None,
             read_again_at: None,
             uncommitted: None,
             repairs: Rare::default(),
@@ -325,7 +322,6 @@ impl LocalReplica {
             self.upkeep_deadline(),
             self.transfer_deadline(),
             self.parked.deadline(),
-            self.reads_at,
             self.read_again_at,
         ];
         others.into_iter().flatten().fold(self.replica.deadline(), Monotonic::min)

@@ -6,8 +6,8 @@ use crate::transport::PeerBody;
 use std::time::Duration;
 use tidelog_consensus::{Free, Message, Outgoing};
 use tidelog_types::limits::APPEND_BYTES_MAX;
-use tidelog_types::{Index, Monotonic, NodeId};
-use tidelog_wal::{Run, Wal};
+use tidelog_types::{Index, Lsn, Monotonic, NodeId, PartitionId};
+use tidelog_wal::{Run, Sweep};
 
 /// A partition that has a majority commits its entries within this time.
 const COMMITS_WITHIN: Duration = Duration::from_millis(100);
@@ -23,7 +23,6 @@ impl LocalReplica {
     /// Sends what each peer lacks and the log has frozen. True if something is left that only waits for the
     /// log's next batch.
     pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> bool {
-        self.reads_at = None;
         // Whatever reads came in this turn, one question serves them.
         if let Some(Outgoing { to, message }) = self.replica.take_question(cx.clock) {
             self.send(cx, to, PeerBody::Raft(Message::Free(message)), vec![]);
@@ -42,22 +41,21 @@ impl LocalReplica {
             self.pump_base(cx, peer);
             loop {
                 let mut carried: Option<Run> = None;
-                let (fetches, reads_at) = (&mut self.fetches, &mut self.reads_at);
+                let fetches = &mut self.fetches;
                 let lost = self.replica.next_for(peer).and_then(|first| self.replica.damaged_from(first));
-                let Context { io, wal, transport, reads, shared, clock, .. } = cx;
-                let append = self.replica.take_append(*clock, peer, &mut |first, last, budget| {
+                let append = self.replica.take_append(cx.clock, peer, &mut |first, last, budget| {
                     let last = last.min(frozen);
                     // What is damaged here is sent when it is whole again.
                     let last = lost
                         .map_or(last, |lost| if lost <= first { Index::ZERO } else { last.min(lost.prev()) });
                     let bytes_max = APPEND_BYTES_MAX
-                        .min(transport.room(peer, self.id))
+                        .min(cx.transport.room(peer, self.id))
                         .min(usize::try_from(budget).unwrap_or(usize::MAX));
                     if first > last || bytes_max == 0 {
                         return None;
                     }
-                    let run =
-                        wal.cached(id, first, last, bytes_max).or_else(|| match fetches.remove(&peer) {
+                    let run = cx.wal.cached(id, first, last, bytes_max).or_else(|| {
+                        match fetches.remove(&peer) {
                             Some(Fetch::Ready(run)) if run.first == first && run.last <= last => Some(run),
                             Some(Fetch::Reading) => {
                                 fetches.insert(peer, Fetch::Reading);
@@ -65,23 +63,13 @@ impl LocalReplica {
                             }
                             _ if waits => None,
                             _ => {
-                                let (load, now) = (&shared.load, clock.now);
-                                let bytes = match urgent {
-                                    true => bytes_max,
-                                    false => reads.catch_up.may_read(load, now, peer, bytes_max),
-                                };
-                                if bytes == 0 {
-                                    *reads_at = Some(reads.catch_up.next_at(peer));
-                                } else if let Some(read) = reads.start(ReadFor::Peer { partition: id, peer })
-                                {
-                                    let paced = !urgent && reads.catch_up.is_paced(load, now);
-                                    let begin = if paced { Wal::read_paced } else { Wal::read };
-                                    begin(wal, *io, read, id, first, last, bytes);
+                                if begin_read(cx, (id, peer), (first, last), bytes_max, urgent) {
                                     fetches.insert(peer, Fetch::Reading);
                                 }
                                 None
                             }
-                        })?;
+                        }
+                    })?;
                     let fits = (run.last, run.bytes as u64);
                     carried = Some(run);
                     Some(fits)
@@ -148,4 +136,26 @@ impl LocalReplica {
             }
         }
     }
+}
+
+/// Begins to read entries from the disk for a peer. False: the partition has got in line for it. `urgent`: it
+/// waits neither for its turn nor for the rate.
+fn begin_read(
+    cx: &mut Context<'_>,
+    (id, peer): (PartitionId, NodeId),
+    (first, last): (Index, Index),
+    bytes_max: usize,
+    urgent: bool,
+) -> bool {
+    let (load, now) = (&cx.shared.load, cx.clock.now);
+    let paced = !urgent && cx.reads.catch_up.is_paced(load, now);
+    let bytes = if paced { cx.reads.catch_up.may_read(load, now, peer, bytes_max) } else { bytes_max };
+    if let Some(others) = cx.reads.sweeps.take_turn(peer, id).or(urgent.then_some(0)).filter(|_| bytes > 0)
+        && let Some(read) = cx.reads.start(ReadFor::Peer { partition: id, peer })
+    {
+        cx.wal.read_in_sweep(cx.io, read, id, first, last, bytes, Sweep { others, paced });
+        return true;
+    }
+    cx.reads.sweeps.wait(peer, id, || cx.wal.position_of(id, first).unwrap_or(Lsn(0)));
+    false
 }

@@ -50,6 +50,7 @@ mod siblings;
 mod space;
 mod spread;
 mod status;
+mod sweeps;
 #[cfg(test)]
 mod tests;
 mod turn;
@@ -631,6 +632,7 @@ impl Shard {
             self.siblings.as_ref().and_then(siblings::Siblings::deadline),
             life.and(self.core.deadline()),
             self.sealing,
+            life.and_then(|l| l.reads.sweep_at(&l.shared.load, self.clock.now)),
             self.reading_on.then_some(self.clock.now),
             life.and_then(|l| l.shared.applying.is_waited_for().then_some(self.clock.now)),
             Some(self.room.deadline()),

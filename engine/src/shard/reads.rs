@@ -6,11 +6,12 @@
 //! however many reads are requested.
 
 use crate::replica::{Origin, Wanted};
-use crate::shard::log_load::CatchUp;
+use crate::shard::log_load::{CatchUp, LogLoad};
+use crate::shard::sweeps::Sweeps;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_consensus::Member;
 use tidelog_types::limits::APPEND_BYTES_MAX;
-use tidelog_types::{Index, NodeId, PartitionId};
+use tidelog_types::{Index, Monotonic, NodeId, PartitionId};
 use tidelog_wal::ReadId;
 
 /// Most disk reads in flight.
@@ -67,6 +68,8 @@ impl ReadFor {
 pub(crate) struct Reads {
     /// The rate of those for peers that are behind.
     pub(crate) catch_up: CatchUp,
+    /// Their order.
+    pub(crate) sweeps: Sweeps,
     next: u64,
     clients: usize,
     /// Bytes that those may bring.
@@ -83,6 +86,32 @@ impl Reads {
     /// `catch_up_rate`: bytes in a second for each peer that is behind.
     pub(crate) fn new(catch_up_rate: u64) -> Reads {
         Reads { catch_up: CatchUp::new(catch_up_rate), ..Reads::default() }
+    }
+
+    /// Peers for which partitions wait and none reads, and when the next ones may.
+    fn sweeps_at(&self, load: &LogLoad, now: Monotonic) -> impl Iterator<Item = (NodeId, Monotonic)> {
+        let is_for =
+            |node: NodeId| move |read: &ReadFor| matches!(read, ReadFor::Peer { peer, .. } if *peer == node);
+        let rests = move |peer: &NodeId| {
+            self.in_flight.len() < READS_MAX && !self.in_flight.values().any(is_for(*peer))
+        };
+        let paced = self.catch_up.is_paced(load, now);
+        self.sweeps
+            .peers()
+            .filter(rests)
+            .map(move |peer| (peer, if paced { self.catch_up.next_at(peer) } else { now }))
+    }
+
+    /// When [`Self::sweep`] has something to do, unless a read ends before.
+    pub(super) fn sweep_at(&self, load: &LogLoad, now: Monotonic) -> Option<Monotonic> {
+        self.sweeps_at(load, now).map(|(_, at)| at).min()
+    }
+
+    /// The partitions that may begin a read for a peer in this turn.
+    pub(super) fn sweep(&mut self, load: &LogLoad, now: Monotonic) -> impl Iterator<Item = PartitionId> {
+        let due: Vec<NodeId> =
+            self.sweeps_at(load, now).filter(|(_, at)| *at <= now).map(|(peer, _)| peer).collect();
+        self.sweeps.advance(&due)
     }
 
     /// Registers a read; none if there are too many.

@@ -410,6 +410,7 @@ impl Shard {
                 cx.wal.flush(cx.io);
             }
             replicas.unsent.drain(..).for_each(|id| replicas.touched.insert(id));
+            cx.reads.sweep(&cx.shared.load, now).for_each(|id| replicas.touched.insert(id));
             let touched = replicas.touched.take(std::mem::take(&mut replicas.visited));
             self.visits.begin(&replicas.partitions, touched.iter().copied());
             let mut led_otherwise = false;

@@ -127,3 +127,17 @@ pub struct Stats {
     /// See there.
     pub moved_bytes: u64,
 }
+
+/// What a caller knows of the reads beside its own. The log chooses by it whether to read whole blocks or single entries.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Sweep {
+    /// Other partitions that are about to be read within [`Sweep::NEAR_BYTES`] of the log.
+    pub others: usize,
+    /// The caller may use only so many [`Run::read_bytes`] in a second.
+    pub paced: bool,
+}
+
+impl Sweep {
+    /// Entries within so many bytes of the log are near each other.
+    pub const NEAR_BYTES: u64 = 1 << 20;
+}

@@ -134,7 +134,7 @@ mod state;
 mod wal;
 
 pub use error::{BadWhy, Busy, BusyWhy, Finding, OpenError, ReadError, Verdict, WalError};
-pub use event::{Closed, ReadId, Run, Stats, WalEvent};
+pub use event::{Closed, ReadId, Run, Stats, Sweep, WalEvent};
 pub use options::{BATCH_BYTES_MIN, CHECKPOINT_SHARE, IN_FLIGHT_LIMIT, Options, SPARES_LIMIT};
 pub use recovery::open::RecoveryReport;
 pub use scan::salvage::Lost;

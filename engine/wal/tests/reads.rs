@@ -5,7 +5,7 @@ mod common;
 use common::{Rig, tiny};
 use tidelog_io::{Io, Wait};
 use tidelog_types::{Index, PartitionId};
-use tidelog_wal::{Options, ReadError, ReadId, Wal};
+use tidelog_wal::{Options, ReadError, ReadId, Sweep, Wal};
 
 fn cached(wal: &Wal, partition: u64, first: u64, last: u64, bytes_max: usize) -> Option<tidelog_wal::Run> {
     wal.cached(PartitionId(partition), Index(first), Index(last), bytes_max)
@@ -107,8 +107,8 @@ fn a_cut_that_races_a_read_wins() {
 /// once, not once for each partition.
 #[test]
 fn entries_of_many_partitions_are_read_together() {
-    for begin in [Wal::read, Wal::read_paced] {
-        let times = amplification(48, begin);
+    for paced in [false, true] {
+        let times = amplification(48, paced);
         assert!(times < 4, "{times} bytes were read for each one");
     }
 }
@@ -116,14 +116,12 @@ fn entries_of_many_partitions_are_read_together() {
 /// A partition of 250 KB moved to another node, and 48 MB were read for it.
 #[test]
 fn a_partition_that_moves_does_not_read_the_entries_of_all_others() {
-    let (whole, paced) = (amplification(1, Wal::read), amplification(1, Wal::read_paced));
+    let (whole, paced) = (amplification(1, false), amplification(1, true));
     assert!(paced <= 8 && whole > 24, "{paced} and {whole} bytes were read for each one");
 }
 
-type Begin = fn(&mut Wal, &mut dyn Io, ReadId, PartitionId, Index, Index, usize);
-
 /// Bytes read from the disk for each byte that so many of 48 partitions want.
-fn amplification(readers: u64, begin: Begin) -> u64 {
+fn amplification(readers: u64, paced: bool) -> u64 {
     const PARTITIONS: u64 = 48;
     const ENTRIES: u64 = 100;
     let mut rig = Rig::new(
@@ -142,20 +140,21 @@ fn amplification(readers: u64, begin: Begin) -> u64 {
     }
     let mut next = vec![1; readers as usize];
     let mut from_disk = 0;
+    let sweep = Sweep { others: readers as usize - 1, paced };
     while next.iter().any(|next| *next <= ENTRIES) {
         let behind = (0..readers).filter(|partition| next[*partition as usize] <= ENTRIES);
         let reads: Vec<u64> = behind
             .inspect(|&partition| {
                 let (first, last) = (Index(next[partition as usize]), Index(ENTRIES));
                 let wal = rig.wal.as_mut().unwrap();
-                begin(
-                    wal,
+                wal.read_in_sweep(
                     rig.io.as_mut().unwrap(),
                     ReadId(partition),
                     PartitionId(partition),
                     first,
                     last,
                     1 << 20,
+                    sweep,
                 );
             })
             .collect();

@@ -22,6 +22,7 @@ pub use segment::{BATCHES_START, SEGMENT_MAGIC, SEGMENT_VERSION, SegmentHeader};
 pub use summary::{
     SUMMARY_HEAD_BYTES, SUMMARY_VERSION, SummaryHead, SummarySpan, encode_summary, visit_summary,
 };
+pub(crate) use summary::{summary_groups, visit_group};
 
 /// Why bytes are not the structure asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

@@ -153,44 +153,73 @@ pub fn visit_summary(
     payload: &[u8],
     visit: &mut dyn FnMut(PartitionId, SummarySpan),
 ) -> Result<SummaryHead, FormatError> {
+    each_group(payload, |partition, fields| group(fields, |span| visit(partition, span)))
+}
+
+/// The partitions of a valid piece in ascending order, each with the bytes from its spans to the end of the piece.
+pub(crate) fn summary_groups(payload: &[u8]) -> Vec<(PartitionId, usize)> {
+    let mut groups = Vec::new();
+    let _ = each_group(payload, |partition, fields| {
+        groups.push((partition, fields.left()));
+        group(fields, drop)
+    });
+    groups
+}
+
+/// Visits the spans of one of the [`summary_groups`].
+pub(crate) fn visit_group(payload: &[u8], left: usize, visit: impl FnMut(SummarySpan)) {
+    let _ =
+        group(&mut Fields::new(payload.get(payload.len().saturating_sub(left)..).unwrap_or_default()), visit);
+}
+
+fn each_group(
+    payload: &[u8],
+    mut take: impl FnMut(PartitionId, &mut Fields<'_>) -> Result<(), FormatError>,
+) -> Result<SummaryHead, FormatError> {
     let head = SummaryHead::decode(payload)?;
     let mut fields = Fields::new(payload.get(SUMMARY_HEAD_BYTES..).ok_or(FormatError::Short)?);
     let mut partition = 0u64;
     while fields.left() > 0 {
         partition = partition.checked_add(fields.varint()?).ok_or(FormatError::Field("partition"))?;
-        let spans = fields.count()?;
-        let (mut index, mut generation, mut offset) = (0u64, 0, 0);
-        for _ in 0..spans {
-            let first = index.checked_add(fields.varint()?).ok_or(FormatError::Field("first"))?;
-            let count = u32::try_from(fields.varint()?).map_err(|_| FormatError::Field("count"))?;
-            generation = fields.delta(generation)?;
-            offset = fields.delta(offset)?;
-            let units = fields.varint()?;
-            let pure = units & 1 == 1;
-            let small = |units: u64| {
-                units.checked_mul(UNIT).and_then(|b| u32::try_from(b).ok()).ok_or(FormatError::Field("bytes"))
-            };
-            let bytes = small(units / 2)?;
-            let held = if pure { bytes } else { small(fields.varint()?)? };
-            index = first.checked_add(u64::from(count)).ok_or(FormatError::Field("count"))?;
-            if count == 0 || first == 0 {
-                return Err(FormatError::Field("count"));
-            }
-            let start = offset.checked_mul(UNIT).ok_or(FormatError::Field("offset"))?;
-            start.checked_add(u64::from(bytes)).ok_or(FormatError::Field("offset"))?;
-            let span = SummarySpan {
-                first: Index(first),
-                count,
-                generation: Generation(generation),
-                offset: start,
-                bytes,
-                held,
-                pure,
-            };
-            visit(PartitionId(partition), span);
-        }
+        take(PartitionId(partition), &mut fields)?;
     }
     Ok(head)
+}
+
+/// Takes the spans of one partition.
+fn group(fields: &mut Fields<'_>, mut visit: impl FnMut(SummarySpan)) -> Result<(), FormatError> {
+    let spans = fields.count()?;
+    let (mut index, mut generation, mut offset) = (0u64, 0, 0);
+    for _ in 0..spans {
+        let first = index.checked_add(fields.varint()?).ok_or(FormatError::Field("first"))?;
+        let count = u32::try_from(fields.varint()?).map_err(|_| FormatError::Field("count"))?;
+        generation = fields.delta(generation)?;
+        offset = fields.delta(offset)?;
+        let units = fields.varint()?;
+        let pure = units & 1 == 1;
+        let small = |units: u64| {
+            units.checked_mul(UNIT).and_then(|b| u32::try_from(b).ok()).ok_or(FormatError::Field("bytes"))
+        };
+        let bytes = small(units / 2)?;
+        let held = if pure { bytes } else { small(fields.varint()?)? };
+        index = first.checked_add(u64::from(count)).ok_or(FormatError::Field("count"))?;
+        if count == 0 || first == 0 {
+            return Err(FormatError::Field("count"));
+        }
+        let start = offset.checked_mul(UNIT).ok_or(FormatError::Field("offset"))?;
+        start.checked_add(u64::from(bytes)).ok_or(FormatError::Field("offset"))?;
+        let span = SummarySpan {
+            first: Index(first),
+            count,
+            generation: Generation(generation),
+            offset: start,
+            bytes,
+            held,
+            pure,
+        };
+        visit(span);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -6,12 +6,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tidelog_types::{FixedMap, Lsn, PartitionId};
 
+use crate::format::{SummarySpan, summary_groups, visit_group};
 use crate::index::span::LookupSpan;
 
 /// Most bytes kept.
 const CACHE_BYTES_MAX: usize = 4 << 20;
-/// Most pairs of a piece and a partition whose spans are kept decoded.
-const DECODED_MAX: usize = 16;
 
 /// Spans of a whole segment, as reading it gave them.
 pub(crate) type SegmentSpans = FixedMap<PartitionId, Vec<LookupSpan>>;
@@ -20,15 +19,37 @@ pub(crate) type SegmentSpans = FixedMap<PartitionId, Vec<LookupSpan>>;
 #[derive(Clone, Debug)]
 pub(crate) enum Block {
     /// A piece of its summary, verified.
-    Piece(Bytes),
+    Piece(Arc<Grouped>),
     /// All of it, because its summary is not to be had.
     SegmentSpans(Arc<SegmentSpans>),
 }
 
+/// A piece of a summary, in which the spans of one partition are found without decoding the others.
+#[derive(Debug)]
+pub(crate) struct Grouped {
+    pub(crate) bytes: Bytes,
+    groups: Box<[(PartitionId, usize)]>,
+}
+
+impl Grouped {
+    /// Visits the spans of a partition.
+    pub(crate) fn visit(&self, partition: PartitionId, mut visit: impl FnMut(SummarySpan)) {
+        let from = self.groups.partition_point(|(of, _)| *of < partition);
+        for (_, left) in self.groups.iter().skip(from).take_while(|(of, _)| *of == partition) {
+            visit_group(&self.bytes, *left, &mut visit);
+        }
+    }
+}
+
 impl Block {
+    /// Of a piece that was verified.
+    pub(crate) fn piece(bytes: Bytes) -> Block {
+        Block::Piece(Arc::new(Grouped { groups: summary_groups(&bytes).into(), bytes }))
+    }
+
     fn bytes(&self) -> usize {
         match self {
-            Block::Piece(bytes) => bytes.len(),
+            Block::Piece(piece) => piece.bytes.len() + size_of_val(&*piece.groups),
             Block::SegmentSpans(all) => all.values().map(|v| 64 + v.len() * size_of::<LookupSpan>()).sum(),
         }
     }
@@ -40,8 +61,6 @@ pub(crate) struct SummaryCache {
     /// The one used last at the end.
     kept: VecDeque<(Lsn, Block)>,
     bytes: usize,
-    /// The spans that a piece has of a partition; those used last at the end.
-    decoded: VecDeque<((Lsn, PartitionId), Vec<LookupSpan>)>,
 }
 
 impl SummaryCache {
@@ -51,22 +70,6 @@ impl SummaryCache {
         let block = found.1.clone();
         self.kept.push_back(found);
         Some(block)
-    }
-
-    /// The spans that a piece has of a partition. A partition whose entries lie far apart asks once for each entry, and
-    /// `decode` goes through the spans of all partitions.
-    pub(crate) fn spans(
-        &mut self,
-        of: (Lsn, PartitionId),
-        decode: impl FnOnce() -> Vec<LookupSpan>,
-    ) -> &[LookupSpan] {
-        let known =
-            self.decoded.iter().position(|(key, _)| *key == of).and_then(|at| self.decoded.remove(at));
-        if self.decoded.len() >= DECODED_MAX {
-            self.decoded.pop_front();
-        }
-        self.decoded.push_back(known.unwrap_or_else(|| (of, decode())));
-        self.decoded.back().map_or(&[], |(_, spans)| spans)
     }
 
     /// Takes in a block; the newest one stays whatever its size.
@@ -87,7 +90,6 @@ impl SummaryCache {
     }
 
     fn remove_if(&mut self, gone: impl Fn(Lsn) -> bool) {
-        self.decoded.retain(|((lsn, _), _)| !gone(*lsn));
         let mut freed = 0;
         self.kept.retain(|(lsn, block)| {
             let gone = gone(*lsn);

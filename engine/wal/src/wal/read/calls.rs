@@ -1,11 +1,12 @@
 //! The calls by which the owner of a log reads entries.
 
 use crate::error::ReadError;
-use crate::event::{ReadId, Run};
+use crate::event::{ReadId, Run, Sweep};
+use crate::index::span::Place;
 use crate::wal::Wal;
 use crate::wal::read::job::{READS_MAX, ReadJob};
 use tidelog_io::Io;
-use tidelog_types::{Index, PartitionId};
+use tidelog_types::{Index, Lsn, PartitionId};
 
 impl Wal {
     /// Records `first ..= last` from memory as far as `bytes_max` goes, at least one; none if the first is
@@ -29,9 +30,8 @@ impl Wal {
         self.accept_read(io, ReadJob::new(read, partition, first, last, bytes_max));
     }
 
-    /// [`Self::read`] for a caller whose rate is bounded by [`Run::read_bytes`]. Entries that lie far apart are read one
-    /// by one, unless many partitions are being read.
-    pub fn read_paced(
+    /// [`Self::read`] for a caller that goes through the log for many partitions, by [`Self::position_of`].
+    pub fn read_in_sweep(
         &mut self,
         io: &mut dyn Io,
         read: ReadId,
@@ -39,10 +39,24 @@ impl Wal {
         first: Index,
         last: Index,
         bytes_max: usize,
+        sweep: Sweep,
     ) {
         let mut job = ReadJob::new(read, partition, first, last, bytes_max);
-        job.paced = true;
+        job.sweep = sweep;
         self.accept_read(io, job);
+    }
+
+    /// A position in the log at or before an entry: as near to it as is known without the disk.
+    pub fn position_of(&mut self, partition: PartitionId, index: Index) -> Option<Lsn> {
+        let log = self.core.partitions.get(partition)?;
+        match log.find(index)? {
+            Place::Span(at) => log.span(at).map(|span| span.lsn),
+            Place::Segment { segment, .. } => {
+                let summary = self.core.files.peek(segment)?.summary.as_deref();
+                let spans = self.reader.old_spans(summary, segment, partition, index).unwrap_or_default();
+                Some(spans.iter().find(|span| span.last() >= index).map_or(segment, |span| span.lsn))
+            }
+        }
     }
 
     fn accept_read(&mut self, io: &mut dyn Io, mut job: ReadJob) {

@@ -5,12 +5,13 @@
 //!
 //! Partitions that move to another node are read a few at a time. Whole extents would then be read for a few entries each.
 
+use crate::event::Sweep;
 use crate::wal::read::job::ReadJob;
 use bytes::Bytes;
 use core::time::Duration;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Lsn, Monotonic, PartitionId};
+use tidelog_types::{Lsn, Monotonic};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 /// So many extents fit at least.
@@ -19,8 +20,6 @@ const EXTENTS_MIN: usize = 4;
 const KEPT_FOR: Duration = Duration::from_secs(2);
 /// An operation of the disk costs as much as so many bytes more.
 const OPERATION_BYTES: usize = 16 << 10;
-/// So many of the last reads show how many partitions are being read.
-const RECENT_MAX: usize = 64;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -32,8 +31,6 @@ pub(crate) struct Extents {
     used: Monotonic,
     /// Positions and lengths of those that are being read.
     reading: Vec<(Lsn, usize)>,
-    /// The partitions of the last paced reads.
-    recent: VecDeque<PartitionId>,
 }
 
 /// The memory that an extent takes: the pool gives buffers of such sizes.
@@ -51,27 +48,19 @@ impl Extents {
         self.held
     }
 
-    /// Reduces a paced read to its first span, if all partitions that are being read get their entries more cheaply that way.
-    pub(crate) fn spare(&mut self, job: &mut ReadJob) {
-        if !job.paced {
-            return;
-        }
-        if self.recent.len() >= RECENT_MAX {
-            self.recent.pop_front();
-        }
-        self.recent.push_back(job.partition);
-        let readers = || self.recent.iter().collect::<BTreeSet<_>>().len();
-        // Its spans are all that the partition has in `bytes_max` of the log.
-        if job.is_sparse() && readers() * job.cost_by_spans(OPERATION_BYTES) < job.bytes_max {
-            job.keep_first_span();
-        }
-    }
-
     /// Whether what a read brings is to be kept for other partitions: most of it is theirs. Such reads are of equal blocks of the
     /// log, so that all partitions go on from one block to the next together. `end`: the log can be read up to there.
     pub(crate) fn shares(&self, job: &mut ReadJob, end: Lsn) -> bool {
         let block = (self.held_max / EXTENTS_MIN) as u64 / PAGE * PAGE;
-        job.is_sparse() && block > 0 && job.align(block, end)
+        let Sweep { others, paced } = job.sweep;
+        let crowded = (others * OPERATION_BYTES) as u64 >= Sweep::NEAR_BYTES;
+        // Its spans are all that the partition has in `bytes_max` of the log.
+        let is_thin = (others + 1) * job.cost_by_spans(OPERATION_BYTES) < job.bytes_max;
+        if paced && job.is_sparse() && is_thin {
+            job.keep_first_span();
+        }
+        // A read that the device has failed is tried again with a single byte allowed, and for itself.
+        (job.is_sparse() || crowded && job.bytes_max > 1) && block > 0 && job.align(block, end)
     }
 
     /// The first part of a read that lies in a kept extent, with the bytes of that.

@@ -4,7 +4,7 @@
 //! at least one. Each record is verified (both checksums, partition, index, generation) and compared with the
 //! index as it is when the bytes arrive: entries that were cut meanwhile are not given.
 
-use crate::event::{ReadId, Run};
+use crate::event::{ReadId, Run, Sweep};
 use crate::index::partition::PartitionLog;
 use crate::index::span::{LookupSpan, Place};
 use crate::scan::segment_scan::SegmentScan;
@@ -69,8 +69,7 @@ pub(crate) struct ReadJob {
     pub(crate) extent_bytes: usize,
     /// What is read is kept for other partitions.
     pub(crate) shared: bool,
-    /// Its caller may read only so many bytes in a second.
-    pub(crate) paced: bool,
+    pub(crate) sweep: Sweep,
     spans: Vec<LookupSpan>,
 }
 
@@ -96,7 +95,7 @@ impl ReadJob {
             extent: Lsn(0),
             extent_bytes: 0,
             shared: false,
-            paced: false,
+            sweep: Sweep::default(),
             spans: Vec::new(),
         }
     }

@@ -96,9 +96,32 @@ impl Reader {
     /// A piece of a summary, if it is in memory.
     pub(crate) fn summary_piece(&mut self, piece: Piece) -> Option<Bytes> {
         match self.summaries.get(piece.lsn)? {
-            Block::Piece(bytes) => Some(bytes),
+            Block::Piece(piece) => Some(piece.bytes.clone()),
             Block::SegmentSpans(_) => None,
         }
+    }
+
+    /// The spans of a partition in the old segment at `base`, at least up to the one with `first`; or the piece of
+    /// its summary that has to be read for that.
+    pub(super) fn old_spans(
+        &mut self,
+        summary: Option<&[Piece]>,
+        base: Lsn,
+        partition: PartitionId,
+        first: Index,
+    ) -> Result<Vec<LookupSpan>, Piece> {
+        if let Some(Block::SegmentSpans(all)) = self.summaries.get(base) {
+            return Ok(all.get(&partition).cloned().unwrap_or_default());
+        }
+        let mut spans = Vec::new();
+        for piece in pieces_of(summary.unwrap_or_default(), partition) {
+            let Some(Block::Piece(found)) = self.summaries.get(piece.lsn) else { return Err(piece) };
+            found.visit(partition, |span| spans.push(resident(&span, base)));
+            if spans.iter().any(|span| span.first <= first && first <= span.last()) {
+                break;
+            }
+        }
+        Ok(spans)
     }
 
     /// See [`Wal::cached`].
@@ -222,26 +245,10 @@ impl Wal {
             return self.answer(&job, Err(ReadError::Closed));
         };
         let end = file.end;
-        let candidates = pieces_of(file.summary.as_deref().unwrap_or_default(), job.partition);
-        let mut spans = Vec::new();
-        if let Some(Block::SegmentSpans(all)) = self.reader.summaries.get(base) {
-            spans = all.get(&job.partition).cloned().unwrap_or_default();
-        } else {
-            for piece in candidates {
-                match self.reader.summaries.get(piece.lsn) {
-                    Some(Block::Piece(bytes)) => {
-                        let decode = || spans_in(&bytes, job.partition, base);
-                        spans.extend_from_slice(
-                            self.reader.summaries.spans((piece.lsn, job.partition), decode),
-                        );
-                    }
-                    _ => return self.read_piece(io, job, piece),
-                }
-                if spans.iter().any(|s: &LookupSpan| s.first <= job.first && job.first <= s.last()) {
-                    break;
-                }
-            }
-        }
+        let spans = match self.reader.old_spans(file.summary.as_deref(), base, job.partition, job.first) {
+            Ok(spans) => spans,
+            Err(piece) => return self.read_piece(io, job, piece),
+        };
         let wanted = spans.partition_point(|s| s.last() < job.first);
         let clipped: Vec<_> = spans
             .iter()
@@ -346,7 +353,6 @@ impl Wal {
             let extents = &mut self.reader.extents;
             let end =
                 self.core.files.holding(job.base).map_or(job.base, |(_, end)| end.min(self.core.durable));
-            extents.spare(&mut job);
             let shared = extents.shares(&mut job, end);
             match extents.find(&job, self.core.clock.now) {
                 Some((part, bytes)) => {
@@ -532,12 +538,12 @@ impl Wal {
                     payload if measuring => {
                         let whole = payload.is_some();
                         if let Some(payload) = payload {
-                            self.reader.summaries.insert(piece.lsn, Block::Piece(payload));
+                            self.reader.summaries.insert(piece.lsn, Block::piece(payload));
                         }
                         self.compaction.piece_read(&self.core, &mut self.summaries, whole);
                     }
                     Some(payload) => {
-                        self.reader.summaries.insert(piece.lsn, Block::Piece(payload));
+                        self.reader.summaries.insert(piece.lsn, Block::piece(payload));
                         self.plan_read(io, job);
                     }
                     None => {
@@ -600,13 +606,4 @@ fn verified_piece(record: &[u8], all: &Bytes, store: tidelog_types::Incarnation)
         return None;
     }
     Some(all.slice_ref(payload))
-}
-
-/// The spans of a partition in a piece of the summary of the segment at `base`.
-fn spans_in(piece: &[u8], partition: PartitionId, base: Lsn) -> Vec<LookupSpan> {
-    let mut spans = Vec::new();
-    // It was verified when it was read.
-    let _ =
-        visit_summary(piece, &mut |of, span| spans.extend((of == partition).then(|| resident(&span, base))));
-    spans
 }
