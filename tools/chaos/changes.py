@@ -2,6 +2,7 @@
 
     changes.py replace ROUNDS MEGABYTES     a follower with a log of this size loses its directory and is replaced
     changes.py join ROUNDS PARTITIONS       a fourth node joins, and is drained again
+    changes.py back ROUNDS PARTITIONS RATE  a node misses 100 MB, and catches up beside RATE records/s
     changes.py sizes ROUNDS                 one partition on 1, 3, 5 and 7 nodes
 
 The load is an open loop of 1,000 records/s of 1 KiB. A replacement is made twice: once to learn its length, and then under a
@@ -101,6 +102,26 @@ def join(partitions):
             measure('drain', ('node', 'drain', str(new), '--timeout', '10min'), 0)
 
 
+def back(partitions, rate):
+    def is_behind():
+        nodes = [json.loads(line) for line in cluster.run('status', '--output', 'json').stdout.splitlines()]
+        lag = sum(p['lag'] for node in nodes for p in node['partitions'])
+        return lag > 200 + rate / 2 or not all(node['partitions'] for node in nodes)
+
+    read = lambda: sum(int(open(f'/proc/{cluster.procs[i].pid}/io').read().split()[9]) for i in (1, 2)) / 1e6
+    for _ in range(ROUNDS):
+        with Cluster('changes', partitions) as cluster:
+            fill(cluster, partitions, 5)
+            cluster.kill(3)
+            fill(cluster, partitions, 100)
+            before, begun = read(), time.monotonic()
+            cluster.start(3)
+            cluster.ready(3)
+            while is_behind() and time.monotonic() < begun + 60:
+                cluster.bench('--rate', rate, '--partitions', partitions, '--seconds', 1, '--warmup', 0)
+            print('still behind' if is_behind() else 'caught up', f'after {time.monotonic() - begun:.0f} s; {read() - before:.0f} MB read')
+
+
 def sizes():
     reports = {}
     for _ in range(ROUNDS):
@@ -113,4 +134,4 @@ def sizes():
         print(f'{size} nodes, W={writers}: {medians(each)}')
 
 
-{'replace': replace, 'join': join, 'sizes': sizes}[MODE](*map(int, sys.argv[3:]))
+{'replace': replace, 'join': join, 'back': back, 'sizes': sizes}[MODE](*map(int, sys.argv[3:]))

@@ -1,17 +1,17 @@
 """Planned hand-overs of the leadership, clean stops of leaders, and leaders that are killed, under load; no root needed.
 
-handover.py TRANSFERS STOPS [KILLS]: prints the longest gap between acknowledgements at each (p50, p99), of a client that follows the leader.
+handover.py TRANSFERS STOPS [KILLS [SILENCES]]: prints the longest gap between acknowledgements at each (p50, p99), of a client that follows the leader.
 """
 
 import os, random, signal, sys, time
 from loopback import Cluster, Load, percentile
 
-TRANSFERS, STOPS, KILLS = [*map(int, sys.argv[1:]), 0][:3]
+TRANSFERS, STOPS, KILLS, SILENCES = [*map(int, sys.argv[1:]), 0, 0][:4]
 
 
 def report(name, windows):
-    """The longest gap that ended in each window (begin, end), in ms."""
-    longest = [max((gap for at, gap in load.gaps if a <= at <= b), default=b - a) * 1000 for a, b in windows]
+    """The longest gap that overlaps each window (begin, end), in ms."""
+    longest = [max((gap for at, gap in load.gaps if a <= at and at - gap <= b), default=b - a) * 1000 for a, b in windows]
     if longest:
         print(
             f'{name} x{len(longest)}: longest gap p50 {percentile(longest, .5):.1f} ms, p99 {percentile(longest, .99):.1f} ms, max {max(longest):.1f} ms',
@@ -78,6 +78,18 @@ try:
         cluster.ready(at)
         time.sleep(0.7)
     report('SIGKILL of the leader', windows)
+
+    # A stopped process answers nothing and closes nothing, like a host that is gone.
+    windows = []
+    for _ in range(SILENCES):
+        leader = cluster.procs[cluster.leader()]
+        begun = time.time()
+        leader.send_signal(signal.SIGSTOP)
+        time.sleep(3)
+        windows.append((begun, time.time()))
+        leader.send_signal(signal.SIGCONT)
+        time.sleep(0.7)
+    report('silence of the leader', windows)
     time.sleep(0.5)
     print('outcomes of appends:', dict(load.outcomes))
     for (outcome, error), at in load.others.items():
