@@ -78,6 +78,8 @@ pub struct AppendOptions {
     pub profiles: Vec<String>,
     /// Partitions written to, one after the other.
     pub partitions: u64,
+    /// Shards of the node in this process; none: as the profile says.
+    pub shards: Option<u32>,
     /// Size of a segment instead of the profile's. A segment that the whole run fits in stands for a log
     /// whose segments are recycled: otherwise zero-filling new ones is in the figures.
     pub segment_bytes: Option<u64>,
@@ -115,6 +117,7 @@ impl AppendOptions {
             device_cell: Some(Duration::from_millis(100)),
             profiles: Vec::new(),
             partitions: 1,
+            shards: None,
             segment_bytes: None,
             back_end: None,
             sync: None,
@@ -145,6 +148,11 @@ impl AppendOptions {
         }
         if matches!((&self.subject, self.pace), (Subject::Threads, Pace::Open { .. })) {
             return wrong("a thread for each writer: only in a closed loop");
+        }
+        if self.shards.is_some()
+            && !matches!(self.subject, Subject::Engine | Subject::Queue | Subject::Threads)
+        {
+            return wrong("a number of shards: only for a node in this process that has threads of its own");
         }
         if cluster && (self.segment_bytes.is_some() || self.sync.is_some() || !self.profiles.is_empty()) {
             return wrong(
@@ -226,6 +234,7 @@ fn configuration(options: &AppendOptions, data_dir: PathBuf) -> Result<Config, B
     for profile in &options.profiles {
         config.apply_profile(profile)?;
     }
+    config.node.shards = options.shards.unwrap_or(config.node.shards);
     if let Some(bytes) = options.segment_bytes {
         config.wal.segment_size = bytes;
         config.wal.spare_segments = 1;

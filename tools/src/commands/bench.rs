@@ -256,6 +256,9 @@ pub(crate) struct AppendArgs {
     /// Number of partitions over which the records are spread
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     pub(crate) partitions: u64,
+    /// Shards of the node in this process. Give it at least as many partitions
+    #[arg(long, value_name = "N", conflicts_with = "cluster", value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub(crate) shards: Option<u32>,
     /// Configuration profiles of the node in this process; later ones override earlier ones
     #[arg(long, value_name = "A,B", value_delimiter = ',', conflicts_with = "cluster")]
     pub(crate) profile: Vec<String>,
@@ -354,6 +357,7 @@ fn options(args: AppendArgs) -> Result<AppendOptions, Failure> {
         device_cell: if args.no_device { None } else { defaults.device_cell },
         profiles: args.profile,
         partitions: args.partitions,
+        shards: args.shards,
         segment_bytes: args.segment_size,
         back_end: args.blocking.then_some(BackEnd::Blocking),
         sync: args.sync.map(|sync| match sync {
