@@ -56,10 +56,14 @@ impl LocalReplica {
         self.replica.awaits_proof()
     }
 
-    /// This replica is dropped: nobody leads it, or follows it, any more.
+    /// Tells its leader, or its followers, that this replica is not what it was after its last step.
     pub(crate) fn end_bond(&self, beats: &mut Beats) {
-        if let (Some(leader), generation) = self.bond {
-            beats.end(leader, self.id, generation);
+        match self.bond {
+            (Some(leader), generation) if leader == self.replica.member().node => {
+                beats.end_leadership(self.id, generation)
+            }
+            (Some(leader), generation) => beats.end(leader, self.id, generation),
+            (None, _) => {}
         }
     }
 
@@ -120,15 +124,7 @@ impl LocalReplica {
         if bond == self.bond {
             return;
         }
-        let (leader, generation) = std::mem::replace(&mut self.bond, bond);
-        match leader {
-            Some(leader) if leader == self.replica.member().node => {
-                for node in self.replica.peers() {
-                    beats.end(*node, self.id, generation);
-                }
-            }
-            Some(leader) => beats.end(leader, self.id, generation),
-            None => {}
-        }
+        self.end_bond(beats);
+        self.bond = bond;
     }
 }

@@ -196,7 +196,15 @@ impl Beats {
         pair.is_some_and(|pair| pair.heard.is_some())
     }
 
-    /// This shard does not lead a node, or follow it, in this generation of a partition any more.
+    /// This shard does not lead this generation of a partition any more. All nodes are told, and not only its members: a
+    /// replica whose removal is not committed yet still follows it.
+    pub(crate) fn end_leadership(&mut self, partition: PartitionId, generation: Generation) {
+        for (_, pair) in self.pairs.iter_mut().filter(|(peer, _)| peer.holds(partition)) {
+            pair.ended.push((partition, generation));
+        }
+    }
+
+    /// This shard does not follow a node in this generation of a partition any more.
     pub(crate) fn end(&mut self, node: NodeId, partition: PartitionId, generation: Generation) {
         let peer = self.holder(node, partition);
         if let Some(pair) = peer.and_then(|peer| self.pairs.get_mut(&peer)) {

@@ -8,6 +8,7 @@ use tidelog::internal::transport::{PeerBody, SnapshotMessage};
 use tidelog_consensus::{Free, Message, Repair};
 use tidelog_types::{Generation, Index, PartitionId};
 
+mod beats;
 mod leases;
 
 const MILLI: u64 = 1_000_000;
