@@ -270,7 +270,9 @@ impl ClientCore {
         let coming = links.find_map(|(_, key)| {
             self.links.get(*key).filter(|l| !matches!(l.state, State::Up | State::Closed))
         });
-        if let Some(link) = coming {
+        // An attempt that has only just begun says less than the outcome of the one before.
+        let has_outcome = self.sites.get(&address).is_some_and(|site| !site.said.is_empty());
+        if let Some(link) = coming.filter(|link| !has_outcome || now.since(link.since) >= GREETING.1) {
             let after = now.since(link.since).as_millis();
             return match link.state {
                 State::Greeting => format!("accepted the connection, and did not greet within {after} ms"),
