@@ -148,6 +148,17 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
     });
     let said = command(&cluster, &["node", "zone", "4", "a"]);
     assert_eq!(said.code, 0, "the core takes commands: {said:?}");
+    // A lost node is no member now, and a new directory takes its place all the same.
+    cluster.begin_joining(1);
+    let address = cluster.address(1).to_string();
+    let said = command(&cluster, &["member", "add", "1", "--address", &address, "--timeout", "60s"]);
+    assert_eq!(said.code, 0, "{said:?}");
+    let said = command(&cluster, &["member", "remove", "2", "--timeout", "60s"]);
+    assert_eq!(said.code, 0, "the other one leaves the partitions that still name it: {said:?}");
+    let partitions = command(&cluster, &["partition", "list"]).json();
+    let has_left =
+        |partition: &Value| partition["voters"].as_array().is_some_and(|all| !all.contains(&json!(2)));
+    assert!(partitions.len() == 2 && partitions.iter().all(has_left), "{partitions:?}");
     cluster.stop();
 }
 
