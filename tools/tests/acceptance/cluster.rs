@@ -112,7 +112,8 @@ impl Cluster {
 
     /// Starts a node with a new directory that is to join the cluster of node 1 or 2.
     pub(crate) fn begin_joining(&mut self, node: u64) {
-        let join = format!("{},{}", self.address(1), self.address(2));
+        let others = self.nodes().filter(|other| *other != node);
+        let join = others.map(|other| self.address(other).to_string()).collect::<Vec<_>>().join(",");
         let process = Process::joining(&self.place(node).config, &join);
         assert!(self.running[slot(node)].replace(process).is_none(), "node {node} runs already");
     }

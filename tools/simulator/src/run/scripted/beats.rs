@@ -6,6 +6,10 @@ use super::*;
 #[test]
 fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended() {
     let mut stage = Stage::new(3);
+    stage.leader();
+    // The core would make the learner a voter again.
+    stage.run.workload.command_core(&tidelog_metadata::Command::Freeze(true));
+    stage.run_for(2000);
     let leader = stage.leader();
     let (stays, goes) = followers(leader);
     let change = |stage: &mut Stage, learners: &[u64]| {
