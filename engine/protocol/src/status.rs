@@ -146,6 +146,9 @@ pub struct FollowerStatus {
     /// Their size in bytes, or a little more; none: the leader has removed some of them.
     #[serde(default)]
     pub bytes_behind: Option<u64>,
+    /// Time from the first of them to the leader's newest entry, or a little more; none: as for the bytes.
+    #[serde(default)]
+    pub behind_ms: Option<u64>,
 }
 
 /// A snapshot that a replica gets from another one.
@@ -158,6 +161,9 @@ pub struct SnapshotProgress {
     pub received_bytes: u64,
     /// Bytes of the whole snapshot.
     pub bytes: u64,
+    /// Time since the replica began to fetch it.
+    #[serde(default)]
+    pub running_ms: u64,
 }
 
 /// State of one replica.

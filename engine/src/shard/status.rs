@@ -17,6 +17,7 @@ impl Shard {
 
     /// State of this node, with at most `partitions_max` of its replicas, from `first` on.
     pub(crate) fn status_of(&self, first: PartitionId, partitions_max: u32) -> NodeStatus {
+        let ms_since = |then| u64::try_from(self.clock.now.since(then).as_millis()).unwrap_or(u64::MAX);
         let most = usize::try_from(partitions_max).unwrap_or(usize::MAX);
         let next_partition = self.life.as_ref().and_then(|life| {
             let mut from = life.replicas.partitions.iter().map(|(id, _)| id).filter(|id| *id >= first);
@@ -53,6 +54,7 @@ impl Shard {
                                 from: progress.from.get(),
                                 received_bytes: progress.bytes,
                                 bytes: progress.file_bytes,
+                                running_ms: ms_since(progress.began),
                             }
                         )),
                         needs_snapshot: needs.map(|peer| peer.node.get()).collect(),
@@ -78,7 +80,7 @@ impl Shard {
             node: self.options.node.get(),
             address: self.node.address.map(|a| a.to_string()).unwrap_or_default(),
             shards: self.node.shards,
-            uptime_ms: u64::try_from(self.clock.now.since(self.started).as_millis()).unwrap_or(u64::MAX),
+            uptime_ms: ms_since(self.started),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: self
                 .node
@@ -122,6 +124,7 @@ fn followers(replica: &Replica) -> Vec<FollowerStatus> {
             confirmed: peer.matched.get(),
             entries_behind: marks.last.get() - peer.matched.get(),
             bytes_behind: (next >= marks.low_water).then(|| replica.bytes_from(next)),
+            behind_ms: (next >= marks.low_water).then(|| replica.ms_from(next)),
         })
     };
     replica.followers().map(follower).collect()

@@ -95,6 +95,7 @@ pub(crate) struct Progress {
     pub(crate) from: NodeId,
     pub(crate) bytes: u64,
     pub(crate) file_bytes: u64,
+    pub(crate) began: Monotonic,
 }
 
 /// See the module.
@@ -130,7 +131,7 @@ impl Taking {
     pub(super) fn progress(&self, partition: PartitionId) -> Option<Progress> {
         let job = self.job.as_ref().filter(|job| job.partition == partition)?;
         let (from, _) = job.source?;
-        Some(Progress { from, bytes: job.walk.at(), file_bytes: job.file_bytes })
+        Some(Progress { from, bytes: job.walk.at(), file_bytes: job.file_bytes, began: job.began })
     }
 
     /// Whether the operation with this token is one of these; then it is done.

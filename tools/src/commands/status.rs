@@ -366,10 +366,11 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
 
 /// How far a follower is behind its leader.
 fn behind(follower: &FollowerStatus) -> String {
-    let FollowerStatus { node, confirmed, entries_behind, bytes_behind, .. } = follower;
+    let FollowerStatus { node, confirmed, entries_behind, bytes_behind, behind_ms, .. } = follower;
+    let time = behind_ms.map_or(String::new(), |ms| format!(", {:.1} s", ms as f64 / 1000.0));
     match bytes_behind {
         _ if *confirmed == 0 => format!("node {node} has confirmed nothing to this leader yet"),
-        Some(bytes) => format!("node {node} is {entries_behind} entries ({}) behind", about(*bytes)),
+        Some(bytes) => format!("node {node} is {entries_behind} entries ({}{time}) behind", about(*bytes)),
         None => {
             format!("node {node} is {entries_behind} entries behind, some of which the leader has removed")
         }
@@ -406,12 +407,14 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
             p.needs_snapshot
         ));
     }
-    if let Some(SnapshotProgress { from, received_bytes, bytes, .. }) = &p.receives_snapshot {
-        notes.push(format!(
-            "a snapshot comes from node {from}: {} of {}",
-            about(*received_bytes),
-            about(*bytes)
-        ));
+    if let Some(SnapshotProgress { from, received_bytes, bytes, running_ms, .. }) = &p.receives_snapshot {
+        let seconds = *running_ms as f64 / 1000.0;
+        let left = match bytes.saturating_sub(*received_bytes) as f64 / *received_bytes as f64 * seconds {
+            left if left.is_normal() => format!(", and about {left:.0} s more"),
+            _ => String::new(),
+        };
+        let (came, all) = (about(*received_bytes), about(*bytes));
+        notes.push(format!("a snapshot comes from node {from}: {came} of {all} in {seconds:.0} s{left}"));
     }
     if !p.lost.is_empty() {
         notes.push(format!(
@@ -459,7 +462,8 @@ mod tests {
             receives_snapshot: Some(filled!(SnapshotProgress {
                 from: 4,
                 received_bytes: 1 << 20,
-                bytes: 5 << 20
+                bytes: 5 << 20,
+                running_ms: 2000,
             })),
             lost: vec![3],
             contradicted: true,
@@ -469,6 +473,7 @@ mod tests {
         for part in [
             "partition forget 0",
             "3 entries are damaged",
+            "in 2 s, and about 8 s more",
             "[2] need a snapshot",
             "from node 4: 1 MiB of 5 MiB",
             "[3] lack",
@@ -481,8 +486,9 @@ mod tests {
 
     #[test]
     fn a_leader_says_how_far_the_others_are_behind() {
-        let follower = |node, confirmed, entries_behind, bytes_behind| {
-            filled!(FollowerStatus { node, confirmed, entries_behind, bytes_behind })
+        let follower = |node, confirmed, entries_behind, bytes_behind: Option<u64>| {
+            let behind_ms = bytes_behind.map(|_| 1500);
+            filled!(FollowerStatus { node, confirmed, entries_behind, bytes_behind, behind_ms })
         };
         let followers = vec![
             follower(2, 90, 0, Some(0)),
@@ -496,7 +502,7 @@ mod tests {
         assert_eq!(
             said,
             [
-                "node 3 is 10 entries (3 MiB) behind",
+                "node 3 is 10 entries (3 MiB, 1.5 s) behind",
                 "node 4 is 85 entries behind, some of which the leader has removed",
                 "node 5 has confirmed nothing to this leader yet"
             ]

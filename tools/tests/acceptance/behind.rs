@@ -75,7 +75,9 @@ fn a_follower_that_is_left_behind_comes_back_although_it_is_killed_meanwhile() {
     let leader = cluster.wait_leader(0);
     wait_for("the leader to know that nobody is behind", || {
         let followers = cluster.partition(leader, 0)?["followers"].clone();
-        let caught_up = |follower: &Value| follower["entries_behind"] == 0 && follower["bytes_behind"] == 0;
+        let caught_up = |follower: &Value| {
+            ["entries_behind", "bytes_behind", "behind_ms"].iter().all(|field| follower[field] == 0)
+        };
         followers.as_array()?.iter().all(caught_up).then_some(())
     });
     same_end(&cluster, [leader, behind]);

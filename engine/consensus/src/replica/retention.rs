@@ -233,6 +233,11 @@ impl Replica {
         self.log_size.bytes_from(first)
     }
 
+    /// Milliseconds of replicated time from the entry `first` to the last one, or a little more.
+    pub fn ms_from(&self, first: Index) -> u64 {
+        self.log_size.ms_from(first)
+    }
+
     /// The first index from which on the log is at most `bytes` long, as far as it is known.
     pub fn first_within_bytes(&self, bytes: u64) -> Index {
         self.log_size.first_within_bytes(bytes)

@@ -153,9 +153,18 @@ impl LogSize {
         if first > self.last {
             return 0;
         }
-        let after = self.samples.partition_point(|sample| sample.index <= first);
-        let at = after.checked_sub(1).and_then(|at| self.samples.get(at)).or(self.samples.front());
-        self.end - at.map_or(self.end, |sample| sample.before)
+        self.end - self.sample_at(first).map_or(self.end, |sample| sample.before)
+    }
+
+    /// Milliseconds from the entry `first` to the last one, or a little more.
+    pub(crate) fn ms_from(&self, first: Index) -> u64 {
+        let sample = self.sample_at(first).filter(|_| first <= self.last);
+        sample.map_or(0, |sample| self.newest.0.saturating_sub(sample.timestamp.0))
+    }
+
+    /// The newest sample at or before an entry; the oldest one if there is none.
+    fn sample_at(&self, index: Index) -> Option<&Sample> {
+        self.samples.get(self.samples.partition_point(|sample| sample.index <= index).saturating_sub(1))
     }
 
     /// The lowest index known from which on the log is at most `bytes` long; behind the end if nothing is.
@@ -216,6 +225,13 @@ mod tests {
 
     /// Bytes of an entry that gets a sample of its own while there are few.
     const LARGE: u32 = DISTANCE_MIN as u32;
+
+    #[test]
+    fn the_time_from_an_entry_to_the_last_one_is_known() {
+        let mut size = LogSize::default();
+        (1..=10).for_each(|index| size.push(&entry(index, 100, 1000 * index)));
+        assert_eq!([1, 7, 10, 11].map(|first| size.ms_from(Index(first))), [9000, 3000, 0, 0]);
+    }
 
     #[test]
     fn a_short_log_is_known_exactly() {
