@@ -43,7 +43,7 @@ impl Start {
 impl LocalReplica {
     /// Whether it has a state machine that is being restored, and can neither apply nor leave.
     pub(crate) fn is_restoring(&self) -> bool {
-        self.machine.as_ref().is_some_and(Machine::is_away)
+        self.machine.as_deref().is_some_and(Machine::is_away)
     }
 
     /// Gives the partition a state machine, which begins to catch up. One that needs the snapshot first comes
@@ -68,7 +68,7 @@ impl LocalReplica {
             Err(reason) => Err(MachineError::new(reason, Some(machine))),
             Ok(Start::Snapshot(covered)) => {
                 tracing::info!(%partition, covered = %covered.index, "a state machine is attached: its snapshot is read");
-                self.machine = Some(Machine::away(covered.index));
+                self.machine = Some(Box::new(Machine::away(covered.index)));
                 self.note_machine();
                 Ok(Some(Restore { partition, covered, machine: machine.machine }))
             }
@@ -81,7 +81,7 @@ impl LocalReplica {
                 {
                     attached.bytes = self.keep.snapshot_every;
                 }
-                self.machine = Some(attached);
+                self.machine = Some(Box::new(attached));
                 self.note_machine();
                 self.apply(cx);
                 Ok(None)

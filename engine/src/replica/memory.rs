@@ -2,12 +2,13 @@
 
 use super::LocalReplica;
 use crate::keep::Keep;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tidelog_consensus::Common;
 use tidelog_io::Processor;
 use tidelog_types::memory::{Prefetch, Rare};
 
-const _: () = assert!(size_of::<LocalReplica>() <= 2048, "a part that few replicas use is to be `Rare`");
+const _: () = assert!(size_of::<LocalReplica>() <= 1408, "a part that few replicas use is to be `Rare`");
 
 impl LocalReplica {
     /// Prefetches the memory that an append touches: at depth 0 the replica itself, then as
@@ -27,15 +28,11 @@ impl LocalReplica {
     /// See [`tidelog_consensus::Replica::shrink`].
     pub(crate) fn shrink(&mut self) {
         self.held.shrink_to_fit();
-        self.unwritten.shrink_to_fit();
         self.waiting.shrink();
-        // A map that has become empty keeps its last node until it is cleared.
-        if self.rounds.is_empty() {
-            self.rounds.clear();
-        }
-        if self.fetches.is_empty() {
-            self.fetches.clear();
-        }
+        self.unwritten.shrink_if(VecDeque::is_empty);
+        self.rounds.shrink_if(BTreeMap::is_empty);
+        self.fetches.shrink_if(BTreeMap::is_empty);
+        self.fetchers.shrink_if(BTreeMap::is_empty);
         if self.parked() == 0 && self.parked.deadline().is_none() {
             self.parked = Rare::default();
         }

@@ -130,18 +130,18 @@ pub(crate) struct LocalReplica {
     durable: Ticket,
     held: VecDeque<(Ticket, Outgoing<Asserting>)>,
     /// Steps that the growing batch had no room for, in order. While there are any, no bulk data is taken in.
-    unwritten: VecDeque<(Ticket, Write)>,
+    unwritten: Rare<VecDeque<(Ticket, Write)>>,
     waiting: WaitingList<Waiter>,
-    rounds: BTreeMap<u64, Round>,
+    rounds: Rare<BTreeMap<u64, Round>>,
     round_next: u64,
     parked: Rare<Parked>,
-    machine: Option<Machine>,
+    machine: Option<Box<Machine>>,
     /// The state machine that a snapshot is to replace, until that counts.
     replaced: Option<Box<Machine>>,
     /// Without a state machine: everything that could have been applied.
     applied: Index,
     apply_reading: bool,
-    fetches: BTreeMap<NodeId, Fetch>,
+    fetches: Rare<BTreeMap<NodeId, Fetch>>,
     /// The log could not take a read: none begins before this, or each turn would ask for it at once again.
     read_again_at: Option<Monotonic>,
     /// The leader's high-water mark while it has entries above it, and since when it has stood there.
@@ -149,7 +149,7 @@ pub(crate) struct LocalReplica {
     repairs: Rare<Repairs>,
     bases: Rare<Bases>,
     /// Peers that fetch the present snapshot.
-    fetchers: Fetchers,
+    fetchers: Rare<Fetchers>,
     marks: Arc<SharedMarks>,
     /// As the handles were shown it last.
     shown: Option<Leadership>,
@@ -181,21 +181,21 @@ impl LocalReplica {
             replica,
             durable: Ticket(0),
             held: VecDeque::new(),
-            unwritten: VecDeque::new(),
+            unwritten: Rare::default(),
             waiting: WaitingList::new(),
-            rounds: BTreeMap::new(),
+            rounds: Rare::default(),
             round_next: 0,
             parked: Rare::default(),
-            machine,
+            machine: machine.map(Box::new),
             replaced: None,
             applied,
             apply_reading: false,
-            fetches: BTreeMap::new(),
+            fetches: Rare::default(),
             read_again_at: None,
             uncommitted: None,
             repairs: Rare::default(),
             bases: Rare::default(),
-            fetchers: Fetchers::default(),
+            fetchers: Rare::default(),
             marks,
             shown: None,
             transfer: None,
@@ -224,7 +224,7 @@ impl LocalReplica {
 
     /// Gives the state machine back, for the shard's next life.
     pub(crate) fn into_machine(self) -> Option<Machine> {
-        self.replaced.map(|machine| *machine).or(self.machine)
+        self.replaced.or(self.machine).map(|machine| *machine)
     }
 
     /// What its state machine has applied, if it has one.
@@ -514,7 +514,7 @@ impl LocalReplica {
         self.forget_transfer(cx, TransferReason::Other, why);
         self.abandon_appends(cx);
         for (_, Round::Read(Wanted { origin, .. }) | Round::Refusal(origin, _)) in
-            std::mem::take(&mut self.rounds)
+            std::mem::take(&mut *self.rounds)
         {
             cx.respond(origin, Err(RequestError::unavailable(reason, why)));
         }

@@ -91,7 +91,7 @@ impl LocalReplica {
         }
         let covered = meta.position().index;
         if self.machine.as_ref().is_some_and(|machine| machine.applied < covered) {
-            self.replaced = self.machine.replace(Machine::away(covered)).map(Box::new);
+            self.replaced = self.machine.replace(Box::new(Machine::away(covered)));
         }
         self.settle(cx, Source::None);
         true

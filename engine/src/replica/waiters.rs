@@ -2,7 +2,7 @@
 //! first, and then applied (R20).
 
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_types::memory::Prefetch;
+use tidelog_types::memory::{Prefetch, Rare};
 use tidelog_types::{Generation, Index, Position};
 
 /// Requests waiting for entries that this node proposed, or found again, as the leader of one generation.
@@ -10,12 +10,12 @@ use tidelog_types::{Generation, Index, Position};
 /// Each waiter leaves exactly once: by [`Self::take`] or, when leadership is lost for whatever reason, by
 /// [`Self::abandon`].
 #[derive(Debug)]
-pub(crate) struct WaitingList<W> {
+pub(crate) struct WaitingList<W: 'static> {
     generation: Generation,
     /// For entries proposed by this leader, in index order.
     proposed: VecDeque<(Position, W)>,
     /// For entries that were in the log already when a retry asked for them.
-    found: BTreeMap<Index, Vec<(Position, W)>>,
+    found: Rare<BTreeMap<Index, Vec<(Position, W)>>>,
     /// Entries up to here are committed.
     committed: Index,
 }
@@ -25,7 +25,7 @@ impl<W> WaitingList<W> {
         WaitingList {
             generation: Generation::ZERO,
             proposed: VecDeque::new(),
-            found: BTreeMap::new(),
+            found: Rare::default(),
             committed: Index::ZERO,
         }
     }
@@ -84,7 +84,7 @@ impl<W> WaitingList<W> {
                 done(position, waiter);
             }
         }
-        while let Some(entry) = self.found.first_entry() {
+        while let Some(entry) = self.found.used().and_then(BTreeMap::first_entry) {
             if *entry.key() > to {
                 break;
             }
@@ -97,7 +97,7 @@ impl<W> WaitingList<W> {
     /// Leadership is gone: hands out everyone.
     pub(crate) fn abandon(&mut self, mut unknown: impl FnMut(W)) {
         self.proposed.drain(..).for_each(|(_, waiter)| unknown(waiter));
-        while let Some((_, waiters)) = self.found.pop_first() {
+        while let Some((_, waiters)) = self.found.used().and_then(BTreeMap::pop_first) {
             waiters.into_iter().for_each(|(_, waiter)| unknown(waiter));
         }
     }
@@ -110,6 +110,7 @@ impl<W> WaitingList<W> {
     /// Gives back memory that it does not use now.
     pub(crate) fn shrink(&mut self) {
         self.proposed.shrink_to_fit();
+        self.found.shrink_if(BTreeMap::is_empty);
     }
 }
 

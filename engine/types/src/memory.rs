@@ -2,12 +2,20 @@
 //! that are fetched into the processor's caches before they are needed.
 
 use core::ops::{Deref, DerefMut};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// A type with a constant that stands for every value of it that was never changed.
 pub trait Unused: Default + 'static {
     /// The same value as the default one.
     const UNUSED: &'static Self;
+}
+
+impl<T: 'static> Unused for VecDeque<T> {
+    const UNUSED: &'static Self = &VecDeque::new();
+}
+
+impl<K: 'static, V: 'static> Unused for BTreeMap<K, V> {
+    const UNUSED: &'static Self = &BTreeMap::new();
 }
 
 /// A part that few of its owners ever change. It takes one word until it is first borrowed mutably.
@@ -18,6 +26,11 @@ impl<T> Rare<T> {
     /// The part, for changes that would leave an unused one as it is.
     pub fn used(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
+    }
+
+    /// Gives its memory back if `is_unused` says that it is the same as an unused one again.
+    pub fn shrink_if(&mut self, is_unused: impl FnOnce(&T) -> bool) {
+        self.0.take_if(|part| is_unused(part));
     }
 }
 
@@ -39,6 +52,14 @@ impl<T: Unused> DerefMut for Rare<T> {
         self.0.get_or_insert_default()
     }
 }
+
+impl<T: Unused + PartialEq> PartialEq for Rare<T> {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+    }
+}
+
+impl<T: Unused + Eq> Eq for Rare<T> {}
 
 impl<T: Unused + core::fmt::Debug> core::fmt::Debug for Rare<T> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {

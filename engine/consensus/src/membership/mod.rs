@@ -19,7 +19,7 @@ use std::sync::Arc;
 use tidelog_types::NodeId;
 
 /// The configuration that a replica counts by, and the replica's own place in it.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Membership {
     own: Member,
     configuration: Arc<Configuration>,

@@ -5,6 +5,7 @@
 //! spoke in the name of a node that was down, would add up.
 
 use core::time::Duration;
+use tidelog_types::memory::Unused;
 use tidelog_types::{Monotonic, NodeId, Position};
 
 /// Election time-outs for which a node's word counts. A replica without a leader asks
@@ -16,6 +17,10 @@ pub(super) struct Dismissals {
     said: Vec<(NodeId, Monotonic)>,
     /// The configuration entry that the last one named.
     pub(super) by: Position,
+}
+
+impl Unused for Dismissals {
+    const UNUSED: &Dismissals = &Dismissals { said: Vec::new(), by: Position::ZERO };
 }
 
 impl Dismissals {

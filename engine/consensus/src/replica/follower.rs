@@ -11,6 +11,7 @@ use crate::codec::NUMBER_MAX;
 use crate::effects::{Effects, LogOpKind, Trouble};
 use crate::membership::Member;
 use crate::message::{Append, Asserting, Entries};
+use tidelog_types::memory::Rare;
 use tidelog_types::{
     Clock, EntryMeta, Generation, Index, NodeId, Position, RecordKind, ReplicatedMs, Ticket,
 };
@@ -144,7 +145,7 @@ impl Replica {
         }
         self.heard = Some(clock.now);
         self.present = true;
-        self.dismissals.clear();
+        self.dismissals = Rare::default();
         self.election_deadline = clock.now.after(self.election_wait);
         true
     }

@@ -20,6 +20,7 @@ use crate::proposal::Refused;
 use crate::replica::READS_MAX;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tidelog_types::memory::Unused;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 
 /// Most questions whose answers are awaited; the oldest are forgotten.
@@ -39,8 +40,6 @@ struct Question {
 /// Reads that wait here for a leader's word.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FollowerReads {
-    /// The name of this replica's life.
-    life: u64,
     /// Questions sent so far.
     asked: u64,
     /// Each read by the caller's number, and the first question that leaves after it came.
@@ -58,12 +57,20 @@ pub(super) struct FollowerReads {
     fresh: Option<Monotonic>,
 }
 
-impl FollowerReads {
-    /// Of a new life with this name.
-    pub(super) fn new(life: u64) -> FollowerReads {
-        FollowerReads { life, ..FollowerReads::default() }
-    }
+impl Unused for FollowerReads {
+    const UNUSED: &FollowerReads = &FollowerReads {
+        asked: 0,
+        waiting: BTreeMap::new(),
+        answered: BTreeSet::new(),
+        questions: VecDeque::new(),
+        leadership: (None, Generation::ZERO),
+        again: Monotonic(0),
+        free_at: Monotonic(0),
+        fresh: None,
+    };
+}
 
+impl FollowerReads {
     fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.answered.is_empty()
     }
@@ -101,7 +108,7 @@ impl Replica {
     /// If too many wait.
     pub fn ask_read_index(&mut self, request: u64) -> Result<(), Refused> {
         assert!(!self.is_leader(), "a leader asks nobody");
-        let reads = &mut self.follower_reads;
+        let reads = &mut *self.follower_reads;
         if reads.waiting.len() + reads.answered.len() >= READS_MAX {
             return Err(Refused::Busy);
         }
@@ -146,7 +153,7 @@ impl Replica {
         if reads.questions.len() >= QUESTIONS_MAX {
             reads.questions.pop_front();
         }
-        let (life, number) = (reads.life, reads.asked);
+        let (life, number) = (self.life, reads.asked);
         reads.questions.push_back(Question { number, to: to.node, sent: clock.now });
         reads.free_at = clock.now.after(self.config.heartbeat / ASKS_IN_HEARTBEAT);
         Some(Outgoing { to, message: Free::ReadIndex { life, number } })
@@ -163,8 +170,7 @@ impl Replica {
     ) {
         let reads = &mut self.follower_reads;
         let known = |question: &&Question| question.number == number && question.to == from.node;
-        let Some(question) = reads.questions.iter().find(known).copied().filter(|_| life == reads.life)
-        else {
+        let Some(question) = reads.questions.iter().find(known).copied().filter(|_| life == self.life) else {
             return;
         };
         if index == Index::ZERO {

@@ -138,7 +138,9 @@ impl Replica {
         }));
         (self.leader, self.successor) = (Some(self.config.node), None);
         self.heard = None;
-        self.follower_reads.refuse_all(effects);
+        if let Some(reads) = self.follower_reads.used() {
+            reads.refuse_all(effects);
+        }
         effects.role_changed = true;
     }
 
@@ -236,8 +238,8 @@ impl Replica {
     /// The channel to `node` is there, possibly a new one.
     pub fn peer_up(&mut self, _clock: Clock, node: NodeId) {
         self.present &= self.leader != Some(node);
-        if self.leader == Some(node) {
-            self.follower_reads.ask_again();
+        if let Some(reads) = self.follower_reads.used().filter(|_| self.leader == Some(node)) {
+            reads.ask_again();
         }
         if let Some(progress) = self.progress_mut(node) {
             progress.channel_up();

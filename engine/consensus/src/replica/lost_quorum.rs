@@ -80,7 +80,7 @@ impl Replica {
         let at = Position::new(self.log.last().index.next(), self.generation);
         let configuration = self.configuration().recovered(at, node);
         // Nobody but this node counts from here on, and it speaks to nobody.
-        self.membership = Membership::new(Member { node, added: at }, Arc::new(configuration.clone()));
+        self.membership = Membership::new(Member { node, added: at }, Arc::new(configuration.clone())).into();
         self.dismissals.clear();
         self.begin_leading(clock, &Votes::default(), effects);
         let replaces = self.configurations.newest_at();

@@ -14,6 +14,7 @@ const SHARED_MAX: usize = 64;
 pub struct Common {
     settings: Vec<Arc<Settings>>,
     configurations: Vec<Arc<Configuration>>,
+    memberships: Vec<Arc<Membership>>,
 }
 
 fn share<T: PartialEq>(own: &mut Arc<T>, known: &mut Vec<Arc<T>>) {
@@ -25,14 +26,15 @@ fn share<T: PartialEq>(own: &mut Arc<T>, known: &mut Vec<Arc<T>>) {
 }
 
 impl Replica {
-    /// Drops its copies of the settings and of its first configuration, where other replicas have the same.
+    /// Drops its copies of the settings, of its first configuration and of its members, where other replicas have the same.
     pub fn share(&mut self, common: &mut Common) {
         let is_in_force = self.membership.is_of(&self.formed);
         share(&mut self.config, &mut common.settings);
         share(&mut self.formed, &mut common.configurations);
         if is_in_force {
-            self.membership = Membership::new(self.member(), Arc::clone(&self.formed));
+            self.membership = Arc::new(Membership::new(self.member(), Arc::clone(&self.formed)));
         }
+        share(&mut self.membership, &mut common.memberships);
     }
 
     /// Gives back the memory of queues that have become empty. It is meant for a replica that has been idle for a while.
@@ -41,6 +43,8 @@ impl Replica {
         self.log.shrink();
         self.log_size.shrink();
         self.sessions.shrink();
+        self.dismissals.shrink_if(|dismissals| dismissals.nodes().len() == 0);
+        self.ordered.shrink_if(|ordered| ordered.marks() == (None, None));
         if let State::Leader(leader) = &mut self.state {
             leader.uncommitted.shrink_to_fit();
             leader.samples.shrink_to_fit();
@@ -52,7 +56,6 @@ impl Replica {
     /// the memory of the one before.
     pub fn prefetch<P: Prefetch>(&self, depth: usize) {
         if depth == 1 {
-            P::part(self.membership.peers());
             self.tickets.prefetch::<P>();
             self.log.prefetch::<P>();
             self.log_size.prefetch::<P>();

@@ -125,7 +125,7 @@ pub struct Replica {
     config: Arc<Settings>,
     partition: PartitionId,
     /// Follows from `configurations`: the newest, by which this replica counts.
-    membership: Membership,
+    membership: Arc<Membership>,
     /// The configurations that entries of `log` made, ...
     configurations: Configurations,
     /// ... and the one before them, with which the partition was formed.
@@ -133,7 +133,7 @@ pub struct Replica {
     /// The partition does not have this replica any more.
     removed: bool,
     /// Nodes that say so, while too few do.
-    dismissals: Dismissals,
+    dismissals: Rare<Dismissals>,
     /// Former members to be told that they are none ...
     reminds: Vec<Member>,
     /// ... and the configuration whose former members this follower has told.
@@ -157,7 +157,7 @@ pub struct Replica {
     /// The last entry that a durable snapshot of this node covers.
     snapshot: Position,
     /// Marks on their way to the disk.
-    ordered: Ordered,
+    ordered: Rare<Ordered>,
     /// The log begins behind a base that is not durable yet.
     beginning: Option<Box<Beginning>>,
     /// The partition has a state machine here, which needs every entry or a snapshot.
@@ -214,7 +214,9 @@ pub struct Replica {
     /// This node lost entries that it had confirmed: see [`amnesia`].
     barred: bool,
     /// Reads that wait for the leader's word.
-    follower_reads: FollowerReads,
+    follower_reads: Rare<FollowerReads>,
+    /// The name of this replica's life, in its questions to leaders.
+    life: u64,
 }
 
 impl Replica {
@@ -254,11 +256,11 @@ impl Replica {
         let silence = if generation > Generation::ZERO { config.election_timeout } else { Duration::ZERO };
         let mut replica = Replica {
             confirmed: PerNode::new(membership.members(), |_| Index::ZERO),
-            membership,
+            membership: Arc::new(membership),
             configurations,
             formed,
             removed,
-            dismissals: Dismissals::default(),
+            dismissals: Rare::default(),
             reminds: Vec::new(),
             reminded: Position::ZERO,
             tickets: Tickets::new(log.last().index, generation, ticket),
@@ -270,7 +272,7 @@ impl Replica {
             log_starts,
             log_size,
             snapshot,
-            ordered: Ordered::default(),
+            ordered: Rare::default(),
             beginning: None,
             applies: false,
             needs_snapshot: None,
@@ -291,7 +293,8 @@ impl Replica {
             election_deadline: clock.now,
             election_wait: Duration::ZERO,
             random: seed,
-            follower_reads: FollowerReads::new(tidelog_types::split_mix(&mut seed.rotate_left(17))),
+            follower_reads: Rare::default(),
+            life: tidelog_types::split_mix(&mut seed.rotate_left(17)),
             disk: Disk::default(),
             excused: None,
             state: State::Follower,

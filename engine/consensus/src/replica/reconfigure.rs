@@ -74,7 +74,7 @@ impl Replica {
         if self.membership.is_of(newest) {
             return;
         }
-        self.membership = Membership::new(self.membership.own(), Arc::clone(newest));
+        self.membership = Membership::new(self.membership.own(), Arc::clone(newest)).into();
         self.confirmed.follow(self.membership.members(), |_| Index::ZERO);
         let last = self.log.last().index;
         if let State::Leader(leader) = &mut self.state {

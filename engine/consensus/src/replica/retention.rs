@@ -17,6 +17,7 @@ use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
+use tidelog_types::memory::Unused;
 use tidelog_types::{Clock, EntryMeta, Index, Monotonic, NodeId, Position, RecordKind, ReplicatedMs, Ticket};
 
 /// The bounds of a log that needs no snapshot. Without either, everything is kept.
@@ -54,6 +55,10 @@ pub struct Peer {
 pub(super) struct Ordered {
     pub(super) snapshot: Option<(Ticket, Position)>,
     pub(super) low_water: Option<(Ticket, Index)>,
+}
+
+impl Unused for Ordered {
+    const UNUSED: &Ordered = &Ordered { snapshot: None, low_water: None };
 }
 
 impl Ordered {

@@ -8,7 +8,7 @@
 use super::{Replica, State};
 use crate::message::Asserting;
 use std::collections::VecDeque;
-use tidelog_types::memory::Prefetch;
+use tidelog_types::memory::{Prefetch, Rare};
 use tidelog_types::{Generation, Index, Ticket};
 
 /// The state of the disk once `ticket` is durable.
@@ -31,7 +31,7 @@ pub(super) struct Tickets {
     /// Ascending in every field: tickets strictly, since a cut lowers what earlier ones may credit.
     pending: VecDeque<Pending>,
     /// Of these, the ones that promise another generation than the one before.
-    promises: VecDeque<Ticket>,
+    promises: Rare<VecDeque<Ticket>>,
     /// The generation of the newest ticket.
     newest: Generation,
 }
@@ -47,7 +47,7 @@ impl Tickets {
             index: last,
             generation: if begins.is_some() { Generation::ZERO } else { generation },
             pending: begins.into_iter().collect(),
-            promises: VecDeque::new(),
+            promises: Rare::default(),
             newest: generation,
         }
     }
@@ -125,7 +125,7 @@ impl Tickets {
     /// Gives back memory that it does not use now.
     pub(super) fn shrink(&mut self) {
         self.pending.shrink_to_fit();
-        self.promises.shrink_to_fit();
+        self.promises.shrink_if(VecDeque::is_empty);
     }
 }
 

@@ -4,6 +4,7 @@
 
 use crate::codec::{DecodeError, Input, put};
 use std::collections::VecDeque;
+use tidelog_types::memory::Rare;
 use tidelog_types::{EntryMeta, Index};
 
 /// Log starts: the committed one, and those whose entries are not.
@@ -12,13 +13,13 @@ pub(crate) struct LogStarts {
     committed: Index,
     /// (index of the entry, first index kept), ascending in the first. At most as many as entries are
     /// uncommitted.
-    pending: VecDeque<(Index, Index)>,
+    pending: Rare<VecDeque<(Index, Index)>>,
 }
 
 impl LogStarts {
     /// With `committed` in force.
     pub(crate) fn at(committed: Index) -> LogStarts {
-        LogStarts { committed, pending: VecDeque::new() }
+        LogStarts { committed, pending: Rare::default() }
     }
 
     /// A snapshot says that readers see nothing below `first`.
@@ -35,7 +36,7 @@ impl LogStarts {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put(out, self.committed.0);
         put(out, self.pending.len() as u64);
-        for (at, first) in &self.pending {
+        for (at, first) in self.pending.iter() {
             put(out, at.0);
             put(out, first.0);
         }

@@ -131,7 +131,7 @@ impl Sessions {
         }
         match kind {
             0 => {}
-            FENCED | FLOORED => table.fences = Fences::decode(input, kind == FLOORED, last)?,
+            FENCED | FLOORED => table.fences = Fences::decode(input, kind == FLOORED, last)?.into(),
             _ => return Err(WRONG),
         }
         table.find_keys();

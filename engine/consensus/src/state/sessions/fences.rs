@@ -15,6 +15,7 @@
 use super::Fault;
 use crate::codec::{DecodeError, Input, put};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tidelog_types::memory::Unused;
 use tidelog_types::{Fence, Index};
 
 /// Most resources of one partition: each takes 16 bytes in every base of the log, which is one record.
@@ -42,6 +43,10 @@ pub(super) struct Fences {
     raises: VecDeque<Raise>,
     /// The highest token that was forgotten; 0: none was.
     floor: u64,
+}
+
+impl Unused for Fences {
+    const UNUSED: &Fences = &Fences { tokens: BTreeMap::new(), raises: VecDeque::new(), floor: 0 };
 }
 
 impl Fences {

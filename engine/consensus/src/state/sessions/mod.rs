@@ -33,6 +33,7 @@ use fences::Fences;
 pub use fences::{FENCES_MAX, OWN_FENCES_MAX};
 use session::Session;
 use std::collections::BTreeMap;
+use tidelog_types::memory::Rare;
 use tidelog_types::{
     EntryMeta, Fence, FixedMap, Index, RecordKind, ReplicatedMs, Sequence, SessionId, SessionKey, SessionRef,
 };
@@ -153,13 +154,13 @@ pub(crate) struct Sessions {
     /// The keys are indexes of the log, never what a client chose, so the fixed hasher cannot be attacked.
     sessions: FixedMap<SessionId, Session>,
     /// The newest session of each key.
-    keys: BTreeMap<SessionKey, SessionId>,
+    keys: Rare<BTreeMap<SessionKey, SessionId>>,
     /// The table as of an earlier entry than this cannot be told: a place, or a session, was forgotten. In a
     /// log that began behind a base the entries up to here may still have to come ([`Sessions::adopt`]).
     forgotten: Index,
     /// The log's stamps.
     time: Times,
-    fences: Fences,
+    fences: Rare<Fences>,
     /// Unknown entries: damaged before they were read.
     unknown: IndexSet,
 }
@@ -188,8 +189,8 @@ impl Sessions {
     /// Forgets tokens of the consistent core's if there are those of more than `most` resources. Nothing is forgotten while
     /// there are unknown entries: they may have raised what is known too low.
     pub(crate) fn forget_tokens(&mut self, most: usize, high_water: Index) {
-        if self.unknown.is_empty() {
-            self.fences.forget(most, high_water);
+        if let Some(fences) = self.fences.used().filter(|_| self.unknown.is_empty()) {
+            fences.forget(most, high_water);
         }
     }
 

@@ -5,8 +5,9 @@
 //! the newest stays.
 
 use super::Sessions;
-use std::collections::VecDeque;
-use tidelog_types::memory::Prefetch;
+use super::fences::Fences;
+use std::collections::{BTreeMap, VecDeque};
+use tidelog_types::memory::{Prefetch, Unused};
 use tidelog_types::{Index, ReplicatedMs};
 
 /// Entries below the high-water mark whose stamps are told apart: a table of the past can be told as far
@@ -92,6 +93,8 @@ impl Sessions {
     /// Gives back memory that it does not use now.
     pub(crate) fn shrink(&mut self) {
         self.time.0.shrink_to_fit();
+        self.keys.shrink_if(BTreeMap::is_empty);
+        self.fences.shrink_if(|fences| fences == Fences::UNUSED);
     }
 }
 
