@@ -118,6 +118,8 @@ pub struct Stats {
     pub checkpoints: u64,
     /// Bytes of the newest one.
     pub checkpoint_bytes: u64,
+    /// Segments whose live bytes were counted, for compaction.
+    pub measured: u64,
     /// Segment summaries written.
     pub summaries: u64,
     /// Segments given back to the pool or removed.

@@ -323,6 +323,21 @@ fn one_full_segment_holds_up_no_empty_ones() {
     assert!(rig.check_all());
 }
 
+/// Each new segment had five old ones measured again, though nothing was ever removed from them. With thousands of
+/// partitions that took 8 % of the processor.
+#[test]
+fn segments_are_not_measured_again_while_nothing_is_removed() {
+    let mut rig = Rig::new(25, Options { log_bytes_target: 1 << 40, ..whole() });
+    rig.open().unwrap();
+    for i in 0..900u64 {
+        rig.entry(0, &[i as u8; 8000]).unwrap();
+        rig.drain();
+    }
+    // For each new segment: itself, and the oldest one.
+    let (stats, segments) = (rig.wal().stats(), segments(&rig) as u64);
+    assert!(segments > 30 && (segments..=2 * segments).contains(&stats.measured), "{segments}: {stats:?}");
+}
+
 /// Segments that nobody reads are closed, and opened again for who does.
 #[test]
 fn cold_segments_are_closed_and_opened_when_they_are_read() {

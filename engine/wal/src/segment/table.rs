@@ -44,6 +44,8 @@ pub(crate) struct SegmentFile {
     pub(crate) summary: Option<Vec<Piece>>,
     /// Bytes of the records that were live in it when it was measured last. They only become fewer.
     live_most: Option<u64>,
+    /// [`SegmentTable::removals`] when that measurement began.
+    measured_at: Option<u64>,
     used: u64,
 }
 
@@ -66,6 +68,8 @@ pub(crate) struct SegmentTable {
     open: usize,
     /// How often anything was let go.
     let_go: u64,
+    /// See [`Self::removals`].
+    removals: u64,
     /// Bytes of all segments.
     bytes: u64,
     /// Segments whose spans are in memory, oldest first, the active one last.
@@ -86,6 +90,7 @@ impl SegmentTable {
             unfit: false,
             summary: None,
             live_most: None,
+            measured_at: None,
             used: self.clock,
         };
         self.bytes += header.bytes;
@@ -181,10 +186,20 @@ impl SegmentTable {
         self.let_go
     }
 
-    /// Notes how many bytes of a segment's records are live.
-    pub(crate) fn measured(&mut self, base: Lsn, live_bytes: u64) {
+    /// Entries may have been cut, trimmed or moved.
+    pub(crate) fn note_removal(&mut self) {
+        self.removals += 1;
+    }
+
+    /// How often that happened. While the number stays the same, so do the live bytes of each segment but the active one.
+    pub(crate) fn removals(&self) -> u64 {
+        self.removals
+    }
+
+    /// Notes how many bytes of a segment's records are live, by a measurement that began at so many [`Self::removals`].
+    pub(crate) fn measured(&mut self, base: Lsn, live_bytes: u64, removals: u64) {
         if let Some(file) = self.by_base.get_mut(&base) {
-            file.live_most = Some(live_bytes);
+            (file.live_most, file.measured_at) = (Some(live_bytes), Some(removals));
         }
     }
 
@@ -207,13 +222,16 @@ impl SegmentTable {
         Worth::No
     }
 
-    /// The next segment behind `base` that can be measured.
+    /// The next segment behind `base` that can be measured, and may hold less than at its last measurement.
     pub(crate) fn measurable_behind(&self, base: Lsn, active: Lsn) -> Option<Lsn> {
         if base >= active {
             return None;
         }
         let mut behind = self.by_base.range((Bound::Excluded(base), Bound::Excluded(active)));
-        behind.find(|(_, file)| file.holds > 0 && file.summary.is_some()).map(|(base, _)| *base)
+        let is_known = |file: &SegmentFile| file.measured_at == Some(self.removals);
+        behind
+            .find(|(_, file)| file.holds > 0 && file.summary.is_some() && !is_known(file))
+            .map(|(base, _)| *base)
     }
 
     /// A file to be closed because too many are open: the one longest unused, never one at or behind `keep`.

@@ -361,6 +361,9 @@ impl Wal {
         let plan = core.place(shapes, 1 + usize::from(also.is_some()), Class::Control)?;
         let log = core.partitions.of(header.partition);
         change(log, &mut core.files);
+        if !matches!(header.kind, RecordKind::Promise | RecordKind::SnapshotMark) {
+            core.files.note_removal();
+        }
         core.growing.begin(plan);
         core.growing.put_local(header, payload);
         if let Some(also) = also {

@@ -310,6 +310,7 @@ impl LogCore {
         let log = self.partitions.of(header.partition);
         let len = whole.len() as u32; // a record
         log.relocate(header.position(), lsn.plus(offset as u64), len, lsn, &mut self.files);
+        self.files.note_removal();
         // A copy never extends a run of entries, nor an entry a run of copies: a damaged batch
         // is replayed by its spans.
         log.footer_span = (0, 0);

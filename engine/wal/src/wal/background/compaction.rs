@@ -77,6 +77,8 @@ pub(crate) struct Compaction {
     /// How many pieces of its summary were looked at. None: it is decided what becomes of the segment.
     measured: Option<usize>,
     live_bytes: u64,
+    /// The log's removals when the measurement began.
+    removals: u64,
     /// Partitions with live entries in it, the first of them.
     holders: Vec<PartitionId>,
     /// The segment is only measured, for the sake of those before it.
@@ -191,10 +193,12 @@ impl Compaction {
                 let base = self.next_survey(core)?;
                 self.stop();
                 (self.base, self.measured, self.survey) = (Some(base), Some(0), true);
+                self.removals = core.files.removals();
                 return self.measure(core, reader, base);
             };
             self.stop();
             (self.base, self.measured, self.over) = (Some(base), Some(0), over);
+            self.removals = core.files.removals();
             self.looked = (base, core.active.base(), core.files.times_let_go());
             self.look_again = core.clock.now.after(ASK_AGAIN);
             return self.measure(core, reader, base);
@@ -304,7 +308,8 @@ impl Compaction {
     }
 
     fn decide(&mut self, core: &mut LogCore, base: Lsn) {
-        core.files.measured(base, self.live_bytes);
+        core.files.measured(base, self.live_bytes, self.removals);
+        core.stats.measured += 1;
         if self.survey {
             return self.stop();
         }
