@@ -168,7 +168,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// The same, which stays for whoever takes it.
+    /// The messages that [`Self::take_sent`] will return.
     #[cfg(test)]
     pub(crate) fn sent(&self) -> Vec<(NodeId, PeerMessage)> {
         self.sent.borrow().clone()

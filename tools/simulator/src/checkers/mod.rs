@@ -57,9 +57,9 @@ use tidelog_io::Io;
 use tidelog_sim::World;
 use tidelog_types::{Index, PartitionId};
 
-/// Operations of one node that may be under way at once.
 /// Turns in a row that want the next one at once: work that a turn leaves over is done in a few.
 const HURRIED_MAX: u32 = 1_000;
+/// Operations of one node that may be under way at once.
 const OPS_IN_FLIGHT_MAX: usize = 2_000;
 /// Bytes of the same.
 const BYTES_IN_FLIGHT_MAX: u64 = 256 << 20;

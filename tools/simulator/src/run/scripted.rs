@@ -10,6 +10,7 @@ use tidelog_types::{Generation, Index, PartitionId};
 
 mod beats;
 mod leases;
+mod rolled_back;
 
 const MILLI: u64 = 1_000_000;
 const PARTITION: PartitionId = PartitionId(0);
