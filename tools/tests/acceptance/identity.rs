@@ -2,7 +2,9 @@
 
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
+use crate::kernel::with_data_on;
 use crate::node::{Process, free_address};
+use crate::rig::{FileSystem, Rig, skipped};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -161,6 +163,63 @@ fn an_older_state_in_the_same_files_is_found_out_by_the_others() {
     cluster.node(leader).wait_logged(&["a follower lacks an entry that it had confirmed"]);
     assert_eq!(cluster.partition(leader, 0).expect("it answers")["lost"], json!([victim]));
     cluster.stop();
+}
+
+/// The others refuse a node that lost what it had confirmed, up to `last`. It comes back on an empty directory.
+fn is_refused_and_replaced(cluster: &mut Cluster, victim: u64, why: &str, last: u64) {
+    cluster.begin(victim);
+    cluster.node(victim).wait_logged(&["is an older state of itself", why, "tidelog member replace"]);
+    cluster.take(victim).kill();
+    std::fs::remove_dir_all(&cluster.place(victim).data).expect("it is removed");
+    cluster.begin_joining(victim);
+    let (node, contact) = (victim.to_string(), cluster.contact());
+    let said = tidelog(&["member", "replace", &node, "--cluster", &contact, "--timeout", "60s"]);
+    assert_eq!(said.code, 0, "{said:?}");
+    cluster.wait_high_water(victim, 0, last);
+    // It is a voter again.
+    cluster.take(victim % 3 + 1).kill();
+    cluster.wait_leader_among(0, &cluster.running());
+    assert!(cluster.append_all("after\n", &[])[0] > last);
+}
+
+/// The image has the same inodes and times of birth, so the node's own checks pass.
+#[test]
+fn an_older_image_of_a_disk_is_found_out_by_the_others() {
+    let rig = match Rig::new(FileSystem::Ext4, 256 << 20) {
+        Ok(rig) => rig,
+        Err(why) => return skipped("an_older_image_of_a_disk_is_found_out_by_the_others", &why),
+    };
+    let mut cluster = with_data_on(&rig, &Shape::default());
+    cluster.start_all();
+    cluster.wait_leader(0);
+    cluster.take(1).kill();
+    rig.save_image().expect("an image");
+    cluster.start_node(1);
+    cluster.wait_leader(0);
+    let last = cluster.append_all("after the image\n", &[])[0];
+    cluster.wait_high_water(1, 0, last);
+    cluster.take(1).kill();
+    rig.restore_image().expect("the image");
+    is_refused_and_replaced(&mut cluster, 1, "has started since", last);
+}
+
+/// A log whose newest segments are gone looks like a log that ends earlier.
+#[test]
+fn the_loss_of_the_newest_segments_is_found_out_by_the_others() {
+    let mut cluster = Cluster::start(&Shape::default());
+    let victim = cluster.wait_leader(0) % 3 + 1;
+    // More than one segment.
+    let last = cluster.append_all(&format!("{}\n", "x".repeat(100_000)).repeat(200), &[]).pop().expect("one");
+    cluster.wait_high_water(victim, 0, last);
+    cluster.take(victim).kill();
+    let files = std::fs::read_dir(cluster.place(victim).data.join("shard-0000")).expect("a log");
+    let files = files.map(|file| file.expect("an entry").path());
+    let mut segments: Vec<_> =
+        files.filter(|path| path.extension().is_some_and(|end| end == "wal")).collect();
+    segments.sort();
+    assert!(segments.len() > 1, "{segments:?}");
+    segments[1..].iter().for_each(|path| std::fs::remove_file(path).expect("it is removed"));
+    is_refused_and_replaced(&mut cluster, victim, "was durable in opening", last);
 }
 
 /// Two processes on two copies of one directory used to be let in both, and both counted.

@@ -10,6 +10,7 @@
 //! it was skipped. What is mounted is unmounted when the test ends, also by a panic; loop devices go with
 //! their mounts.
 
+use crate::clock::wait_for;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -86,6 +87,23 @@ impl Rig {
         done(Command::new("umount").arg(&self.at))?;
         done(Command::new("umount").arg(&self.outer))?;
         mount(&self.outer_image, &self.outer)?;
+        mount(&self.inner_image, &self.at)
+    }
+
+    /// Keeps an image of the disk as it is now, like a snapshot of a virtual machine. Nobody has a file of it open.
+    pub(crate) fn save_image(&self) -> Result<(), String> {
+        self.copy_image(&self.inner_image, &self.outer_image.with_extension("saved"))
+    }
+
+    /// Puts that image back.
+    pub(crate) fn restore_image(&self) -> Result<(), String> {
+        self.copy_image(&self.outer_image.with_extension("saved"), &self.inner_image)
+    }
+
+    fn copy_image(&self, from: &Path, to: &Path) -> Result<(), String> {
+        // The kernel closes the ring of a killed node, and its files, after the process has ended.
+        wait_for("the disk to be free", || done(Command::new("umount").arg(&self.at)).ok());
+        done(Command::new("cp").arg("--sparse=always").args([from, to]))?;
         mount(&self.inner_image, &self.at)
     }
 }
