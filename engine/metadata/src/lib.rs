@@ -8,6 +8,8 @@
 //! | `map` | the partition map: which nodes hold a partition, and which are to hold it |
 //! | `order` | what the leader of a partition does to carry out a change of the map |
 //! | `plan` | the next changes: nodes that leave, missing replicas, zones, loads |
+//! | `strays` | learners that moves have left behind |
+//! | `forecast` | where partitions would come to rest after a command: for dry runs |
 //! | `seats` | the members of the core itself |
 //! | `keys`, `history`, `pages` | the key space, and its last changes |
 //! | `leases`, `groups` | leases of resources and their tokens, and tasks that are spread over programs |
@@ -31,6 +33,7 @@ mod pages;
 mod plan;
 mod query;
 mod seats;
+mod strays;
 
 pub use command::{Command, Outcome};
 pub use groups::{Assignment, TASKS_MAX, Task};
@@ -45,6 +48,7 @@ pub use order::{Order, Reason, Step};
 pub use plan::{MOVES_PER_NODE, Planned, Site, plan};
 pub use query::{ANSWER_BYTES_MAX, Answer, GroupView, KeyView, LeaseView, NodeView, PartitionView, Query};
 pub use seats::{Presence, Seats, first_voters, seats, voters_of};
+pub use strays::Strays;
 
 use keys::Keys;
 use leases::Leases;

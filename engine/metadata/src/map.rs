@@ -7,8 +7,10 @@
 //! Reports are ordered by the entry of the configuration that they are of, so a late one changes nothing.
 
 use crate::command::{Command, Outcome};
+use crate::forecast::Forecast;
 use crate::order::{Order, Reason};
 use crate::plan::Planned;
+use crate::query::{NodeView, PartitionView};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -102,6 +104,23 @@ impl Map {
             gone: BTreeSet::new(),
             frozen: false,
             full: BTreeSet::new(),
+        }
+    }
+
+    /// A copy of the map that gave these answers.
+    pub(crate) fn of(told: &Forecast) -> Map {
+        let held = |view: &PartitionView| Held { members: view.members.clone(), reported: view.reported };
+        let marks = |view: &NodeView| {
+            (view.node, NodeMarks { zone: view.zone.clone(), drained: view.drained, leaves: view.leaves })
+        };
+        let views = || told.partitions.iter();
+        Map {
+            partitions: views().map(held).map(Arc::new).collect(),
+            orders: views().filter_map(|view| Some((view.partition, view.order.clone()?))).collect(),
+            nodes: told.nodes.iter().map(marks).collect(),
+            frozen: told.frozen,
+            full: told.full.iter().copied().collect(),
+            ..Map::founded([], told.replication)
         }
     }
 

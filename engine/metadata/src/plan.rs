@@ -7,7 +7,10 @@
 //! 2. replicas on nodes that are drained or leave;
 //! 3. partitions with fewer replicas than they are to have;
 //! 4. partitions with two replicas in one zone, though another zone has room;
-//! 5. nodes whose loads differ by more than one replica. This waits for a drain, which changes the loads anyway.
+//! 5. nodes whose loads differ by more than one replica. This waits for a drain and for learners that are about to vote,
+//!    which change the loads anyway.
+//!
+//! A partition that lacks a replica does not move for zones or loads: a member may be being replaced.
 //!
 //! Each step lowers one of these counts and raises none that stands above it, so planning comes to an end. Among
 //! equals, the order of preference on the ring of virtual nodes decides ([`tidelog_cluster::Ring`]).
@@ -64,7 +67,7 @@ pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>) -> Vec<Planned> {
     planner.end_learners();
     if !map.is_frozen() {
         planner.separate();
-        if !planner.drains {
+        if !planner.loads_change {
             planner.level();
         }
     }
@@ -81,8 +84,8 @@ struct Planner<'a> {
     loads: BTreeMap<NodeId, usize>,
     /// Changes in which each node takes part.
     busy: BTreeMap<NodeId, usize>,
-    /// A drained node has replicas that wait for their turn to move.
-    drains: bool,
+    /// Replicas wait for their turn to leave a drained node, or to vote again.
+    loads_change: bool,
     planned: Vec<Planned>,
 }
 
@@ -109,7 +112,7 @@ impl Planner<'_> {
             come.into_iter().chain(go).for_each(|node| *busy.entry(node).or_default() += 1);
         }
         let ring = Ring::new(open.iter().copied());
-        Planner { map, open, ring, voters, loads, busy, drains: false, planned: Vec::new() }
+        Planner { map, open, ring, voters, loads, busy, loads_change: false, planned: Vec::new() }
     }
 
     fn is_full(&self) -> bool {
@@ -260,7 +263,7 @@ impl Planner<'_> {
                 None => continue,
             };
             if from.is_some_and(|from| !self.has_time(from)) {
-                self.drains = true;
+                self.loads_change = true;
                 continue;
             }
             // An operator may have given it more replicas than it is to have.
@@ -270,6 +273,10 @@ impl Planner<'_> {
                 self.place_for(partition, from).filter(|to| self.comes_back(partition, *to))
             {
                 self.replace(partition, from, Some(to), reason);
+            } else if has < wanted {
+                let learners = self.map.held(partition).map_or(&[][..], |held| &held.members.learners);
+                self.loads_change |=
+                    learners.iter().any(|node| self.open.contains(node) && !self.has_time(*node));
             }
         }
     }
@@ -280,12 +287,19 @@ impl Planner<'_> {
         self.settled().into_iter().filter(|partition| !taken.contains(partition)).collect()
     }
 
+    /// Those of them that have all their replicas.
+    fn complete(&self) -> Vec<PartitionId> {
+        let mut free = self.free();
+        free.retain(|partition| self.voters(*partition).len() >= self.map.replication());
+        free
+    }
+
     /// Moves one of two replicas that are in the same zone, if another zone has a node for it.
     fn separate(&mut self) {
         if self.map.marked().all(|(_, marks)| marks.zone.is_empty()) {
             return;
         }
-        for partition in self.free() {
+        for partition in self.complete() {
             let before = self.clashes(self.voters(partition));
             if before == 0 {
                 continue;
@@ -307,7 +321,7 @@ impl Planner<'_> {
 
     /// Moves replicas from full nodes to empty ones until their loads differ by one at most.
     fn level(&mut self) {
-        let mut free = self.free();
+        let mut free = self.complete();
         while !self.is_full()
             && let Some((partition, from, to)) = self.unlevel(&free)
         {

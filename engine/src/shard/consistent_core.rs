@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{Change, GENERATIONS_LEFT_OUT, Replica};
 use tidelog_io::Io;
-use tidelog_metadata::{Command, Map, Members, Presence, Seats, Site, Step, plan, seats};
+use tidelog_metadata::{Command, Map, Members, Presence, Seats, Site, Step, Strays, plan, seats};
 use tidelog_types::{AppendOptions, Generation, Index, Monotonic, NodeId, PartitionId, ShardId};
 
 /// Time between two looks at orders that are under way.
@@ -61,6 +61,8 @@ pub(super) struct CoreWork {
     /// Partitions that this node handed over because it is to lose its vote: the configurations that they had, and its
     /// leaderships.
     handed_over: BTreeMap<PartitionId, (Index, Generation)>,
+    /// Learners that moves may have left behind. Every node looks for them, because it may lead the core next.
+    strays: Strays,
     /// The highest token that the node was told of.
     granted: u64,
     /// The times of leases, while this node leads the core.
@@ -201,6 +203,7 @@ impl Shard {
         if self.core.given != Some(state.map().version()) {
             self.core.given = Some(state.map().version());
             self.core.lead_at = Monotonic(0);
+            self.core.strays.note(state.map());
             news.push(News::Map(Arc::new(state.map().clone())));
         }
         if self.core.granted != state.granted().last() {
@@ -425,7 +428,8 @@ impl Shard {
         if known {
             return;
         }
-        let planned = plan(map, sites);
+        // The map takes the first plan for a partition.
+        let planned = [self.core.strays.plan(map), plan(map, sites)].concat();
         let again = if planned.is_empty() { NEVER } else { now.after(REPORT_EVERY) };
         self.core.planned = Some((map.version(), up, again));
         for planned in &planned {

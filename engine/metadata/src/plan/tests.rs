@@ -276,6 +276,33 @@ fn a_partition_whose_replica_is_being_replaced_is_left_alone() {
     assert!(planned[0].voters.contains(&lost) && planned[0].voters.len() == 3);
 }
 
+/// `tidelog member replace` made the loads look uneven, and partitions with two voters were moved to level them.
+#[test]
+fn nothing_is_levelled_because_a_node_is_being_replaced() {
+    for is_up in [false, true] {
+        let mut cluster = Cluster::new(5, 60, 3);
+        let (lost, at) = (NodeId(3), Position::new(Index(9), Generation(1)));
+        let demoted =
+            cluster.map.all().filter(|(_, held)| held.members.has(lost)).take(20).map(|(id, held)| {
+                let voters = held.members.voters.iter().copied().filter(|node| *node != lost).collect();
+                (id, Members { at, voters, learners: vec![lost] })
+            });
+        let demoted: Vec<_> = demoted.collect();
+        cluster.map.apply(Command::Report(demoted.clone()));
+        cluster.sites.insert(lost, Site { is_up });
+        cluster.join(6);
+        let planned = plan(&cluster.map, &cluster.sites);
+        assert!(!planned.is_empty());
+        for planned in planned {
+            let is_demoted = demoted.iter().any(|(id, _)| *id == planned.partition);
+            assert_eq!(
+                (planned.reason, is_demoted),
+                (if is_up { Reason::Missing } else { Reason::Load }, is_up)
+            );
+        }
+    }
+}
+
 #[test]
 fn a_drained_node_gives_up_a_replica_too_many() {
     let mut cluster = Cluster::new(4, 1, 3);
