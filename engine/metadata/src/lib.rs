@@ -23,6 +23,7 @@
 //! `docs/formats/core.md` describes the bytes.
 
 mod command;
+mod forecast;
 mod groups;
 mod history;
 mod keys;
@@ -36,6 +37,7 @@ mod seats;
 mod strays;
 
 pub use command::{Command, Outcome};
+pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
 pub use history::Change;
 pub use keys::{KEY_BYTES_MAX, SPACE_BYTES_MAX, VALUE_BYTES_MAX};

@@ -74,6 +74,17 @@ impl ConsistentCore {
         })
     }
 
+    /// Whether partitions move to level the loads: see [`ConsistentCore::set_balancing`].
+    pub fn is_balancing(&self) -> Steps<bool> {
+        let client = self.client.clone();
+        Steps::new(async move {
+            match ask_at(&client, &Query::Partitions(PartitionId(0)), Level::Linearizable).await? {
+                Answer::Partitions { frozen, .. } => Ok(!frozen),
+                _ => Err(mismatched()),
+            }
+        })
+    }
+
     /// What operators have said about nodes. A node of which they have said nothing is not among them.
     pub fn nodes(&self) -> Steps<Vec<NodeView>> {
         self.all(Query::Nodes(NodeId(0)), |answer| match answer {

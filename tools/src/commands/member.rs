@@ -5,6 +5,7 @@
 //! configuration from the leader, asks for the next step, and ends when the members are the ones wanted. A
 //! command that was interrupted goes on when it is given again.
 
+pub(crate) mod forecast;
 pub(crate) mod leave;
 mod newcomers;
 pub(crate) mod partitions;

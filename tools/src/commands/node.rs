@@ -1,6 +1,7 @@
 //! `tidelog node`: whether a running node leads, and changes to the data directory of a stopped one.
 
 use super::ClusterArgs;
+use super::member::forecast::{self, DryRunArgs};
 use super::member::partitions::said;
 use super::member::{Cluster, leave};
 use crate::failure::{Exit, Failure};
@@ -14,7 +15,8 @@ use tidelog::internal::directory::describe_place;
 use tidelog::internal::request::Reply;
 use tidelog_bench::clock;
 use tidelog_io::{BackEnd, IoOptions, LockError, open_back_end};
-use tidelog_net::{Client, ClientOptions, ClientRequest};
+use tidelog_metadata::Command as CoreCommand;
+use tidelog_net::ClientRequest;
 use tidelog_types::NodeId;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -34,6 +36,7 @@ Exit code 1 if the directory does not belong to a node, or is in use.";
 
 const DRAIN_EXAMPLES: &str = "Examples:
   tidelog node drain 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  tidelog node drain 2 --dry-run --cluster 127.0.0.1:7101
   tidelog node drain 2 --keep-replicas --cluster 127.0.0.1:7101
 
 The node hands over every partition that another voter can lead, and its replicas move to other nodes as far as there are enough.
@@ -77,7 +80,7 @@ pub(crate) struct DrainArgs {
     #[command(flatten)]
     node: UndrainArgs,
     /// The node only stops leading, until it is restarted
-    #[arg(long)]
+    #[arg(long, conflicts_with = "dry_run")]
     keep_replicas: bool,
 }
 
@@ -89,6 +92,8 @@ pub(crate) struct ZoneArgs {
     /// The name of the zone
     #[arg(value_name = "ZONE", default_value = "", hide_default_value = true)]
     zone: String,
+    #[command(flatten)]
+    plan: DryRunArgs,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -105,6 +110,8 @@ pub(crate) struct UndrainArgs {
     /// How long to wait for the node: for its answer, and with `drain` until it leads nothing
     #[arg(long, value_name = "D", default_value = "30s", value_parser = flag::duration)]
     timeout: Duration,
+    #[command(flatten)]
+    plan: DryRunArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -196,6 +203,10 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 fn zone(args: &ZoneArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     cluster.expect_member(args.node)?;
+    if args.plan.dry_run {
+        let command = CoreCommand::SetZone { node: NodeId(args.node), zone: args.zone.clone() };
+        return forecast::show(&cluster, &args.output, command, None);
+    }
     let named = cluster.client.consistent_core().set_zone(NodeId(args.node), args.zone.clone());
     let map_version = named.wait().map_err(Failure::failed)?;
     let text = match &*args.zone {
@@ -209,8 +220,15 @@ fn zone(args: &ZoneArgs) -> Result<Exit, Failure> {
 /// meanwhile is drained anew.
 fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
-    let client =
-        Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
+    if args.plan.dry_run {
+        cluster.expect_member(args.node)?;
+        return forecast::show(
+            &cluster,
+            &args.output,
+            CoreCommand::Drain { node: NodeId(args.node), drained },
+            None,
+        );
+    }
     let moves = !keep_replicas && cluster.core()?.is_some();
     if moves {
         leave::drain(&cluster, args.node, drained)?;
@@ -218,7 +236,7 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
     let begun = clock::now();
     let (leads, left) = loop {
         let request = ClientRequest::drain(NodeId(args.node), drained).within(args.timeout.min(ANSWER));
-        let leads = match client.request(request).wait() {
+        let leads = match cluster.client.request(request).wait() {
             Ok(Reply::Drained { leads }) => leads,
             Ok(_) => return Err(Failure::failed("the node's answer is not one to this request")),
             // Whoever is down leads nothing.

@@ -52,6 +52,14 @@ fn partitions_follow_nodes_that_come_and_go() {
     let fourth = cluster.prepare_newcomer();
     cluster.begin_joining(fourth);
     let address = cluster.address(fourth).to_string();
+    let forecast = |cluster: &Cluster, args: &[&str]| {
+        lines(cluster, &[args, &["--dry-run"]].concat()).pop().expect("a sum")
+    };
+    // The planner leaves partitions alone until their leaders have reported.
+    wait_for("a forecast", || {
+        (forecast(&cluster, &["member", "add", "4", "--address", &address])["replicas_copied"] == 6)
+            .then_some(())
+    });
     let joined = lines(&cluster, &["member", "add", "4", "--address", &address]);
     assert_eq!(joined[0]["partition"], 8, "it is a member of the core: {joined:?}");
     cluster.node(fourth).wait_ready();
@@ -62,7 +70,14 @@ fn partitions_follow_nodes_that_come_and_go() {
         // Whoever leads the core is a member like the others.
         assert_eq!(lines(&cluster, &["member", "add", node]), joined_now(&cluster), "{node} is a member");
     }
+    for (args, moved) in
+        [(["node", "drain", "2"], 6), (["member", "remove", "2"], 6), (["node", "undrain", "2"], 0)]
+    {
+        assert_eq!(forecast(&cluster, &args)["partitions_moved"], moved, "{args:?}");
+    }
     let explained = &lines(&cluster, &["partition", "explain", "0"])[0];
+    let drained = explained["nodes"].as_array().into_iter().flatten().any(|node| node["drained"] == true);
+    assert!(!drained, "a dry run changes nothing: {explained}");
     assert_eq!(explained["nodes"].as_array().map(Vec::len), Some(4), "{explained}");
 
     // It is dead, and leaves all the same.

@@ -4,12 +4,13 @@
 //! again.
 
 use super::partitions::{full_nodes, said};
-use super::{Cluster, LOOK, MemberArgs, Nodes, names};
+use super::{Cluster, LOOK, MemberArgs, Nodes, forecast, names};
 use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::output::count;
 use std::io::Write;
 use tidelog_bench::clock;
+use tidelog_metadata::Command;
 use tidelog_net::client::PartitionView;
 use tidelog_types::NodeId;
 
@@ -78,21 +79,21 @@ pub(super) fn leave(cluster: &Cluster<'_>, args: &MemberArgs) -> Result<Exit, Fa
         return said(&args.how.output, cluster.map_version()?, &text);
     }
     if args.how.dry_run {
-        let text = match has_no_place(cluster, node)? {
+        let held = holds()?;
+        return match has_no_place(cluster, node)?.filter(|_| held > 0) {
             Some(why) => {
-                format!("node {node} holds {}, and cannot leave: {why}", count(holds()? as u64, "partition"))
+                let text =
+                    format!("node {node} holds {}, and cannot leave: {why}", count(held as u64, "partition"));
+                said(&args.how.output, cluster.map_version()?, &text)
             }
-            None => format!(
-                "{} would move off node {node}, and then it would leave",
-                count(holds()? as u64, "partition")
-            ),
+            None => forecast::show(cluster, &args.how.output, Command::Remove(NodeId(node)), None),
         };
-        return said(&args.how.output, 0, &text);
     }
     let map_version = core.remove(NodeId(node)).wait().map_err(Failure::failed)?;
     let mut told = None;
     loop {
-        let held = holds()?;
+        let views = core.partitions().wait().map_err(Failure::failed)?;
+        let held = held_by(node, &views);
         if held == 0 && !cluster.members()?.contains(&node) {
             return said(
                 &args.how.output,
@@ -100,7 +101,11 @@ pub(super) fn leave(cluster: &Cluster<'_>, args: &MemberArgs) -> Result<Exit, Fa
                 &format!("node {node} has left the cluster: it can be stopped"),
             );
         }
-        if held > 0
+        // Moves that have begun go on, also if no further one could begin.
+        let stays = |view: &PartitionView| {
+            view.order.as_ref().map_or(&view.members, |order| &order.to).has(NodeId(node))
+        };
+        if views.iter().any(stays)
             && told != Some(held)
             && let Some(why) = has_no_place(cluster, node)?
         {

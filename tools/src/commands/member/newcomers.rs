@@ -4,7 +4,8 @@
 //! for the next step until nothing is left to do, so one that was interrupted goes on when it is given again.
 
 use super::{
-    Cluster, HowArgs, LOOK, MemberArgs, Members, Others, REQUEST, Refused, View, asked, reach, show, without,
+    Cluster, HowArgs, LOOK, MemberArgs, Members, Others, REQUEST, Refused, View, asked, forecast, reach,
+    show, without,
 };
 use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
@@ -18,7 +19,7 @@ use std::time::Duration;
 use tidelog::internal::request::NodeStatus;
 use tidelog_bench::clock;
 use tidelog_cluster::{Placement, Ring};
-use tidelog_metadata::voters_of;
+use tidelog_metadata::{Command, voters_of};
 use tidelog_net::ClientRequest;
 use tidelog_types::{Index, NodeId, PartitionId};
 
@@ -73,6 +74,9 @@ pub(super) fn add(args: &MemberArgs, address: SocketAddr) -> Result<Exit, Failur
             stays(&cluster, node)?;
         }
         show(&args.how, &view)?;
+    }
+    if args.how.dry_run && args.partition.is_none() && core.is_some() {
+        return forecast::show(&cluster, &args.how.output, Command::Joined(NodeId(node)), Some(node));
     }
     Ok(Exit::Done)
 }

@@ -1,5 +1,6 @@
 //! `tidelog partition`: where partitions are, where they move, and all members of one at once.
 
+use super::forecast::{self, DryRunArgs};
 use super::{Cluster, ClusterArgs, HowArgs, LOOK, Members, Nodes, Others, REQUEST, Step, names, reach};
 use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
@@ -11,6 +12,7 @@ use std::time::Duration;
 use tidelog::internal::request::RequestError;
 use tidelog_bench::clock;
 use tidelog_cluster::{Ring, partition_of};
+use tidelog_metadata::Command as CoreCommand;
 use tidelog_net::client::{Members as Held, NodeView, PartitionView};
 use tidelog_net::{ClientError, ClientRequest};
 use tidelog_types::{NodeId, PartitionId};
@@ -126,6 +128,8 @@ pub(crate) struct MoveArgs {
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     to: u64,
     #[command(flatten)]
+    plan: DryRunArgs,
+    #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
     output: OutputArgs,
@@ -136,6 +140,8 @@ pub(crate) struct CancelArgs {
     /// The partition
     #[arg(value_name = "P")]
     partition: u64,
+    #[command(flatten)]
+    plan: DryRunArgs,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -154,6 +160,8 @@ pub(crate) enum Switch {
 pub(crate) struct BalanceArgs {
     #[arg(value_enum)]
     switch: Switch,
+    #[command(flatten)]
+    plan: DryRunArgs,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -329,6 +337,11 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
         return Err(Failure::failed(format!("node {to} does not answer, and could not take the replica"))
             .advise("start it first"));
     }
+    if args.plan.dry_run {
+        let command =
+            CoreCommand::Move { partition: PartitionId(partition), from: NodeId(from), to: NodeId(to) };
+        return forecast::show(&cluster, &args.output, command, None);
+    }
     let core = cluster.client.consistent_core();
     let until = clock::now().after(REPORTED_WITHIN);
     let map_version = loop {
@@ -345,6 +358,9 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
 fn cancel(args: &CancelArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     let partition = args.partition;
+    if args.plan.dry_run {
+        return forecast::show(&cluster, &args.output, CoreCommand::Cancel(PartitionId(partition)), None);
+    }
     let rests = view_of(&cluster, partition)?.is_some_and(|view| view.order.is_none());
     let cancelled = cluster.client.consistent_core().cancel_move(PartitionId(partition));
     let map_version = cancelled.wait().map_err(Failure::failed)?;
@@ -358,6 +374,9 @@ fn cancel(args: &CancelArgs) -> Result<Exit, Failure> {
 fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     let on = args.switch == Switch::On;
+    if args.plan.dry_run {
+        return forecast::show(&cluster, &args.output, CoreCommand::Freeze(!on), None);
+    }
     let switched = cluster.client.consistent_core().set_balancing(on);
     let map_version = switched.wait().map_err(Failure::failed)?;
     let text = match on {

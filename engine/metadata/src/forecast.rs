@@ -1,0 +1,111 @@
+//! Where partitions would come to rest after a command: the planner, run to its end on a copy of the map.
+//!
+//! The forecast takes all moves of a plan to end together. In a cluster they end one by one, so it may choose other
+//! partitions among equals. Nodes that fail or come back meanwhile are not foreseen.
+
+use crate::command::{Command, Outcome};
+use crate::map::{Map, Members};
+use crate::plan::{Site, plan};
+use crate::query::{NodeView, PartitionView};
+use std::collections::BTreeMap;
+use tidelog_types::{NodeId, PartitionId, Position};
+
+/// A cluster, as the core and the nodes have described it.
+#[derive(Clone, Debug, Default)]
+pub struct Forecast {
+    /// All partitions, in order.
+    pub partitions: Vec<PartitionView>,
+    /// What operators have said about nodes.
+    pub nodes: Vec<NodeView>,
+    /// Nodes whose disks are full.
+    pub full: Vec<NodeId>,
+    /// Replicas that each partition is to have.
+    pub replication: usize,
+    /// Partitions move only off drained nodes.
+    pub frozen: bool,
+    /// The nodes of the cluster.
+    pub sites: BTreeMap<NodeId, Site>,
+}
+
+/// A partition that comes to rest on other nodes than it is on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Relocation {
+    /// The partition.
+    pub partition: PartitionId,
+    /// Its members now.
+    pub from: Members,
+    /// Its members in the end. Their position is not used.
+    pub to: Members,
+}
+
+impl Forecast {
+    /// The partitions that would move after these commands, with those that move already.
+    ///
+    /// # Errors
+    /// The reason, if the core would refuse a command.
+    pub fn after(&self, commands: impl IntoIterator<Item = Command>) -> Result<Vec<Relocation>, String> {
+        let mut map = Map::of(self);
+        for command in commands {
+            if let Outcome::Refused(why) | Outcome::NotYet(why) = map.apply(command) {
+                return Err(why);
+            }
+        }
+        loop {
+            let carried_out = map.orders().filter_map(|(partition, order)| {
+                let now = map.held(partition)?.members.at;
+                let at = Position::new(now.index.next(), now.generation);
+                Some((partition, Members { at, ..order.to.clone() }))
+            });
+            map.apply(Command::Report(carried_out.collect()));
+            let version = map.version();
+            map.apply(Command::Plan(plan(&map, &self.sites)));
+            if map.version() == version {
+                break;
+            }
+        }
+        let moved = self.partitions.iter().zip(map.all()).filter_map(|(view, (partition, held))| {
+            let (from, to) = (&view.members, &held.members);
+            (from.voters != to.voters || from.learners != to.learners).then(|| Relocation {
+                partition,
+                from: from.clone(),
+                to: to.clone(),
+            })
+        });
+        Ok(moved.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Eight partitions on the nodes 1 to 3, and so many nodes.
+    fn cluster(nodes: u64) -> Forecast {
+        let members = Members { voters: [1, 2, 3].map(NodeId).to_vec(), ..Members::default() };
+        let view = |id| PartitionView {
+            partition: PartitionId(id),
+            members: members.clone(),
+            reported: true,
+            order: None,
+        };
+        let sites = (1..=nodes).map(|node| (NodeId(node), Site { is_up: true })).collect();
+        Forecast { partitions: (0..8).map(view).collect(), replication: 3, sites, ..Forecast::default() }
+    }
+
+    #[test]
+    fn the_planner_runs_to_its_end() {
+        let drain = || [Command::Drain { node: NodeId(2), drained: true }];
+        assert_eq!(cluster(3).after(drain()), Ok(vec![]), "no other node could hold them");
+        assert_eq!(cluster(4).after([]).unwrap().len(), 6, "a new node gets its share");
+        let drained = cluster(4).after(drain()).unwrap();
+        assert!(drained.len() == 8 && drained.iter().all(|moved| moved.to.voters == [1, 3, 4].map(NodeId)));
+        assert_eq!(Forecast { frozen: true, ..cluster(4) }.after([]), Ok(vec![]));
+        assert_eq!(Forecast { full: vec![NodeId(4)], ..cluster(4) }.after(drain()), Ok(vec![]));
+    }
+
+    #[test]
+    fn a_command_is_refused_as_by_the_core() {
+        let command = Command::Move { partition: PartitionId(0), from: NodeId(1), to: NodeId(2) };
+        assert_eq!(cluster(4).after([command]), Err("node 2 has a replica of partition 0 already".into()));
+    }
+}

@@ -1,0 +1,84 @@
+//! `--dry-run` of the commands after which the consistent core moves partitions.
+
+use super::partitions::full_nodes;
+use super::{Cluster, Members, Nodes};
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, OutputArgs, Printer, count};
+use serde::Serialize;
+use tidelog_metadata::{Command, Forecast, Site};
+use tidelog_types::NodeId;
+
+/// The flag of these commands.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct DryRunArgs {
+    /// Say which partitions would move, and change nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+/// A partition that would move.
+#[derive(Serialize)]
+struct Line {
+    partition: u64,
+    #[serde(flatten)]
+    now: Members,
+    next: Members,
+}
+
+/// The last line.
+#[derive(Serialize)]
+struct Sum {
+    event: &'static str,
+    partitions_moved: u64,
+    replicas_copied: u64,
+}
+
+/// Prints the partitions that would move after a command. `joins`: a node that would be a member by then.
+pub(crate) fn show(
+    cluster: &Cluster<'_>,
+    output: &OutputArgs,
+    command: Command,
+    joins: Option<u64>,
+) -> Result<Exit, Failure> {
+    let (core, statuses) = (cluster.client.consistent_core(), cluster.nodes()?);
+    let is_up = |node: u64| Some(node) == joins || statuses.iter().any(|status| status.node == node);
+    let sites = cluster.members()?.into_iter().chain(joins);
+    let forecast = Forecast {
+        partitions: core.partitions().wait().map_err(Failure::failed)?,
+        nodes: core.nodes().wait().map_err(Failure::failed)?,
+        full: full_nodes(cluster)?.into_iter().map(NodeId).collect(),
+        replication: statuses.iter().map(|status| status.replication).max().unwrap_or(0) as usize,
+        frozen: !core.is_balancing().wait().map_err(Failure::failed)?,
+        sites: sites.map(|node| (NodeId(node), Site { is_up: is_up(node) })).collect(),
+    };
+    let moves = forecast.after([command]).map_err(Failure::failed)?;
+    let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Nodes>();
+    let members =
+        |of: &tidelog_metadata::Members| Members { voters: set(&of.voters), learners: set(&of.learners) };
+    let mut sum = Sum { event: "dry_run", partitions_moved: moves.len() as u64, replicas_copied: 0 };
+    let mut out = Printer::new();
+    for moved in &moves {
+        sum.replicas_copied += moved.to.voters.iter().filter(|node| !moved.from.has(**node)).count() as u64;
+        let line =
+            Line { partition: moved.partition.get(), now: members(&moved.from), next: members(&moved.to) };
+        match output.output {
+            Output::Json => out.object(&line)?,
+            Output::Text => out.line(format!(
+                "partition {}: {} -> {}",
+                line.partition,
+                line.now.text(),
+                line.next.text()
+            ))?,
+        }
+    }
+    match output.output {
+        Output::Json => out.object(&sum)?,
+        Output::Text => out.line(format!(
+            "dry run: {} would move, and {} would be copied. Nothing was changed",
+            count(sum.partitions_moved, "partition"),
+            count(sum.replicas_copied, "replica")
+        ))?,
+    }
+    out.flush()?;
+    Ok(Exit::Done)
+}
