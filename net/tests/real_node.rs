@@ -2,9 +2,13 @@
 //! configuration: append, retry, read.
 
 use std::io::{Cursor, Read};
+use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
-use tidelog_client::{Client, ClientError, ClientOptions, Level, Outcome, RequestError, Target};
+use tidelog_client::{
+    Client, ClientError, ClientOptions, ClientRequest, Level, Outcome, RequestError, Target,
+};
+use tidelog_protocol::{Patience, Request, Until};
 use tidelog_types::{Index, PartitionId, Sequence, SessionKey, SessionRef};
 
 const P: PartitionId = PartitionId(0);
@@ -53,6 +57,25 @@ fn a_client_gets_the_results_of_a_state_machine() {
     let plain = client.append(PartitionId(1), "a").wait().unwrap();
     assert_eq!(plain.result, None);
     drop(client);
+    node.close().unwrap();
+}
+
+/// A program that had dropped its tail stood still until the tail's last request had timed out.
+#[test]
+fn a_client_that_is_dropped_waits_for_appends_and_not_for_news() {
+    let data = tempfile::tempdir().unwrap();
+    let mut config = Config::single(data.path());
+    config.apply_profile("tiny").unwrap();
+    let node = tidelog_net::open(config).unwrap();
+    let address = node.ready().address.expect("a node of a cluster listens");
+    let client = Client::connect(ClientOptions::new(vec![address]).cluster("dev")).unwrap();
+    let mut read = ClientRequest::read(P, Index(1000).., Level::Local).within(Duration::from_secs(60));
+    let Request::Read { patience, .. } = &mut read.request else { panic!("a read") };
+    *patience = Patience { time: Duration::from_secs(30), until: Until::FirstRecord };
+    let (news, append) = (client.request(read), client.append(P, "last"));
+    drop(client);
+    append.wait().unwrap();
+    assert!(matches!(news.wait(), Err(ClientError::Unknown { why }) if why.contains("thread has ended")));
     node.close().unwrap();
 }
 

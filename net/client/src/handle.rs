@@ -35,6 +35,7 @@ use tidelog_types::{
 /// A handle to a client. Clones share the client.
 ///
 /// A request waits for the partition's leader, within its time: there is no need to wait for one first.
+/// Dropping the last handle waits for the requests in flight. Those of tails and watches, which wait for news, end at once.
 ///
 /// # Examples
 /// ```

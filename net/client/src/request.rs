@@ -219,6 +219,16 @@ impl ClientRequest {
         }
     }
 
+    /// Whether it waits for a record or a change that may never come, as those of tails and watches do.
+    pub(crate) fn awaits_news(&self) -> bool {
+        match &self.request {
+            Request::Read { patience, .. } | Request::Query { patience, .. } => {
+                matches!(patience.until, Until::FirstRecord | Until::Answered)
+            }
+            _ => false,
+        }
+    }
+
     /// Bytes of its payload.
     pub(crate) fn bytes(&self) -> usize {
         match &self.request {

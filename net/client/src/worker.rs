@@ -47,7 +47,7 @@ enum Sink {
 }
 
 /// State that all handles share. When the last handle is dropped, the thread ends after everything in flight
-/// is done.
+/// is done, except for requests that wait for news.
 pub(crate) struct Shared {
     pub(crate) commands: Option<Sender<Command>>,
     pub(crate) waker: Waker,
@@ -91,7 +91,8 @@ pub(crate) struct Worker {
     io: Box<dyn Io>,
     core: ClientCore,
     inbox: Receiver<Command>,
-    sinks: Slab<Sink>,
+    /// Where the result of each request goes, and whether the request waits for news.
+    sinks: Slab<(Sink, bool)>,
     queues: BTreeMap<u64, UnboundedSender<Vec<Completed>>>,
     batches: BTreeMap<u64, Vec<Completed>>,
     done: Vec<Done>,
@@ -122,7 +123,7 @@ impl Worker {
             self.take_commands();
             self.core.flush(self.io.as_mut());
             self.deliver();
-            if self.closed && self.core.in_flight() == 0 {
+            if self.closed && self.sinks.iter().all(|(_, (_, awaits_news))| *awaits_news) {
                 return;
             }
             let wait = self.core.deadline().map_or(Wait::Forever, Wait::Until);
@@ -176,7 +177,7 @@ impl Worker {
     /// Hands a request to the core. Room that becomes free belongs to those who wait for it: appends without
     /// a permit are refused meanwhile.
     fn submit(&mut self, request: ClientRequest, sink: Sink, has_permit: bool) {
-        let key = self.sinks.insert(sink);
+        let key = self.sinks.insert((sink, request.awaits_news()));
         let kept_out = !has_permit && !self.waiting.is_empty() && request.bytes() > 0;
         if kept_out || self.core.submit(self.io.as_mut(), request, key.0).is_err() {
             self.done.push(Done { tag: key.0, result: Err(ClientError::Full) });
@@ -187,7 +188,7 @@ impl Worker {
         self.core.drain(&mut self.done);
         let at = self.io.clock().now;
         for done in self.done.drain(..) {
-            match self.sinks.remove(Key(done.tag)) {
+            match self.sinks.remove(Key(done.tag)).map(|(sink, _)| sink) {
                 // The caller may have dropped its future.
                 Some(Sink::One(reply)) => drop(reply.send(done.result)),
                 Some(Sink::Queue { queue, tag }) => {
