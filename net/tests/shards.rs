@@ -7,6 +7,7 @@ use std::time::Duration;
 use tidelog::config::{Config, Founder};
 use tidelog::{Engine, PartitionId};
 use tidelog_client::{Client, ClientOptions, ClientRequest, Level, Reply, Target};
+use tidelog_protocol::{Patience, Request, Until};
 use tidelog_types::{Index, NodeId};
 
 const PARTITIONS: u64 = 12;
@@ -128,6 +129,38 @@ fn any_shard_answers_clients_for_its_node() {
         let status = client.status(Target::Address(address)).wait().unwrap();
         assert_eq!((status.shards, status.partitions.len() as u64), (3, PARTITIONS), "{address}");
         assert!(status.partitions.iter().all(|partition| Index(partition.high_water) > Index(0)));
+    }
+    node.close().unwrap();
+}
+
+/// Tails that waited at the wrong shard took all places for hops. Appends and the status of the node were refused as busy.
+#[test]
+fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
+    const READS: usize = 4400;
+    let dir = tempfile::tempdir().unwrap();
+    let founders = [Founder::new(NodeId(1), addresses(2))];
+    let mut config = config(dir.path(), &founders, 1);
+    config.limits = Config::single(dir.path()).limits;
+    let node = tidelog_net::open(config).unwrap();
+    let (partition, address) = (PartitionId(1), founders[0].addresses[0]);
+    let connect =
+        || Client::connect(ClientOptions::new(vec![address]).timeout(LONG).in_flight_max(READS)).unwrap();
+    let from = connect().append(partition, "before").wait().unwrap().index.next();
+    let patience = Patience { time: LONG, until: Until::FirstRecord };
+    let read = Request::Read { partition, from, to: None, bytes_max: 1, level: Level::Local, patience };
+    let readers = [Target::Leader, Target::Node(NodeId(1))].map(|target| (connect(), target));
+    let ask =
+        |(client, target): &(Client, Target)| client.request(ClientRequest::new(read.clone()).at(*target));
+    let waiting: Vec<_> = readers.iter().cycle().take(READS).map(ask).collect();
+    let other = connect();
+    let all_wait = (0..1_000_000).any(|_| {
+        let status = other.status(Target::Address(address)).wait().unwrap();
+        status.bounds.iter().any(|queue| queue.name == "parked_reads" && queue.used == READS as u64)
+    });
+    assert!(all_wait);
+    other.append(partition, "after").wait().unwrap();
+    for read in waiting {
+        assert!(matches!(read.wait(), Ok(Reply::Records(read)) if read.next == from.next()));
     }
     node.close().unwrap();
 }

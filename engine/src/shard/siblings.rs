@@ -3,8 +3,8 @@
 //! A client may ask any shard. A request for another shard's partition goes to that shard's inbox, whose bound
 //! holds for it as well, and its answer comes back through a queue. A client that appends is first told the
 //! address of the right shard, so that it goes there from then on. If it comes again, its appends are handed
-//! over: it may not be able to reach that address. A request that concerns the whole node is answered by
-//! shard 0, which asks all others.
+//! over: it may not be able to reach that address. Reads that may wait take a part of the places at most; further ones
+//! are told the address as well. A request that concerns the whole node is answered by shard 0, which asks all others.
 
 use super::{Shard, answer};
 use crate::handle::answer::{Answers, queue};
@@ -23,6 +23,8 @@ use tidelog_types::{Monotonic, PartitionId, ShardId};
 
 /// Most requests of a shard that other shards have not answered.
 const ASKED_MAX: usize = 4096;
+/// Most reads among them that may wait there, for up to a minute.
+const PATIENT_MAX: usize = ASKED_MAX / 2;
 /// What a caller is told to wait when there are as many.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 /// The status of a node does not wait longer for a shard that is opening its log.
@@ -51,6 +53,8 @@ pub(super) struct Siblings {
     bell: Waker,
     /// Who waits for each answer.
     asked: BTreeMap<u64, Asked>,
+    /// Reads among them that may wait.
+    patient: usize,
     last: u64,
     /// Requests to all shards, by the number of the first question.
     gathering: BTreeMap<u64, Gathering>,
@@ -61,7 +65,7 @@ pub(super) struct Siblings {
 }
 
 enum Asked {
-    One(Origin),
+    One { origin: Origin, is_patient: bool },
     Part { of: u64 },
 }
 
@@ -86,6 +90,7 @@ impl Siblings {
             answers: queue(ASKED_MAX),
             bell: Waker::from(Arc::new(Bell(waker))),
             asked: BTreeMap::new(),
+            patient: 0,
             last: 0,
             gathering: BTreeMap::new(),
             unrung: BTreeSet::new(),
@@ -184,16 +189,20 @@ impl Shard {
             return None;
         }
         let appends = matches!(request, Request::Append { .. } | Request::OpenSession { .. });
+        let is_patient = matches!(&request, Request::Read { patience, .. } | Request::Query { patience, .. } if !patience.time.is_zero());
         let (now, address) = (self.clock.now, self.own_address(to));
         let Some(siblings) = &mut self.siblings else { return None };
-        if let (true, Origin::Client(client), Some(address)) = (appends, &origin, address)
-            && request.partition().is_some_and(|partition| siblings.tells(now, client.connection, partition))
+        if let (Origin::Client(client), Some(address), Some(partition)) =
+            (&origin, address, request.partition())
+            && (appends && siblings.tells(now, client.connection, partition)
+                || is_patient && siblings.patient >= PATIENT_MAX)
         {
             let hint = Some(self.options.node);
             let error = RequestError::NotLeader { hint, address: Some(address.to_string()) };
             answer(&mut *self.transport, origin, Err(error));
         } else {
-            siblings.ask(to, request, Asked::One(origin));
+            siblings.patient += usize::from(is_patient);
+            siblings.ask(to, request, Asked::One { origin, is_patient });
         }
         None
     }
@@ -217,7 +226,10 @@ impl Shard {
         let mut cx = Context::from_waker(&siblings.bell);
         while let Some((tag, response)) = siblings.answers.next_or_wake(&mut cx) {
             match siblings.asked.remove(&tag) {
-                Some(Asked::One(origin)) => answer(&mut *self.transport, origin, response),
+                Some(Asked::One { origin, is_patient }) => {
+                    siblings.patient -= usize::from(is_patient);
+                    answer(&mut *self.transport, origin, response);
+                }
                 Some(Asked::Part { of }) => {
                     if let Some(gathering) = siblings.gathering.get_mut(&of) {
                         gathering.parts.push(response);

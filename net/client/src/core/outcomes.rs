@@ -132,6 +132,16 @@ impl ClientCore {
                 }
                 self.finish(key, Ok(reply));
             }
+            // The node names another one of its shards.
+            Err(RequestError::NotLeader { hint: Some(node), address: Some(at) })
+                if asked.route == RouteKey::Node(node)
+                    && asked.redirects < REDIRECTS_MAX
+                    && let Ok(at) = at.parse() =>
+            {
+                asked.redirects += 1;
+                route.leader = Some(as_meant(at, address));
+                self.wait(key);
+            }
             Err(RequestError::NotLeader { hint, address: at }) if leads => {
                 let leader = at
                     .and_then(|a| a.parse::<SocketAddr>().ok())
