@@ -65,6 +65,22 @@ fn pipelined_requests_keep_their_order_and_share_sends() {
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 
+/// Appends that came after the first redirect overtook those that the follower had yet to send back.
+#[test]
+fn appends_keep_their_order_across_a_redirect() {
+    for seed in 0..20 {
+        let mut cluster = cluster(seed, 3);
+        for n in 0..300 {
+            cluster.ask(CLIENT, n, ClientRequest::append(P, payload(n)));
+            cluster.run(20_000);
+        }
+        all_done(&mut cluster, 300, SECOND / 5);
+        assert!(cluster.nodes[&1].asked > 1, "seed {seed}: several appends were redirected");
+        let log = cluster.nodes[&3].log.iter().map(|(_, payload)| payload.clone());
+        assert!(log.eq((0..300).map(payload)), "seed {seed}");
+    }
+}
+
 #[test]
 fn no_leader_is_waited_for_and_its_election_noticed() {
     for seed in 0..10 {

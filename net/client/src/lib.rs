@@ -27,8 +27,8 @@
 //! - An append within a session is sent again under the same session and sequence until its time is up. It is
 //!   in the log at most once.
 //! - Requests of one partition on one lane are sent in the order in which they were submitted, and repeated
-//!   in that order. If a node refuses some of them for a time and accepts others, only a session keeps the
-//!   order in the log.
+//!   in that order, also after a redirect. If a node refuses some of them for a time and accepts others, or
+//!   falls silent, only a session keeps the order in the log.
 //! - Retries end with the request's time. The time between them grows and is partly random.
 //! - A node that is silent for longer than its share of a request's time is in doubt: the client asks other
 //!   nodes as well, but never for an append that the silent node may have taken. When another node turns out

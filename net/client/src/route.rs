@@ -26,12 +26,22 @@ pub(super) struct Route {
     /// These requests wait at least until this time.
     pub(super) hold_until: Monotonic,
     attempts: u32,
+    /// The append that was given to a connection last.
+    pub(super) newest_append: Option<Key>,
+    /// A node that has that append does not lead. Requests wait for its answer until this time, or they
+    /// would overtake the appends that have yet to come back.
+    pub(super) gathers_until: Monotonic,
 }
 
 impl Route {
+    /// The time from which on requests may go to a connection.
+    pub(super) fn opens_at(&self) -> Monotonic {
+        self.hold_until.max(self.gathers_until)
+    }
+
     /// Whether a request may go straight to a connection.
     pub(super) fn is_open(&self, now: Monotonic) -> bool {
-        self.waiting.is_empty() && self.hold_until <= now
+        self.waiting.is_empty() && self.opens_at() <= now
     }
 
     /// Holds the route after a failure, longer after each failure in a row. Several failures of one attempt

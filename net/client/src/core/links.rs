@@ -193,7 +193,7 @@ impl ClientCore {
 
     /// The time at which [`Self::tick`] must be called next; none: not before another event.
     pub fn deadline(&self) -> Option<Monotonic> {
-        let held = self.waiting.iter().filter_map(|key| self.routes.get(key)).map(|r| r.hold_until).min();
+        let held = self.waiting.iter().filter_map(|key| self.routes.get(key)).map(|r| r.opens_at()).min();
         let check = (!self.links.is_empty()).then(|| self.last_check.after(CHECK));
         [self.sweep_at, held, check, self.doubt_at].into_iter().flatten().min()
     }

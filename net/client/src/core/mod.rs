@@ -418,6 +418,9 @@ impl ClientCore {
         if let (Some(found), Some(asked)) = (self.links.get_mut(link), self.requests.get_mut(key)) {
             found.queue.push_back(key);
             asked.place = Place::Queued(link);
+            if matches!(asked.request, Request::Append { .. }) {
+                self.routes.entry(route).or_default().newest_append = Some(key);
+            }
             if found.state != State::Up && matches!(route, RouteKey::Leader(_)) {
                 let deadline = asked.deadline;
                 self.watch(link, deadline, now);
@@ -514,7 +517,7 @@ impl ClientCore {
         let now = io.clock().now;
         for key in self.waiting.clone() {
             while let Some(route) = self.routes.get_mut(&key) {
-                if route.hold_until > now {
+                if route.opens_at() > now {
                     break;
                 }
                 let Some((order, request)) = route.waiting.pop_first() else {

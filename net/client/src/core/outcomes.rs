@@ -16,6 +16,8 @@ use tidelog_types::Monotonic;
 
 /// So many redirects of a request are followed at once. Further ones wait.
 const REDIRECTS_MAX: u32 = 3;
+/// Longest wait for the other appends that a node has, after it has said that it does not lead.
+const GATHER_MAX: Duration = Duration::from_millis(250);
 
 impl ClientCore {
     pub(super) fn finish(&mut self, key: Key, result: Result<Reply, ClientError>) {
@@ -117,6 +119,9 @@ impl ClientCore {
         let back_off = self.options.back_off;
         let leads = matches!(asked.route, RouteKey::Leader(_));
         let route = self.routes.entry(asked.route).or_default();
+        if route.newest_append == Some(key) {
+            route.gathers_until = Monotonic(0);
+        }
         asked.busy = match &answer.response {
             Err(RequestError::Busy { reason, .. }) => Some(*reason),
             _ => None,
@@ -177,6 +182,7 @@ impl ClientCore {
                 self.note_redirect(link, route, now);
                 self.note(address, said);
                 self.wait(key);
+                self.gather(route, link, now);
             }
             Err(error @ (RequestError::Busy { .. } | RequestError::Unavailable { .. })) => {
                 let at_least = match &error {
@@ -244,6 +250,16 @@ impl ClientCore {
                 self.wait(key);
             }
             Err(error) => self.finish(key, Err(ClientError::Refused(error))),
+        }
+    }
+
+    /// The node behind `link` does not lead. The route waits for the appends that this node still has.
+    fn gather(&mut self, route: RouteKey, link: Key, now: Monotonic) {
+        let route = self.routes.entry(route).or_default();
+        let newest = route.newest_append.and_then(|key| self.requests.get(key));
+        if newest.is_some_and(|asked| asked.place == Place::Queued(link) || asked.place == Place::Sent(link))
+        {
+            route.gathers_until = now.after(GATHER_MAX);
         }
     }
 
