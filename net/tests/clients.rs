@@ -6,7 +6,7 @@ use bytes::Bytes;
 use common::*;
 use std::time::Duration;
 use tidelog_net::client::{ClientError, ClientOptions, ClientRequest, Target};
-use tidelog_protocol::{BusyReason, InvalidReason, Level, Reply, Request, RequestError};
+use tidelog_protocol::{BusyReason, Host, InvalidReason, Level, Reply, Request, RequestError, Routes};
 use tidelog_types::{Index, NodeId, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
 const CLIENT: u64 = 8;
@@ -51,6 +51,22 @@ fn the_leader_is_found_by_redirect_and_remembered() {
     assert_eq!(cluster.nodes[&3].log.len(), 100);
     let core = &cluster.clients[&CLIENT].core;
     assert_eq!((core.nodes().len(), core.in_flight()), (3, 0));
+}
+
+/// A tail had stayed at one node while all nodes that it knew were replaced. It did not find the new ones.
+#[test]
+fn a_client_that_is_never_redirected_learns_of_new_nodes() {
+    let mut cluster = cluster(1, 1);
+    let address = cluster.address(4);
+    let hosts = vec![Host { node: NodeId(4), ip: address.ip(), ports: vec![address.port()] }];
+    cluster.node(1).routes = Some(Routes { map_version: 9, hosts, first: P, ways: Vec::new() });
+    for second in 0..12 {
+        cluster.ask(CLIENT, second, ClientRequest::append(P, payload(second)));
+        cluster.run(SECOND);
+        let known = cluster.clients[&CLIENT].core.nodes().get(&NodeId(4));
+        assert!(second >= 9 || known.is_none(), "it does not ask with each request");
+    }
+    assert_eq!(cluster.clients[&CLIENT].core.nodes().get(&NodeId(4)), Some(&address));
 }
 
 #[test]

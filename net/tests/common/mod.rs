@@ -72,6 +72,8 @@ pub(crate) struct Node {
     pub(crate) unanswered: Vec<ClientRef>,
     /// Reads wait for a disk that hangs.
     pub(crate) reads_hang: bool,
+    /// What it answers to questions for routes.
+    pub(crate) routes: Option<tidelog_protocol::Routes>,
     pub(crate) gone: usize,
     /// What is to be kept of the others' openings.
     pub(crate) remembered: PeerOpenings,
@@ -277,6 +279,7 @@ impl Cluster {
             asked: 0,
             unanswered: vec![],
             reads_hang: false,
+            routes: None,
             gone: 0,
             remembered: Default::default(),
             ended: vec![],
@@ -472,6 +475,9 @@ impl Node {
 
     fn answer(&mut self, client: ClientRef, request: &Request) {
         if matches!(request, Request::Routes { .. }) {
+            if let Some(routes) = &self.routes {
+                return self.net.respond(client, Ok(Reply::Routes(routes.clone().into())));
+            }
             let none = RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log");
             return self.net.respond(client, Err(none));
         }

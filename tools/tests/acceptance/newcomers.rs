@@ -7,6 +7,8 @@ use crate::history::{Load, judge, judge_all, last_acked, read_local};
 use crate::node::free_address;
 use serde_json::{Value, json};
 use std::time::Duration;
+use tidelog::{Index, Level, NodeId, PartitionId};
+use tidelog_net::{Client, ClientOptions, Target};
 
 fn command(cluster: &Cluster, args: &[&str]) -> Said {
     tidelog(&[args, &["--cluster", &cluster.contact(), "--output", "json"]].concat())
@@ -193,6 +195,9 @@ fn a_partition_that_moved_to_newcomers_is_found_through_the_founders() {
         assert_eq!(said.code, 0, "{said:?}");
         said
     };
+    // It is connected to every founder, so no later greeting tells it of the new nodes.
+    let reader = Client::connect(ClientOptions::new(vec![cluster.address(1)])).expect("a client");
+    (1..=3).for_each(|node| drop(reader.status(Target::Node(NodeId(node))).wait().expect("a status")));
     let partition = ["--partition", "0"];
     for _ in 0..3 {
         let node = cluster.prepare_newcomer();
@@ -206,6 +211,10 @@ fn a_partition_that_moved_to_newcomers_is_found_through_the_founders() {
         ask(&[&["member", "remove", node], &partition[..]].concat(), "");
     }
     ask(&["append"], "after\n");
+    wait_for("founders without the partition", || {
+        (1..=3).all(|node| cluster.partition(node, 0).is_none()).then_some(())
+    });
+    reader.read(PartitionId(0), Index(1).., Level::Local, Target::Leader).wait().expect("a new node has it");
     let all = ask(&["status", "--output", "json"], "").json();
     assert_eq!(all.iter().filter(|line| line["reachable"] == true).count(), 6, "{all:?}");
     for _ in 0..2 {

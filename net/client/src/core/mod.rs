@@ -203,6 +203,8 @@ pub struct ClientCore {
     /// The newest version of the partition map that came with routes, and when it came.
     map: (u64, Monotonic),
     redirects: u64,
+    /// When it asks for routes though nobody has redirected it; none before the first answer.
+    refresh_at: Option<Monotonic>,
     /// Routes on which requests wait.
     waiting: BTreeSet<RouteKey>,
     links: Slab<Link>,
@@ -242,6 +244,7 @@ impl ClientCore {
             routes: FixedMap::default(),
             map: (0, Monotonic(0)),
             redirects: 0,
+            refresh_at: None,
             waiting: BTreeSet::new(),
             links: Slab::new(),
             by_place: BTreeMap::new(),

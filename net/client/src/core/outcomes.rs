@@ -132,8 +132,10 @@ impl ClientCore {
                 if leads && route.leader.is_none() {
                     route.leader = Some(address);
                 }
-                if let Reply::Routes(routes) = &reply {
-                    self.follow(routes, address, now);
+                let route = asked.route;
+                match &reply {
+                    Reply::Routes(routes) => self.follow(routes, address, now),
+                    _ => self.note_answer(link, route, now),
                 }
                 self.finish(key, Ok(reply));
             }
@@ -204,12 +206,14 @@ impl ClientCore {
                 self.note(address, error.to_string());
                 self.wait(key);
             }
-            // This node has no replica of the partition; another one may.
+            // This node has no replica of the partition; another one may, which the client may not know yet.
             Err(error @ RequestError::NoSuchPartition(_))
                 if leads && (asked.redirects as usize) < self.addresses.len() =>
             {
                 asked.redirects += 1;
                 route.not_there(address, &self.addresses);
+                let route = asked.route;
+                self.ask_routes(link, route, now);
                 self.note(address, error.to_string());
                 self.wait(key);
             }

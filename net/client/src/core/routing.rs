@@ -2,6 +2,8 @@
 //!
 //! A redirect corrects the route of one partition. After a few of them the client asks the shard that sent them for
 //! all its routes. No request waits for that answer.
+//!
+//! A client that is never redirected asks now and then as well. All nodes that it knew may be replaced meanwhile.
 
 use super::{ClientCore, Place};
 use crate::route::{RouteKey, Site};
@@ -15,6 +17,8 @@ use tidelog_types::{FixedSet, Monotonic, NodeId, PartitionId};
 const REDIRECTS: u32 = 4;
 /// Shortest time between two such questions to one shard.
 const ASK_EVERY: Duration = Duration::from_millis(100);
+/// Time after which a client that gets answers asks for the routes again.
+const REFRESH_EVERY: Duration = Duration::from_secs(10);
 /// Longest wait for the answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// A version of the map outranks lower ones for this long. Not for ever: a recovery of the core may lower it.
@@ -46,13 +50,30 @@ impl ClientCore {
     /// The shard behind `link` does not lead the partition of `route`.
     pub(super) fn note_redirect(&mut self, link: Key, route: RouteKey, now: Monotonic) {
         self.redirects += 1;
+        let Some(address) = self.links.get(link).map(|link| link.address) else { return };
+        let site = self.sites.entry(address).or_default();
+        site.redirects = site.redirects.saturating_add(1);
+        if site.redirects >= REDIRECTS {
+            self.ask_routes(link, route, now);
+        }
+    }
+
+    /// The shard behind `link` has answered a request of `route`.
+    pub(super) fn note_answer(&mut self, link: Key, route: RouteKey, now: Monotonic) {
+        if now >= *self.refresh_at.get_or_insert_with(|| now.after(REFRESH_EVERY)) {
+            self.ask_routes(link, route, now);
+        }
+    }
+
+    /// Asks the shard behind `link` for the nodes, and for its routes around the partition of `route`.
+    pub(super) fn ask_routes(&mut self, link: Key, route: RouteKey, now: Monotonic) {
         let Some(link) = self.links.get(link).filter(|link| link.knows_routes) else { return };
         let RouteKey::Leader(around) = route else { return };
         let (to, lane, site) =
             (RouteKey::Address(link.address), link.lane, self.sites.entry(link.address).or_default());
-        site.redirects = site.redirects.saturating_add(1);
-        if site.redirects >= REDIRECTS && now >= site.routes_at {
+        if now >= site.routes_at {
             (site.redirects, site.routes_at) = (0, now.after(ASK_EVERY));
+            self.refresh_at = Some(now.after(REFRESH_EVERY));
             self.ask(to, lane, Request::Routes { around }, now.after(ANSWER_WITHIN));
         }
     }
