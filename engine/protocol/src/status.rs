@@ -247,6 +247,9 @@ pub struct PartitionStatus {
     /// follow it.
     #[serde(default)]
     pub contradicted: bool,
+    /// The replica neither votes nor confirms, because its node has lost what it had confirmed.
+    #[serde(default)]
+    pub barred: bool,
     /// Refused messages: those that no correct peer sends, and those of generations that no election
     /// explains.
     #[serde(default)]

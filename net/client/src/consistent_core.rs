@@ -1,6 +1,6 @@
 //! [`ConsistentCore`]: the nodes of a cluster, and where its partitions are.
 
-use crate::{Client, ClientError, ClientRequest};
+use crate::{Client, ClientError, ClientRequest, Target};
 use core::future::Future;
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -59,16 +59,21 @@ impl ConsistentCore {
 
     /// Every partition, with the nodes that hold it, and with the move that is under way.
     pub fn partitions(&self) -> Steps<Vec<PartitionView>> {
-        self.partitions_at(Level::Linearizable)
+        self.partitions_at(Level::Linearizable, Target::Leader)
     }
 
     /// The same as one node knows it, which may be old: also while the core has no majority.
     pub fn partitions_known(&self) -> Steps<Vec<PartitionView>> {
-        self.partitions_at(Level::Local)
+        self.partitions_at(Level::Local, Target::Leader)
     }
 
-    fn partitions_at(&self, level: Level) -> Steps<Vec<PartitionView>> {
-        self.all_at(level, Query::Partitions(PartitionId(0)), |answer| match answer {
+    /// The same as this node knows it.
+    pub fn partitions_known_by(&self, node: NodeId) -> Steps<Vec<PartitionView>> {
+        self.partitions_at(Level::Local, Target::Node(node))
+    }
+
+    fn partitions_at(&self, level: Level, target: Target) -> Steps<Vec<PartitionView>> {
+        self.all_at((level, target), Query::Partitions(PartitionId(0)), |answer| match answer {
             Answer::Partitions { partitions, next, .. } => Some((partitions, next.map(Query::Partitions))),
             _ => None,
         })
@@ -144,12 +149,12 @@ impl ConsistentCore {
         first: Query,
         part: impl Fn(Answer) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
     ) -> Steps<Vec<T>> {
-        self.all_at(Level::Linearizable, first, part)
+        self.all_at((Level::Linearizable, Target::Leader), first, part)
     }
 
     fn all_at<T: Send + 'static>(
         &self,
-        level: Level,
+        (level, target): (Level, Target),
         first: Query,
         part: impl Fn(Answer) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
     ) -> Steps<Vec<T>> {
@@ -157,7 +162,7 @@ impl ConsistentCore {
         Steps::new(async move {
             let (mut all, mut next) = (Vec::new(), Some(first));
             while let Some(query) = next {
-                let answer = ask_at(&client, &query, level).await?;
+                let answer = ask_of(&client, &query, level, target).await?;
                 let (found, rest) = part(answer).ok_or_else(mismatched)?;
                 all.extend(found);
                 next = rest;
@@ -217,7 +222,11 @@ pub(crate) async fn ask(client: &Client, query: Query) -> Result<Answer, ClientE
 }
 
 pub(crate) async fn ask_at(client: &Client, query: &Query, level: Level) -> Result<Answer, ClientError> {
-    let request = ClientRequest::query(PartitionId::CORE, query.encode(), level);
+    ask_of(client, query, level, Target::Leader).await
+}
+
+async fn ask_of(client: &Client, query: &Query, level: Level, target: Target) -> Result<Answer, ClientError> {
+    let request = ClientRequest::query(PartitionId::CORE, query.encode(), level).at(target);
     match client.request(request).await? {
         Reply::Answer { answer } => Answer::decode(&answer).ok_or_else(mismatched),
         _ => Err(mismatched()),

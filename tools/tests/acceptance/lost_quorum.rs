@@ -189,3 +189,47 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
     cluster.node(lost[0]).wait_ready();
     cluster.stop();
 }
+
+/// A node came back with a replica that had been removed meanwhile, and whose other voters were gone. It went on alone,
+/// though the true voters were only down. All records since its removal were lost.
+#[test]
+fn a_replica_that_was_removed_while_it_was_away_does_not_go_on_alone() {
+    let mut cluster = Cluster::prepare(&Shape { nodes: 7, extra: "replication = 3\n", ..Shape::default() });
+    cluster.start_all();
+    let done = |cluster: &Cluster, args: &[&str]| {
+        let said = command(cluster, args);
+        assert_eq!(said.code, 0, "{said:?}");
+        said.json()
+    };
+    let give = |cluster: &Cluster, voters: [u64; 3]| {
+        let list = || command(cluster, &["member", "list", "--partition", "0"]).json().pop();
+        let now = wait_for("a leader", list)["configuration"].to_string();
+        let names = voters.map(|node| node.to_string()).join(",");
+        done(cluster, &["partition", "reconfigure", "0", "--expect", &now, "--voters", &names]);
+        wait_for("the map", || {
+            (done(cluster, &["partition", "list"])[0]["voters"] == json!(voters)).then_some(())
+        });
+    };
+    wait_for("the core", || (command(&cluster, &["partition", "balance", "off"]).code == 0).then_some(()));
+    give(&cluster, [1, 2, 3]);
+    let before = cluster.append_all("before\n", &[])[0];
+    cluster.wait_high_water(1, 0, before);
+    cluster.take(1).kill();
+    give(&cluster, [4, 5, 6]);
+    cluster.append_all("after\n", &[]);
+    wait_for("the map on node 7", || {
+        let versions = [4, 7].map(|node| cluster.status(node).map(|status| status["map_version"].clone()));
+        (versions[0].is_some() && versions[0] == versions[1]).then_some(())
+    });
+    (2..=6).for_each(|node| cluster.take(node).kill());
+    cluster.begin(1);
+    wait_for("the old replica", || cluster.partition(1, 0));
+
+    let plan = command(&cluster, &["recover", "plan", "--partition", "0"]).json().remove(0);
+    assert_eq!(plan["missing"], json!([4, 5, 6]), "{plan}");
+    assert!(plan["committed_to"].as_u64() > plan["kept_to"].as_u64(), "entries would surely be lost: {plan}");
+    command(&cluster, &["recover", "apply", "--lost", "2,3", "--partition", "0"])
+        .refused(1, &["partition 0: the members 4,5,6 do not answer either"]);
+    (4..=6).for_each(|node| cluster.begin(node));
+    assert_eq!(payloads(&cluster, 0), ["before", "after"]);
+}

@@ -3,18 +3,23 @@
 //! Only an operator can know that nodes never come back. `plan` compares the replicas that are left, and names
 //! the entries that are kept and those that may be lost. `apply` has the replica with the newest log go on
 //! alone, and then gives the other ones that are left their places back. It can be given again at any time.
+//!
+//! A replica may have been removed while its node was away, and name voters that have left long ago. So the
+//! members are those of the partition map, where that is newer than every log.
 
 use super::{Cluster, HowArgs, LOOK, ListArgs, Members, Nodes, Others, REQUEST, View, names, reach};
 use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
 use tidelog::internal::GENERATIONS_LEFT_OUT;
 use tidelog::internal::request::{NodeStatus, PartitionStatus};
 use tidelog_bench::clock;
 use tidelog_net::ClientRequest;
+use tidelog_net::client::PartitionView;
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -76,7 +81,7 @@ struct Found {
     partition: u64,
     outcome: Outcome,
     voters: Nodes,
-    /// Voters that do not answer, or have no replica.
+    /// Voters that do not answer, have no replica, or are barred.
     missing: Nodes,
     /// The same of learners. A learner that was away while the partition went on without its leader does not follow again by
     /// itself.
@@ -99,10 +104,33 @@ struct Found {
     also_led_by: Option<u64>,
 }
 
+/// Of each partition, the newest members in any node's copy of the partition map. Empty without a consistent core.
+type Mapped = BTreeMap<u64, PartitionView>;
+
+fn mapped(cluster: &Cluster<'_>, nodes: &[NodeStatus]) -> Result<Mapped, Failure> {
+    let mut newest = Mapped::new();
+    for node in
+        nodes.iter().filter(|node| node.partitions.iter().any(|p| Some(p.partition) == node.core_partition))
+    {
+        let views = cluster.client.consistent_core().partitions_known_by(NodeId(node.node)).wait();
+        let views = views.map_err(|error| {
+            Failure::failed(format!("node {} does not tell its partition map: {error}", node.node))
+                .advise("give the command again")
+        })?;
+        for view in views {
+            let age = |view: &PartitionView| (view.members.at, view.order.as_ref().map(|order| order.number));
+            if newest.get(&view.partition.get()).is_none_or(|known| age(known) < age(&view)) {
+                newest.insert(view.partition.get(), view);
+            }
+        }
+    }
+    Ok(newest)
+}
+
 impl Found {
-    fn look(partition: u64, nodes: &[NodeStatus]) -> Found {
+    fn look(partition: u64, nodes: &[NodeStatus], mapped: &Mapped) -> Found {
         let of = |node: &'_ NodeStatus| -> Option<(u64, PartitionStatus)> {
-            let replica = node.partitions.iter().find(|p| p.partition == partition)?;
+            let replica = node.partitions.iter().find(|p| p.partition == partition && !p.barred)?;
             Some((node.node, replica.clone()))
         };
         let replicas: Vec<(u64, PartitionStatus)> = nodes.iter().filter_map(of).collect();
@@ -130,6 +158,19 @@ impl Found {
                 also_led_by: None,
             };
         };
+        let mut members = members.clone();
+        let mut committed_to = replicas.iter().map(|(_, p)| p.high_water).max().unwrap_or(0);
+        if let Some(view) = mapped.get(&partition).filter(|_| leader.is_none()) {
+            let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Vec<u64>>();
+            let at = view.members.at;
+            if end(&members) < (at.generation.get(), at.index.get()) {
+                (members.voters, members.learners) = (ids(&view.members.voters), ids(&view.members.learners));
+                members.outgoing.clear();
+                committed_to = committed_to.max(at.index.get());
+            }
+            // A move may have gone further than the map says.
+            members.learners.extend(view.order.iter().flat_map(|order| ids(&order.moved().0)));
+        }
         let left_behind = left_behind(partition, nodes, &Nodes::new());
         let also = replicas.iter().find(|(node, p)| left_behind.contains(node) && leads(p));
         let there = |node: &u64| replicas.iter().any(|(there, _)| there == node);
@@ -156,7 +197,7 @@ impl Found {
             node: chosen.map(|(node, _)| *node),
             kept_to: chosen.map_or(0, |(_, p)| p.last),
             kept_to_generation: chosen.map_or(0, |(_, p)| p.last_generation),
-            committed_to: replicas.iter().map(|(_, p)| p.high_water).max().unwrap_or(0),
+            committed_to,
             also_led_by: also.map(|(node, _)| *node),
             left_behind,
         }
@@ -203,7 +244,7 @@ impl Found {
                 if committed_to > kept_to {
                     let first = kept_to + 1;
                     text += &format!(
-                        "\n  surely lost: entries {first} to {committed_to}, unless the damaged log that has them is repaired"
+                        "\n  surely lost: entries {first} to {committed_to}, unless a missing node comes back, or a damaged log that has them is repaired"
                     );
                 }
                 if *kept_to > sure {
@@ -246,9 +287,10 @@ fn plan(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     let wanted = partitions(&cluster, args.partition)?;
     let nodes = nodes_of(&cluster.client, &args.cluster.cluster)?;
+    let mapped = mapped(&cluster, &nodes)?;
     let (mut out, mut exit) = (Printer::new(), Exit::Done);
     for partition in wanted {
-        let found = Found::look(partition, &nodes);
+        let found = Found::look(partition, &nodes, &mapped);
         if found.outcome != Outcome::Works || !found.left_behind.is_empty() {
             exit = Exit::Failed;
         }
@@ -262,22 +304,30 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let wanted = partitions(&cluster, args.partition)?;
     let lost: Nodes = args.lost.iter().copied().collect();
     let nodes = nodes_of(&cluster.client, &cluster.args.cluster)?;
-    if let Some(node) = nodes.iter().find(|node| lost.contains(&node.node) && !node.partitions.is_empty()) {
+    if let Some(node) =
+        nodes.iter().find(|node| lost.contains(&node.node) && node.partitions.iter().any(|p| !p.barred))
+    {
         return Err(Failure::failed(format!(
             "node {} answers, and has its replicas: it is not lost",
             node.node
         ))
         .advise("name only nodes that never come back"));
     }
-    let found: Vec<Found> = wanted.map(|partition| Found::look(partition, &nodes)).collect();
+    let mapped = mapped(&cluster, &nodes)?;
+    let found: Vec<Found> = wanted.map(|partition| Found::look(partition, &nodes, &mapped)).collect();
+    // Without the core's majority, a silent node may have a newer map than all others.
+    let core =
+        nodes.iter().find_map(|node| node.core_partition).map(|core| Found::look(core, &nodes, &mapped));
+    let is_recoverable = |found: &&Found| found.outcome == Outcome::Recoverable;
+    let core = core.filter(|_| found.iter().any(|found| is_recoverable(&found)));
     // Nothing changes before all of it is known to be meant.
-    for found in found.iter().filter(|found| found.outcome == Outcome::Recoverable) {
+    for found in found.iter().chain(&core).filter(is_recoverable) {
         let others = found.silent(&lost);
         if !others.is_empty() {
             let why =
                 format!("partition {}: the members {} do not answer either", found.partition, names(&others));
             return Err(Failure::failed(why)
-                .advise("start them, and give the command again; or name them with --lost, too"));
+                .advise("start them, and give the command again; or name them with --lost, too. A barred node counts as lost"));
         }
     }
     let mut out = Printer::new();
@@ -298,7 +348,7 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         out.flush()?;
     }
     if !args.how.dry_run {
-        go_on(&cluster, args, &lost, &partitions)?;
+        go_on(&cluster, args, &lost, &mapped, &partitions)?;
     }
     match super::without(others.into_iter(), &[]) {
         none if none.is_empty() => Ok(Exit::Done),
@@ -308,11 +358,17 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
 }
 
 /// Has the chosen replicas go on, and gives the other ones that are left their places back.
-fn go_on(cluster: &Cluster<'_>, args: &ApplyArgs, lost: &Nodes, partitions: &[u64]) -> Result<(), Failure> {
+fn go_on(
+    cluster: &Cluster<'_>,
+    args: &ApplyArgs,
+    lost: &Nodes,
+    mapped: &Mapped,
+    partitions: &[u64],
+) -> Result<(), Failure> {
     let nodes = || nodes_of(&cluster.client, &cluster.args.cluster);
     let before = nodes()?;
     let replicas_of = |partition: u64| -> Nodes {
-        if Found::look(partition, &before).outcome != Outcome::Recoverable {
+        if Found::look(partition, &before, mapped).outcome != Outcome::Recoverable {
             return Nodes::new();
         }
         let has = |node: &&NodeStatus| node.partitions.iter().any(|p| p.partition == partition);
@@ -321,7 +377,7 @@ fn go_on(cluster: &Cluster<'_>, args: &ApplyArgs, lost: &Nodes, partitions: &[u6
     wait(args.how.timeout, || {
         let nodes = nodes()?;
         let mut asked = Vec::new();
-        for found in partitions.iter().map(|partition| Found::look(*partition, &nodes)) {
+        for found in partitions.iter().map(|partition| Found::look(*partition, &nodes, mapped)) {
             match (found.outcome, found.node) {
                 (Outcome::Works, _) => {}
                 (Outcome::Recoverable, Some(node)) => {
@@ -413,12 +469,29 @@ mod tests {
         filled!(NodeStatus { node, partitions: vec![replica] })
     }
 
+    fn found_among(nodes: &[NodeStatus]) -> Found {
+        Found::look(0, nodes, &Mapped::new())
+    }
+
+    /// The plan said that a majority answered, and that nothing had to be done.
+    #[test]
+    fn a_barred_replica_is_no_voter_that_is_left() {
+        let mut nodes = [1, 2, 3].map(|id| node(id, "follower", (2, 90 + id), 90, 0));
+        assert_eq!(found_among(&nodes).outcome, Outcome::Waits);
+        nodes[2].partitions[0].barred = true;
+        let found = found_among(&nodes);
+        assert_eq!(
+            (found.outcome, found.node, found.missing),
+            (Outcome::Recoverable, Some(2), [3, 4, 5].into())
+        );
+    }
+
     /// A learner that was asleep while the others went on stayed behind for ever, and with it the grants of the consistent core.
     #[test]
     fn silent_learners_are_asked_for() {
         let mut left = node(5, "follower", (2, 90), 90, 0);
         left.partitions[0].learners = vec![6, 7];
-        let found = Found::look(0, &[left]);
+        let found = found_among(&[left]);
         assert_eq!(found.outcome, Outcome::Recoverable);
         assert_eq!(found.silent(&Nodes::from([1, 2, 3, 4])), Nodes::from([6, 7]));
         assert!(found.silent(&Nodes::from([1, 2, 3, 4, 6, 7])).is_empty());
@@ -428,7 +501,7 @@ mod tests {
     #[test]
     fn the_newest_whole_log_goes_on() {
         let look = |nodes: &[NodeStatus]| {
-            let found = Found::look(0, nodes);
+            let found = found_among(nodes);
             (found.outcome, found.node, found.kept_to, found.committed_to)
         };
         let (long, newer) = (node(1, "follower", (2, 90), 70, 0), node(2, "candidate", (3, 80), 75, 0));
@@ -436,9 +509,7 @@ mod tests {
         assert_eq!(look(&[long.clone(), newer.clone()]), (Outcome::Recoverable, Some(2), 80, 75));
         assert_eq!(look(&[newer.clone(), damaged.clone()]), (Outcome::Recoverable, Some(2), 80, 95));
         assert!(
-            Found::look(0, &[newer.clone(), damaged.clone()])
-                .text()
-                .contains("surely lost: entries 81 to 95")
+            found_among(&[newer.clone(), damaged.clone()]).text().contains("surely lost: entries 81 to 95")
         );
         assert_eq!(look(std::slice::from_ref(&damaged)).0, Outcome::Damaged);
         assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, Outcome::Waits);
@@ -457,9 +528,9 @@ mod tests {
         // They have held an election since.
         (again[0].partitions[0].generation, again[1].partitions[0].generation) =
             (1 + GENERATIONS_LEFT_OUT, 2);
-        let found = Found::look(0, &again);
+        let found = found_among(&again);
         assert_eq!((found.node, found.also_led_by), (Some(1), Some(2)));
         assert!(found.text().contains("two logs serve clients"), "{}", found.text());
-        assert_eq!(Found::look(0, &[newer]).missing, Nodes::from([1, 3, 4, 5]));
+        assert_eq!(found_among(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
     }
 }
