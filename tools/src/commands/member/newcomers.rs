@@ -199,9 +199,10 @@ fn replace_in(
             show(&args.how, &view)?;
             continue;
         }
+        let seats = replication.max(before.voters.len());
         reach(cluster, &args.how, &[partition], Others::GoOn, |view| {
             // The core may have given the place to another node meanwhile.
-            let taken = core.is_some() && !view.voters.contains(&node) && view.voters.len() >= replication;
+            let taken = core.is_some() && !view.voters.contains(&node) && view.voters.len() >= seats;
             let own = if taken || !view.has(node) { BTreeSet::new() } else { BTreeSet::from([node]) };
             Members { voters: &view.voters | &own, learners: &view.learners - &BTreeSet::from([node]) }
         })?;
