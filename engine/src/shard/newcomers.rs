@@ -117,6 +117,11 @@ impl Newcomers {
         let looking =
             || NotFound { again: true, why: format!("node {node} is being looked for at {address}") };
         match (known.flatten(), last) {
+            // A final reason is told once: the operator may put it right, and ask again.
+            (Some(Err(not_found)), _) if !not_found.again => {
+                self.sought.remove(&node);
+                Err(not_found)
+            }
             (Some(found), _) => found,
             // While it is looked for again, the last reason is the better one, unless it was final: the operator may have
             // put that right.
@@ -177,8 +182,11 @@ impl Shard {
         let current = replica.configured_at().index;
         let refused = |NotFound { again, why }| RequestError::MembersUnchanged { current, again, why };
         let never = |why: String| refused(NotFound { again: false, why });
+        let is_member = replica.configuration().members().contains(&node);
         if node == self.options.node {
-            return Err(never(format!("node {node} leads the partition: it is a member, and runs")));
+            return Err(never(format!(
+                "node {node} leads the partition: it is a member, and runs. If {address} is its new address, move the leadership with `tidelog leader transfer --partition {partition}`, and give the command again"
+            )));
         }
         let connected = self.newcomers.heard.get(&node).map(|(incarnation, _)| *incarnation);
         let waits = match connected.filter(|_| self.addresses.get(&node) == Some(&address)) {
@@ -209,12 +217,17 @@ impl Shard {
             (Some(incarnation), _) | (None, Some(incarnation)) => incarnation,
             (None, None) => {
                 let why = format!(
-                    "node {node} runs at {address}, does not wait to be admitted, and is not connected to the leader. Start it with --join, on an empty data directory"
+                    "node {node} runs at {address}, does not wait to be admitted, and is not connected to the leader. A node of this cluster connects by itself. Otherwise check the address: it may be that of a node of another cluster"
                 );
                 return Err(refused(NotFound { again: true, why }));
             }
         };
         if self.founder(node) == Some(incarnation) {
+            if is_member && !replace && self.addresses.get(&node).is_some_and(|known| *known != address) {
+                return Err(never(format!(
+                    "node {node} is a founder, and this command does not change its address. Write {address} into `[cluster] nodes` on every node, and restart them one by one"
+                )));
+            }
             return Ok(None);
         }
         // The other directory may be a member of partitions that this node does not have, and would be

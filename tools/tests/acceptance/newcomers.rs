@@ -180,6 +180,37 @@ fn a_node_that_is_emptied_again_at_once_is_replaced_again() {
     cluster.stop();
 }
 
+/// The command took three voters for enough, and left the fourth out.
+#[test]
+fn one_of_four_voters_is_replaced_and_votes_again() {
+    let mut cluster = Cluster::prepare(&Shape { nodes: 4, extra: "replication = 3\n", ..Shape::default() });
+    cluster.start_all();
+    wait_for("the core", || (command(&cluster, &["partition", "balance", "off"]).code == 0).then_some(()));
+    let list = || command(&cluster, &["member", "list", "--partition", "0"]).json().pop();
+    let now = wait_for("a leader", list)["configuration"].to_string();
+    done(&cluster, &["partition", "reconfigure", "0", "--expect", &now, "--voters", "1,2,3,4"]);
+    cluster.take(3).kill();
+    std::fs::remove_dir_all(&cluster.place(3).data).expect("it is removed");
+    cluster.begin_joining(3);
+    let replaced = done(&cluster, &["member", "replace", "3", "--partition", "0", "--timeout", "40s"]);
+    assert_eq!(replaced["voters"], json!([1, 2, 3, 4]), "{replaced}");
+}
+
+/// The command said that it was done, and clients were still sent to the old address.
+#[test]
+fn the_new_address_of_a_founder_belongs_into_the_configuration() {
+    let mut cluster = Cluster::start(&Shape::default());
+    let (old, new) = (cluster.address(1).to_string(), free_address().to_string());
+    cluster.take(1).kill();
+    cluster.wait_leader_among(1, &[2, 3]);
+    let config = &cluster.place(1).config;
+    let text = std::fs::read_to_string(config).expect("it is read");
+    std::fs::write(config, text.replace(&old, &new)).expect("it is written");
+    cluster.start_node(1);
+    command(&cluster, &["member", "add", "1", "--address", &new, "--timeout", "30s"])
+        .refused(1, &["node 1 is a founder", "[cluster] nodes"]);
+}
+
 /// Every founder loses its directory, one after the other, under load. The command is killed again and again,
 /// and so is the node that joins. Nothing acknowledged is lost, and the cluster starts again without a single
 /// founder's directory.
