@@ -124,7 +124,7 @@ pub enum RequestError {
     NoSuchPartition(PartitionId),
     /// The index is above the high-water mark.
     #[error(
-        "index {asked} is not committed yet: the last committed index is {high_water}. Read up to that, or try again later"
+        "index {asked} is not committed yet: the last committed index is {high_water}. Try again later or at another node, or ask for less"
     )]
     Ahead {
         /// The index that was asked for.

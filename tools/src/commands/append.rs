@@ -157,6 +157,13 @@ impl Line {
         Line { error: Some(error), ..Line::of(sequence, partition) }
     }
 
+    /// Of a record that has to follow the record `before`, which was refused.
+    fn behind(sequence: u64, partition: u64, before: u64) -> Line {
+        let error =
+            format!("the record was not appended, because record {before} was not appended before it");
+        Line::refused(sequence, partition, error)
+    }
+
     /// Of a record that is not in the log, as long as nothing else is known.
     fn of(sequence: u64, partition: u64) -> Line {
         Line {
@@ -314,9 +321,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                 next += 1;
             }
             Next::Record(Ok(_)) if let Some(before) = stopped => {
-                let error =
-                    format!("the record was not sent, because record {before} was not appended before it");
-                report.done(next, Line::refused(next, args.records.partition, error))?;
+                report.done(next, Line::behind(next, args.records.partition, before))?;
                 next += 1;
             }
             Next::Record(Ok(record)) => {
@@ -354,6 +359,17 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                         }
                     }
                     let mut line = Line::new(done.tag, args.records.partition, &done.outcome);
+                    match (&done.outcome, stopped) {
+                        (Err(ClientError::Refused(RequestError::SequenceGap { .. })), Some(before))
+                            if before < done.tag =>
+                        {
+                            line = Line::behind(done.tag, args.records.partition, before);
+                        }
+                        (_, None) if session.is_some() && line.newest_token.is_some() => {
+                            stopped = Some(done.tag)
+                        }
+                        _ => {}
+                    }
                     if let Ok(Reply::Appended { position, .. }) = &done.outcome {
                         line.token = client.token(partition, *position).map(|token| token.to_string());
                     }

@@ -121,7 +121,7 @@ pub(crate) fn read_all(
         let request = ClientRequest::new(tidelog::internal::request::Request::Read {
             partition: reading.partition,
             from,
-            to: reading.to.or(mark),
+            to: reading.to.into_iter().chain(mark).min(),
             bytes_max: PIECE_BYTES,
             level: reading.level,
             patience: Patience::NONE,
