@@ -194,7 +194,7 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
 /// though the true voters were only down. All records since its removal were lost.
 #[test]
 fn a_replica_that_was_removed_while_it_was_away_does_not_go_on_alone() {
-    let mut cluster = Cluster::prepare(&Shape { nodes: 7, extra: "replication = 3\n", ..Shape::default() });
+    let mut cluster = Cluster::prepare(&Shape { nodes: 7, ..Shape::default() });
     cluster.start_all();
     let done = |cluster: &Cluster, args: &[&str]| {
         let said = command(cluster, args);

@@ -183,7 +183,7 @@ fn a_node_that_is_emptied_again_at_once_is_replaced_again() {
 /// The command took three voters for enough, and left the fourth out.
 #[test]
 fn one_of_four_voters_is_replaced_and_votes_again() {
-    let mut cluster = Cluster::prepare(&Shape { nodes: 4, extra: "replication = 3\n", ..Shape::default() });
+    let mut cluster = Cluster::prepare(&Shape { nodes: 4, ..Shape::default() });
     cluster.start_all();
     wait_for("the core", || (command(&cluster, &["partition", "balance", "off"]).code == 0).then_some(()));
     let list = || command(&cluster, &["member", "list", "--partition", "0"]).json().pop();
