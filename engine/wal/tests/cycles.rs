@@ -5,7 +5,6 @@ mod common;
 use common::{NODE, Naming, Rig, seeds, tiny, whole};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, DiskFaults, Moment, Random, Rate};
-use tidelog_types::{Generation, Index, PartitionId, Position};
 use tidelog_wal::{OpenError, Options};
 
 const MOMENTS: [Moment; 3] = [Moment::Before, Moment::Inside, Moment::After];
@@ -77,7 +76,7 @@ fn a_replica_that_joined_and_left_is_still_that_replica() {
     rig.open().unwrap();
     rig.promise(0, 1, 0).unwrap();
     rig.join(0, (5, 1)).unwrap();
-    rig.wal().append_left(PartitionId(0), Position::new(Index(5), Generation(1))).unwrap();
+    rig.leave(0).unwrap();
     rig.drain();
     for opening in 1..4 {
         rig.world.crash(NODE);

@@ -436,6 +436,23 @@ impl Rig {
     pub fn join(&mut self, partition: u64, added: (u64, u64)) -> Result<(), Busy> {
         let at = Position::new(Index(added.0), Generation(added.1));
         let result = self.wal().append_joined(PartitionId(partition), at);
+        self.emptied(partition, added, result)
+    }
+
+    /// Ends the replica. In the model it keeps its number, and has an empty log.
+    pub fn leave(&mut self, partition: u64) -> Result<(), Busy> {
+        let added = self.part(partition).added;
+        let at = Position::new(Index(added.0), Generation(added.1));
+        let result = self.wal().append_left(PartitionId(partition), at);
+        self.emptied(partition, added, result)
+    }
+
+    fn emptied(
+        &mut self,
+        partition: u64,
+        added: (u64, u64),
+        result: Result<Ticket, Busy>,
+    ) -> Result<(), Busy> {
         if let Ok(ticket) = result {
             self.next_ticket = self.next_ticket.max(ticket.0);
             self.tickets.entry(partition).or_default().push((ticket.0, self.acts.len()));
