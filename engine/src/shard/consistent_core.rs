@@ -163,15 +163,11 @@ impl Shard {
 
     /// Does what is due for the core in this turn.
     pub(super) fn tend_core(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
-        let Some(core) = self.core_in_use() else {
-            self.core.unreported.clear();
-            (self.core.look_at, self.core.lead_at) = (NEVER, NEVER);
-            return;
-        };
-        if self.stopping.is_some() {
+        // What is unreported stays so: the cluster may begin to use the core while these leaders lead.
+        let Some(core) = self.core_in_use().filter(|_| self.stopping.is_none()) else {
             (self.core.look_at, self.core.report_at, self.core.lead_at) = (NEVER, NEVER, NEVER);
             return;
-        }
+        };
         let now = self.clock.now;
         if self.options.is_here(core) {
             self.hand_out_map(core, news);

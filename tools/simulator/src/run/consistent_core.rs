@@ -66,6 +66,9 @@ impl Run {
             if (now.voters(), now.learners()) != (&held.members.voters[..], &held.members.learners[..]) {
                 return Err(format!("partition {partition} has the members {now:?}, the map says {held:?}"));
             }
+            if !held.reported {
+                return Err(format!("the leader of partition {partition} does not report its members"));
+            }
             if held.members.voters.len() < self.profile.replication {
                 return Err(format!("partition {partition} lacks a replica: {held:?}"));
             }

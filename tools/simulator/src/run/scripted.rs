@@ -435,6 +435,8 @@ fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
     stage.run.progress().unwrap();
     stage.run.catch_up().unwrap();
     assert!(stage.run.checkers.based() > 0);
+    // Leaders that were elected before there was a core did not report to it, and their partitions never moved.
+    stage.run.settle_map().unwrap();
     // The earlier program is refused from now on.
     stage.crash(other);
     stage.run.cluster.earlier.insert(other);
