@@ -1,6 +1,6 @@
 """Some nodes on loopback, and a client that appends to them without a pause. Needs no root."""
 
-import collections, contextlib, json, os, shutil, signal, socket, statistics, subprocess, sys, threading, time
+import base64, collections, contextlib, json, os, shutil, signal, socket, statistics, subprocess, sys, threading, time
 
 BIN = os.environ.get('TIDELOG', 'target/release/tidelog')
 
@@ -56,8 +56,8 @@ class Cluster:
     def dir(self, i):
         return f'{self.root}/d{i}'
 
-    def start(self, i, join=False):
-        command = [BIN, 'serve', '--config', f'{self.root}/n{i}.toml']
+    def start(self, i, join=False, program=BIN):
+        command = [program, 'serve', '--config', f'{self.root}/n{i}.toml']
         if join:
             command += ['--join', ','.join(a for n, a in self.address.items() if n != i)]
         with open(f'{self.root}/n{i}.log', 'a') as log:
@@ -161,6 +161,35 @@ class Load:
         self.process.stdin.close()
         self.taker.join()
         self.process.wait()
+
+    def judge(self, cluster):
+        """Compares each node's log with the acknowledged records, and returns the faults."""
+        wrong = []
+        last = max(self.acked)
+        for node in cluster.nodes:
+            end = time.monotonic() + 60
+            while time.monotonic() < end:
+                state = [json.loads(line) for line in cluster.run('status', '--output', 'json').stdout.splitlines()]
+                if any(n['node'] == node and n['partitions'][0]['high_water'] >= last for n in state if n['reachable']):
+                    break
+                time.sleep(0.1)
+            reader = subprocess.Popen(
+                [BIN, 'read', '--level', 'local', '--node', str(node), '--cluster', cluster.all, '--output', 'json'], stdout=subprocess.PIPE, text=True
+            )
+            found, seen = {}, set()
+            for line in map(json.loads, reader.stdout):
+                if 'payload' in line:
+                    number = int(base64.b64decode(line['payload']))
+                    if number in seen:
+                        wrong.append(f'node {node}: record {number} is twice in the log')
+                    seen.add(number)
+                    found[line['index']] = number
+            if reader.wait() != 0:
+                wrong.append(f'node {node} cannot be read')
+            lost = [index for index, number in self.acked.items() if found.get(index) != number]
+            if lost:
+                wrong.append(f'node {node}: {len(lost)} acknowledged records are not at their place, the first at index {min(lost)}')
+        return wrong
 
     def end(self):
         if self.process.poll() is None:

@@ -5,7 +5,7 @@ the command and the joining node get SIGKILL at random moments, and the leader g
 acknowledged is in the log of every node, at its index and nowhere else; no time without an acknowledgement is longer than 2 s. Exit code 1 if not.
 """
 
-import base64, json, random, subprocess, sys, time
+import random, subprocess, sys, time
 from loopback import BIN, Cluster, Load, percentile
 
 ROUNDS, SEED = int(sys.argv[1]), int(sys.argv[2])
@@ -37,36 +37,6 @@ def replace(node):
             sys.exit(f'member replace {node}: {why}')
 
 
-def judge():
-    """What is wrong with the logs, each compared with what was acknowledged."""
-    wrong = []
-    last = max(load.acked)
-    for node in cluster.nodes:
-        end = time.monotonic() + 60
-        while time.monotonic() < end:
-            state = [json.loads(line) for line in cluster.run('status', '--output', 'json').stdout.splitlines()]
-            if any(n['node'] == node and n['partitions'][0]['high_water'] >= last for n in state if n['reachable']):
-                break
-            time.sleep(0.1)
-        reader = subprocess.Popen(
-            [BIN, 'read', '--level', 'local', '--node', str(node), '--cluster', cluster.all, '--output', 'json'], stdout=subprocess.PIPE, text=True
-        )
-        found, seen = {}, set()
-        for line in map(json.loads, reader.stdout):
-            if 'payload' in line:
-                number = int(base64.b64decode(line['payload']))
-                if number in seen:
-                    wrong.append(f'node {node}: record {number} is twice in the log')
-                seen.add(number)
-                found[line['index']] = number
-        if reader.wait() != 0:
-            wrong.append(f'node {node} cannot be read')
-        lost = [index for index, number in load.acked.items() if found.get(index) != number]
-        if lost:
-            wrong.append(f'node {node}: {len(lost)} acknowledged records are not at their place, the first at index {min(lost)}')
-    return wrong
-
-
 cluster = Cluster('replace')
 load = None
 try:
@@ -92,7 +62,7 @@ try:
             cluster.leader()
     load.finish()
     gaps = sorted((round(gap, 2) for at, gap in load.gaps if at > begun), reverse=True)
-    wrong = judge()
+    wrong = load.judge(cluster)
     if gaps[0] > GAP_MAX:
         wrong.append(f'{gaps[0]} s without an acknowledgement')
     print(f'{len(took)} replacements, p50 {percentile(took, .5):.1f} s, max {max(took):.1f} s; {kills} processes killed meanwhile')
