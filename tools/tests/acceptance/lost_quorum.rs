@@ -9,6 +9,28 @@ fn command(cluster: &Cluster, args: &[&str]) -> Said {
     tidelog(&[args, &["--cluster", &cluster.contact(), "--output", "json"]].concat())
 }
 
+fn done(cluster: &Cluster, args: &[&str]) -> Vec<Value> {
+    let said = command(cluster, args);
+    assert_eq!(said.code, 0, "{said:?}");
+    said.json()
+}
+
+/// Gives partition 0 these voters.
+fn reconfigure(cluster: &Cluster, voters: [u64; 3]) {
+    let list = || command(cluster, &["member", "list", "--partition", "0"]).json().pop();
+    let now = wait_for("a leader", list)["configuration"].to_string();
+    let names = voters.map(|node| node.to_string()).join(",");
+    done(cluster, &["partition", "reconfigure", "0", "--expect", &now, "--voters", &names]);
+}
+
+/// The same, and waits until the partition map says so.
+fn give(cluster: &Cluster, voters: [u64; 3]) {
+    reconfigure(cluster, voters);
+    wait_for("the map", || {
+        (done(cluster, &["partition", "list"])[0]["voters"] == json!(voters)).then_some(())
+    });
+}
+
 fn payloads(cluster: &Cluster, partition: u64) -> Vec<String> {
     let said = tidelog(&[
         "read",
@@ -196,20 +218,6 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
 fn a_replica_that_was_removed_while_it_was_away_does_not_go_on_alone() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 7, ..Shape::default() });
     cluster.start_all();
-    let done = |cluster: &Cluster, args: &[&str]| {
-        let said = command(cluster, args);
-        assert_eq!(said.code, 0, "{said:?}");
-        said.json()
-    };
-    let give = |cluster: &Cluster, voters: [u64; 3]| {
-        let list = || command(cluster, &["member", "list", "--partition", "0"]).json().pop();
-        let now = wait_for("a leader", list)["configuration"].to_string();
-        let names = voters.map(|node| node.to_string()).join(",");
-        done(cluster, &["partition", "reconfigure", "0", "--expect", &now, "--voters", &names]);
-        wait_for("the map", || {
-            (done(cluster, &["partition", "list"])[0]["voters"] == json!(voters)).then_some(())
-        });
-    };
     wait_for("the core", || (command(&cluster, &["partition", "balance", "off"]).code == 0).then_some(()));
     give(&cluster, [1, 2, 3]);
     let before = cluster.append_all("before\n", &[])[0];
@@ -231,5 +239,36 @@ fn a_replica_that_was_removed_while_it_was_away_does_not_go_on_alone() {
     command(&cluster, &["recover", "apply", "--lost", "2,3", "--partition", "0"])
         .refused(1, &["partition 0: the members 4,5,6 do not answer either"]);
     (4..=6).for_each(|node| cluster.begin(node));
+    assert_eq!(payloads(&cluster, 0), ["before", "after"]);
+}
+
+/// The core had no majority when the members changed, so no map knew the new voter. A removed replica went on alone.
+#[test]
+fn a_silent_node_that_no_map_names_holds_up_a_recovery() {
+    let mut cluster = Cluster::prepare(&Shape { nodes: 6, ..Shape::default() });
+    cluster.start_all();
+    wait_for("the core", || (command(&cluster, &["partition", "balance", "off"]).code == 0).then_some(()));
+    give(&cluster, [1, 2, 3]);
+    let before = cluster.append_all("before\n", &[])[0];
+    cluster.wait_high_water(3, 0, before);
+    wait_for("the sixth node to be a member of the core", || {
+        let views = command(&cluster, &["member", "list", "--partition", "1"]).json();
+        views.iter().any(|view| view["learners"] == json!([6])).then_some(())
+    });
+    wait_for("a core whose log is everywhere", || {
+        let ends: Option<Vec<Value>> =
+            cluster.nodes().map(|node| Some(cluster.partition(node, 1)?["durable"].clone())).collect();
+        ends.filter(|ends| ends.iter().all(|end| *end == ends[0]))
+    });
+    (3..=5).for_each(|node| cluster.take(node).kill());
+    reconfigure(&cluster, [1, 2, 6]);
+    cluster.append_all("after\n", &[]);
+    cluster.kill_all();
+    (3..=5).for_each(|node| cluster.begin(node));
+    cluster.wait_leader_among(1, &[3, 4, 5]);
+
+    command(&cluster, &["recover", "apply", "--lost", "1,2"])
+        .refused(1, &["the nodes 6 do not answer either"]);
+    [1, 2, 6].into_iter().for_each(|node| cluster.begin(node));
     assert_eq!(payloads(&cluster, 0), ["before", "after"]);
 }

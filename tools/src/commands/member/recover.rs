@@ -315,17 +315,25 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     }
     let mapped = mapped(&cluster, &nodes)?;
     let found: Vec<Found> = wanted.map(|partition| Found::look(partition, &nodes, &mapped)).collect();
-    // Without the core's majority, a silent node may have a newer map than all others.
+    // Every node is a member of the core. A silent one may have a newer map than all others, or a replica that no map knows.
     let core =
         nodes.iter().find_map(|node| node.core_partition).map(|core| Found::look(core, &nodes, &mapped));
     let is_recoverable = |found: &&Found| found.outcome == Outcome::Recoverable;
     let core = core.filter(|_| found.iter().any(|found| is_recoverable(&found)));
     // Nothing changes before all of it is known to be meant.
-    for found in found.iter().chain(&core).filter(is_recoverable) {
+    for found in found.iter().filter(is_recoverable).chain(&core) {
         let others = found.silent(&lost);
         if !others.is_empty() {
-            let why =
-                format!("partition {}: the members {} do not answer either", found.partition, names(&others));
+            let why = match found.outcome {
+                Outcome::Recoverable => format!(
+                    "partition {}: the members {} do not answer either",
+                    found.partition,
+                    names(&others)
+                ),
+                _ => {
+                    format!("the nodes {} do not answer either, and may have newer replicas", names(&others))
+                }
+            };
             return Err(Failure::failed(why)
                 .advise("start them, and give the command again; or name them with --lost, too. A barred node counts as lost"));
         }
