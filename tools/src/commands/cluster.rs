@@ -3,8 +3,8 @@
 use super::ClusterArgs;
 use super::status::{Line, ask_all};
 use crate::failure::{Exit, Failure};
-use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
+use crate::{flag, logging};
 use serde::Serialize;
 use std::time::Duration;
 use tidelog::internal::request::NodeStatus;
@@ -60,7 +60,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
     let until = clock::now().after(args.timeout);
     loop {
-        let nodes = all_nodes(&client, &args.cluster)?;
+        let (nodes, gone) = all_nodes(&client, &args.cluster)?;
         let level = nodes.iter().map(|node| node.feature_level_spoken).max().unwrap_or(0);
         if let Some(node) = nodes.iter().find(|node| node.feature_level_spoken < level) {
             return Err(Failure::failed(format!(
@@ -76,6 +76,11 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         let waiting: Vec<NodeId> = waiting.iter().map(|node| NodeId(node.node)).collect();
         let behind: Vec<&NodeStatus> = nodes.iter().filter(|node| node.feature_level < level).collect();
         if behind.is_empty() || args.dry_run {
+            for node in gone {
+                logging::say(&format!(
+                    "warning: node {node} does not answer. If it is a founder, the consistent core counts it as a member, though no partition does. Give `tidelog member remove {node}` after the level is raised; `tidelog recover plan` says whether the core has a majority"
+                ));
+            }
             return show(&args, &nodes, level);
         }
         let mut why = String::new();
@@ -93,10 +98,12 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// Every node of the cluster. On a member that does not answer, an earlier version could not be seen.
-fn all_nodes(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus>, Failure> {
+/// The nodes that answer, and those that do not and hold no partition. On a member that does not answer, an earlier version could
+/// not be seen. The consistent core does not count here: this command may have just begun it. Nodes check its members themselves.
+fn all_nodes(client: &Client, args: &ClusterArgs) -> Result<(Vec<NodeStatus>, Vec<u64>), Failure> {
     let lines = ask_all(client, &args.cluster)?;
-    let replicas = || lines.iter().flat_map(|line| line.partitions());
+    let core = lines.iter().find_map(|line| line.status.core_partition);
+    let replicas = || lines.iter().flat_map(|line| line.partitions()).filter(|p| Some(p.partition) != core);
     let is_member = |node: u64| {
         replicas().any(|p| [&p.voters, &p.outgoing, &p.learners].iter().any(|nodes| nodes.contains(&node)))
     };
@@ -109,7 +116,8 @@ fn all_nodes(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus>, Fai
         return Err(Failure::failed(format!("{name} does not answer, and may run an earlier version"))
             .advise("start it; or remove it from all partitions, if it is gone for good"));
     }
-    Ok(lines.into_iter().filter(|line| line.reachable).map(|line| line.status).collect())
+    let gone = lines.iter().filter(|line| !line.reachable).map(|line| line.status.node).collect();
+    Ok((lines.into_iter().filter(|line| line.reachable).map(|line| line.status).collect(), gone))
 }
 
 fn show(args: &RaiseArgs, nodes: &[NodeStatus], level: u32) -> Result<Exit, Failure> {
