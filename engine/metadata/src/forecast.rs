@@ -51,14 +51,15 @@ impl Forecast {
             }
         }
         loop {
+            // The core plans while moves are under way, so it does not take back the move of an operator.
+            let version = map.version();
+            map.apply(Command::Plan(plan(&map, &self.sites)));
             let carried_out = map.orders().filter_map(|(partition, order)| {
                 let now = map.held(partition)?.members.at;
                 let at = Position::new(now.index.next(), now.generation);
                 Some((partition, Members { at, ..order.to.clone() }))
             });
             map.apply(Command::Report(carried_out.collect()));
-            let version = map.version();
-            map.apply(Command::Plan(plan(&map, &self.sites)));
             if map.version() == version {
                 break;
             }
@@ -101,6 +102,24 @@ mod tests {
         assert!(drained.len() == 8 && drained.iter().all(|moved| moved.to.voters == [1, 3, 4].map(NodeId)));
         assert_eq!(Forecast { frozen: true, ..cluster(4) }.after([]), Ok(vec![]));
         assert_eq!(Forecast { full: vec![NodeId(4)], ..cluster(4) }.after(drain()), Ok(vec![]));
+    }
+
+    /// The forecast moved the partition back, and said that nothing would move.
+    #[test]
+    fn the_move_of_an_operator_is_levelled_by_another_partition() {
+        let mut level = cluster(4);
+        for moved in level.after([]).unwrap() {
+            level.partitions[moved.partition.get() as usize].members.voters = moved.to.voters;
+        }
+        for view in &level.partitions {
+            let to = (1..=4).map(NodeId).find(|node| !view.members.has(*node)).unwrap();
+            let command = Command::Move { partition: view.partition, from: view.members.voters[0], to };
+            let moved = level.after([command]).unwrap();
+            assert!(
+                moved.len() == 2 && moved.iter().any(|moved| moved.partition == view.partition),
+                "{moved:?}"
+            );
+        }
     }
 
     #[test]
