@@ -217,7 +217,7 @@ impl Shard {
             (Some(incarnation), _) | (None, Some(incarnation)) => incarnation,
             (None, None) => {
                 let why = format!(
-                    "node {node} runs at {address}, does not wait to be admitted, and is not connected to the leader. A node of this cluster connects by itself. Otherwise check the address: it may be that of a node of another cluster"
+                    "node {node} runs at {address}, does not wait to be admitted, and is not connected to the leader. A node of this cluster connects by itself. If this lasts, check the address: it may be that of a node of another cluster"
                 );
                 return Err(refused(NotFound { again: true, why }));
             }
