@@ -1,4 +1,4 @@
-//! Where partitions would come to rest after a command: the planner, run to its end on a copy of the map.
+//! Forecasts of the moves after a command. The planner runs to its end on a copy of the map.
 //!
 //! The forecast takes all moves of a plan to end together. In a cluster they end one by one, so it may choose other
 //! partitions among equals. Nodes that fail or come back meanwhile are not foreseen.
@@ -15,7 +15,7 @@ use tidelog_types::{NodeId, PartitionId, Position};
 pub struct Forecast {
     /// All partitions, in order.
     pub partitions: Vec<PartitionView>,
-    /// What operators have said about nodes.
+    /// The marks that operators have set on nodes, such as zones and drains.
     pub nodes: Vec<NodeView>,
     /// Nodes whose disks are full.
     pub full: Vec<NodeId>,

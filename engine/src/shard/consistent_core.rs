@@ -163,7 +163,7 @@ impl Shard {
 
     /// Does what is due for the core in this turn.
     pub(super) fn tend_core(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
-        // What is unreported stays so: the cluster may begin to use the core while these leaders lead.
+        // Unreported partitions are kept: the cluster may begin to use the core while these leaders lead.
         let Some(core) = self.core_in_use().filter(|_| self.stopping.is_none()) else {
             (self.core.look_at, self.core.report_at, self.core.lead_at) = (NEVER, NEVER, NEVER);
             return;

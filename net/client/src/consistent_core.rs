@@ -67,7 +67,7 @@ impl ConsistentCore {
         self.partitions_at(Level::Local, Target::Leader)
     }
 
-    /// The same as this node knows it.
+    /// All partitions, from this node's copy of the map. The copy may be old.
     pub fn partitions_known_by(&self, node: NodeId) -> Steps<Vec<PartitionView>> {
         self.partitions_at(Level::Local, Target::Node(node))
     }

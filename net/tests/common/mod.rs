@@ -72,7 +72,7 @@ pub(crate) struct Node {
     pub(crate) unanswered: Vec<ClientRef>,
     /// Reads wait for a disk that hangs.
     pub(crate) reads_hang: bool,
-    /// What it answers to questions for routes.
+    /// Its answer to questions for routes.
     pub(crate) routes: Option<tidelog_protocol::Routes>,
     pub(crate) gone: usize,
     /// What is to be kept of the others' openings.

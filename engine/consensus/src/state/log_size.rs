@@ -162,7 +162,7 @@ impl LogSize {
         sample.map_or(0, |sample| self.newest.0.saturating_sub(sample.timestamp.0))
     }
 
-    /// The newest sample at or before an entry; the oldest one if there is none.
+    /// The newest sample at or before an entry. If all samples are later, the oldest one.
     fn sample_at(&self, index: Index) -> Option<&Sample> {
         self.samples.get(self.samples.partition_point(|sample| sample.index <= index).saturating_sub(1))
     }
