@@ -15,6 +15,8 @@ use tidelog_types::{Index, PartitionId, Position, ReplicatedMs};
 
 /// For so long a node waits for the next record. Then it says that there is none, and is asked again.
 const WAIT: Duration = Duration::from_secs(20);
+/// The same while no leader has told the tail where the log ends. It asks for that again afterwards.
+const WAIT_UNCONFIRMED: Duration = Duration::from_secs(1);
 
 /// Where a tail begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,7 +38,8 @@ pub enum From {
 pub enum Tailed {
     /// The next record.
     Record(Record),
-    /// Every record that the answering node knew to be committed has been given. Said once.
+    /// Every record that was acknowledged before the tail was asked for its first one has been given, also if the
+    /// answering node was behind. Said once, and only after a leader has confirmed the end of the log.
     CaughtUp {
         /// The last committed index.
         high_water: Index,
@@ -107,6 +110,18 @@ enum Search {
     Time { at: ReplicatedMs, low: Index, high: Index },
 }
 
+/// How far a tail is with saying that it has caught up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Catching {
+    /// The commit indexes that it has heard may be old. It asks for the true one when it has no more to read.
+    Unconfirmed,
+    /// That question has failed. It reads once before it asks again.
+    Postponed,
+    /// It has heard a commit index that is not older than the tail.
+    Confirmed,
+    Told,
+}
+
 /// The state of a tail.
 #[derive(Clone, Debug)]
 struct Cursor {
@@ -124,7 +139,7 @@ struct Cursor {
     high_water: Index,
     /// The node has no more: it is to wait for the next record.
     waits: bool,
-    told: bool,
+    catching: Catching,
     read: VecDeque<Record>,
 }
 
@@ -146,7 +161,7 @@ impl Cursor {
             last: Position::ZERO,
             high_water: Index::ZERO,
             waits: false,
-            told: false,
+            catching: Catching::Unconfirmed,
             read: VecDeque::new(),
         }
     }
@@ -157,21 +172,43 @@ impl Cursor {
             return Some(Tailed::Record(record));
         }
         let caught_up = self.search.is_none() && self.waits && self.next > self.high_water;
-        (caught_up && !core::mem::replace(&mut self.told, true))
-            .then_some(Tailed::CaughtUp { high_water: self.high_water })
+        (caught_up && self.catching == Catching::Confirmed).then(|| {
+            self.catching = Catching::Told;
+            Tailed::CaughtUp { high_water: self.high_water }
+        })
+    }
+
+    /// Whether its next request only confirms the end of the log.
+    fn confirms(&self) -> bool {
+        self.search.is_none() && self.waits && self.catching == Catching::Unconfirmed
     }
 
     fn request(&self) -> Request {
+        // It lies behind every log: the refusal names the last committed index.
+        let end = (Index(u64::MAX), 1, Level::Linearizable);
         let (from, bytes_max, level) = match self.search {
-            // It lies behind every log: the refusal names the last committed index.
-            Some(Search::End | Search::Bounds(_)) => (Index(u64::MAX), 1, Level::Linearizable),
+            Some(Search::End | Search::Bounds(_)) => end,
+            None if self.confirms() => end,
             Some(Search::Time { low, high, .. }) => (middle(low, high), 1, Level::Local),
             None => (self.next, self.bytes_max, Level::Local),
         };
-        let waits = self.waits && self.search.is_none();
-        let patience =
-            if waits { Patience { time: WAIT, until: Until::FirstRecord } } else { Patience::NONE };
+        let waits = self.waits && self.search.is_none() && !self.confirms();
+        let time = if self.catching == Catching::Postponed { WAIT_UNCONFIRMED } else { WAIT };
+        let patience = if waits { Patience { time, until: Until::FirstRecord } } else { Patience::NONE };
         Request::Read { partition: self.partition, from, to: None, bytes_max, level, patience }
+    }
+
+    /// The question for the end of the log has ended, with this refusal if it had one.
+    fn confirm(&mut self, refusal: Option<&RequestError>) {
+        self.catching = Catching::Postponed;
+        if let Some(RequestError::Ahead { high_water, .. }) = refusal {
+            self.ends_at(*high_water);
+        }
+    }
+
+    /// A linearizable read has told the last committed index.
+    fn ends_at(&mut self, high_water: Index) {
+        (self.high_water, self.catching) = (self.high_water.max(high_water), Catching::Confirmed);
     }
 
     /// An answer with records. False if they do not follow those before; then they are to be read again.
@@ -218,9 +255,11 @@ impl Cursor {
     fn refused(&mut self, refusal: &RequestError) -> Refused {
         match (refusal, self.search) {
             (RequestError::Ahead { high_water, .. }, Some(Search::End)) => {
+                self.ends_at(*high_water);
                 (self.next, self.search) = (high_water.next(), None);
             }
             (RequestError::Ahead { high_water, .. }, Some(Search::Bounds(at))) => {
+                self.ends_at(*high_water);
                 self.narrow(at, Index(1), high_water.next());
             }
             // This replica lacks what another one had.
@@ -289,6 +328,14 @@ impl<A: Ask> Tail<A> {
             let answer = asked.get_or_insert_with(|| ask.ask(cursor.request()));
             let Poll::Ready(answer) = Pin::new(answer).poll(cx) else { return Poll::Pending };
             *asked = None;
+            // Records flow without a leader, too. So a failure of this question is none of the tail.
+            if cursor.confirms() {
+                cursor.confirm(answer.as_ref().err().and_then(AsRefusal::as_refusal));
+                continue;
+            }
+            if cursor.catching == Catching::Postponed {
+                cursor.catching = Catching::Unconfirmed;
+            }
             let failed = match answer {
                 Ok(Reply::Records(records)) => match cursor.take(&records) {
                     Ok(true) => continue,
@@ -346,16 +393,30 @@ mod tests {
     struct Log {
         first: u64,
         last: u64,
+        /// The replica lacks so many entries until a read waits for them.
+        lacks: u64,
+        /// So many linearizable reads find no leader.
+        leaderless: u32,
         asked: Vec<(u64, bool)>,
     }
+
+    /// The question for the end of the log.
+    const END: (u64, bool) = (u64::MAX, false);
 
     impl Ask for Log {
         type Error = RequestError;
         type Answer = Ready<Result<Reply, RequestError>>;
         fn ask(&mut self, request: Request) -> Self::Answer {
-            let Request::Read { from, patience, .. } = request else { panic!("{request:?}") };
+            let Request::Read { from, patience, level, .. } = request else { panic!("{request:?}") };
             self.asked.push((from.0, patience.until == Until::FirstRecord));
-            let high_water = Index(self.last);
+            if level == Level::Linearizable && self.leaderless > 0 {
+                self.leaderless -= 1;
+                return ready(Err(RequestError::NotLeader { hint: None, address: None }));
+            }
+            if patience.until == Until::FirstRecord {
+                self.lacks = 0;
+            }
+            let high_water = Index(self.last - if level == Level::Linearizable { 0 } else { self.lacks });
             ready(if from < Index(self.first) {
                 Err(RequestError::Truncated { first: Index(self.first) })
             } else if from > high_water.next() && patience.until == Until::Fresh {
@@ -379,13 +440,29 @@ mod tests {
     fn a_tail_says_once_that_it_has_caught_up_and_then_waits() {
         let mut tail = Tail::new(Log { first: 5, last: 9, ..Log::default() }, PartitionId(0), From::First, 1);
         assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
-        assert_eq!(tail.ask.asked, [(1, false), (5, false)], "what was never there is not missed");
+        assert_eq!(tail.ask.asked, [(1, false), (5, false), END], "what was never there is not missed");
         assert_eq!(tail.position(), Index(10));
         tail.ask.first = 20;
         tail.ask.last = 30;
         assert_eq!(next(&mut tail), Err(TailError::Lagged { first: Index(20) }));
         assert_eq!(tail.ask.asked.last(), Some(&(10, true)));
         assert_eq!(tail.position(), Index(20));
+    }
+
+    /// A follower that had not heard of two acknowledged records yet made a tail say that it had caught up.
+    #[test]
+    fn a_tail_has_not_caught_up_before_it_has_given_what_was_acknowledged() {
+        let mut tail = Tail::new(Log { last: 9, lacks: 2, ..Log::default() }, PartitionId(0), From::First, 1);
+        assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
+        assert_eq!(tail.ask.asked, [(1, false), END, (8, true)]);
+    }
+
+    #[test]
+    fn a_tail_reads_on_while_no_leader_confirms_the_end() {
+        let log = Log { last: 9, leaderless: 2, ..Log::default() };
+        let mut tail = Tail::new(log, PartitionId(0), From::First, 1);
+        assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
+        assert_eq!(tail.ask.asked, [(1, false), END, (10, true), END, (10, true), END]);
     }
 
     /// An answer with one record without a payload.
@@ -420,7 +497,7 @@ mod tests {
         assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
         assert_eq!(tail.position(), Index(10));
         let mut cursor = Cursor::new(PartitionId(0), From::Index(Index(5)), 1);
-        cursor.high_water = Index(9);
+        cursor.ends_at(Index(9));
         assert_eq!(
             cursor.refused(&RequestError::Ahead { asked: Index(5), high_water: Index(2) }),
             Refused::GoesOn

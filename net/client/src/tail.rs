@@ -51,7 +51,7 @@ impl Ask for Asking {
         let waits = match &mut request {
             Request::Read { patience, level, .. } if patience.until != Until::Fresh => {
                 if self.target == Target::Leader {
-                    (*level, patience.time) = (Level::Stale(STALENESS), STALENESS);
+                    (*level, patience.time) = (Level::Stale(STALENESS), patience.time.min(STALENESS));
                 }
                 Some(patience.time.saturating_add(self.time.unwrap_or(TIME)))
             }

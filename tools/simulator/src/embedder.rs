@@ -191,7 +191,7 @@ impl Embedder {
                 }
             }
             38 => self.permits.forget_one(),
-            39 => self.tails.begin(partition, handle, &mut self.random),
+            39 => self.tails.begin(partition, handle, &mut self.random, checkers),
             40..=49 => {
                 // Nobody learns what became of it.
                 let (_, payload) = self.append(partition, checkers);

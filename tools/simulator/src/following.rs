@@ -1,5 +1,5 @@
 //! What a tail may say: every committed record from its beginning on, once and in order, and once that it has caught
-//! up (invariant 14).
+//! up, when it has given what was acknowledged before it began (invariant 14).
 
 use crate::checkers::{Checkers, Violation, broken, ensure};
 use crate::payload::Ident;
@@ -11,14 +11,16 @@ pub(crate) struct Following {
     partition: u64,
     /// The next record is here or behind. None: it has not begun, and the log may begin anywhere.
     next: Option<u64>,
+    /// The highest index that was acknowledged when it began.
+    acknowledged: u64,
     caught_up: bool,
 }
 
 impl Following {
     /// Of a tail that begins there.
-    pub(crate) fn from(partition: u64, from: From) -> Following {
+    pub(crate) fn from(partition: u64, from: From, checkers: &Checkers) -> Following {
         let next = if let From::Index(index) = from { Some(index.0) } else { None };
-        Following { partition, next, caught_up: false }
+        Following { partition, next, acknowledged: checkers.history.floor(partition), caught_up: false }
     }
 
     /// The tail said this. Whether it was a record.
@@ -55,7 +57,17 @@ impl Following {
                     format!("a tail of partition {partition} said twice that it has caught up"),
                 );
             }
-            Ok(_) => self.caught_up = true,
+            Ok(Tailed::CaughtUp { high_water }) => {
+                // A recovery may have given records up since.
+                let acknowledged = self.acknowledged.min(checkers.history.floor(partition));
+                ensure(14, high_water.0 >= acknowledged, || {
+                    format!(
+                        "a tail of partition {partition} has caught up at {high_water}; {acknowledged} was acknowledged before it began"
+                    )
+                })?;
+                self.caught_up = true;
+            }
+            Ok(other) => return broken(14, format!("a tail of partition {partition} said {other:?}")),
             Err(TailError::Lagged { first }) => {
                 let next = self.next.unwrap_or(0);
                 ensure(14, first.0 >= next, || {

@@ -20,7 +20,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog tail --cluster 127.0.0.1:7101 --from first --node 2 --framing length > copy
 
 The command goes on until it is interrupted: through fail-over and restarts, without a gap and without printing a record \
-twice. With --output json it also says when it has caught up, and when it was so slow that records were removed before \
+twice. With --output json it also says when it has printed all that was acknowledged before it began, and when it was so slow that records were removed before \
 it had read them.";
 
 #[derive(Debug, clap::Args)]

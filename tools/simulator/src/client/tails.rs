@@ -72,7 +72,7 @@ impl Client {
         let node = self.random.pick(nodes).copied().filter(|_| self.random.coin());
         let target = node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
         let tail = Tail::new(Asking { target, asked: None }, PartitionId(partition), from, 64 << 10);
-        self.tail = Some((Following::from(partition, from), tail));
+        self.tail = Some((Following::from(partition, from, checkers), tail));
     }
 
     /// Takes what has come, and asks for more.

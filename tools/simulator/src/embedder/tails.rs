@@ -21,7 +21,13 @@ pub(super) struct Tails {
 
 impl Tails {
     /// One more, in the place of another one if there are enough.
-    pub(super) fn begin(&mut self, partition: u64, handle: &Partition, random: &mut Random) {
+    pub(super) fn begin(
+        &mut self,
+        partition: u64,
+        handle: &Partition,
+        random: &mut Random,
+        checkers: &Checkers,
+    ) {
         if self.tails.len() >= TAILS_MAX {
             self.tails.remove(0);
         }
@@ -31,7 +37,7 @@ impl Tails {
             1 => tidelog::From::Now,
             _ => tidelog::From::Index(Index(random.between((1, high_water + 5)))),
         };
-        self.tails.push((Following::from(partition, from), handle.tail(from)));
+        self.tails.push((Following::from(partition, from, checkers), handle.tail(from)));
     }
 
     /// They end with what they have.
