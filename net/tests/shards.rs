@@ -72,19 +72,16 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
 
     // A client may ask any node for any partition, and each node has everything.
     for (partition, id) in (0..PARTITIONS).flat_map(|partition| (1..=3).map(move |id| (partition, id))) {
-        let missing = || {
-            let (mut found, mut next, mut last) = (Vec::new(), Index(1), Index(1));
-            while next <= last {
-                let read =
-                    client.read(PartitionId(partition), next.., Level::Local, Target::Node(NodeId(id)));
-                let read = read.wait().unwrap();
-                (next, last) = (read.next, read.high_water);
-                found.extend(read.records.into_iter().map(|record| record.payload));
-            }
-            kept[&partition].iter().filter(|p| !found.iter().any(|f| f == p.as_bytes())).count()
-        };
-        // A follower learns a little later what is committed.
-        assert!((0..1000).any(|_| missing() == 0), "partition {partition} on node {id}");
+        let (mut found, mut next, mut last) = (Vec::new(), Index(1), Index(1));
+        while next <= last {
+            let read =
+                client.read(PartitionId(partition), next.., Level::Linearizable, Target::Node(NodeId(id)));
+            let read = read.wait().unwrap();
+            (next, last) = (read.next, read.high_water);
+            found.extend(read.records.into_iter().map(|record| record.payload));
+        }
+        let missing = kept[&partition].iter().filter(|p| !found.iter().any(|f| f == p.as_bytes()));
+        assert_eq!(missing.count(), 0, "partition {partition} on node {id}");
     }
     for (id, node) in &nodes {
         let status = node.status().wait().unwrap();
