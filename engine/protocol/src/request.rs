@@ -113,8 +113,9 @@ pub enum Request {
         partition: PartitionId,
         /// The session and sequence under which the record enters the log at most once; none: a plain append.
         session: Option<SessionRef>,
-        /// The conditions under which the record is appended; none: always.
-        conditions: Option<Box<Conditions>>,
+        /// The conditions under which the record is appended; none: always. They are not boxed: a small allocation
+        /// that another thread frees for each record cost 5 % or more of the rate of appends.
+        conditions: Option<Conditions>,
         /// The record's payload.
         payload: Bytes,
         /// CRC32C of the payload, computed by the client.
@@ -283,7 +284,7 @@ impl Request {
     pub fn append(partition: PartitionId, options: AppendOptions, payload: Bytes) -> Request {
         let AppendOptions { session, expected, fence, .. } = options;
         let conditional = expected.is_some() || fence.is_some();
-        let conditions = conditional.then(|| Box::new(Conditions { expected, fence }));
+        let conditions = conditional.then_some(Conditions { expected, fence });
         let payload_crc = tidelog_types::checksum(&payload);
         Request::Append { partition, session, conditions, payload, payload_crc }
     }

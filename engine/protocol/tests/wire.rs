@@ -219,7 +219,7 @@ fn request() -> impl Strategy<Value = Request> {
             |(partition, session, conditions, payload, payload_crc)| Request::Append {
                 partition,
                 session: session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) }),
-                conditions: (conditions != Conditions::default()).then(|| Box::new(conditions)),
+                conditions: (conditions != Conditions::default()).then_some(conditions),
                 payload: payload.into(),
                 payload_crc,
             }

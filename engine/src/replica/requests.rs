@@ -77,7 +77,7 @@ impl LocalReplica {
                 let refused = self.replica.not_leading();
                 self.refuse(cx, origin, refused);
             }
-            Request::Append { session, ref conditions, ref payload, payload_crc, .. } => {
+            Request::Append { session, conditions, ref payload, payload_crc, .. } => {
                 if payload.len() > PAYLOAD_BYTES_MAX {
                     let error = RequestError::TooLarge {
                         bytes: payload.len() as u64,
@@ -91,7 +91,7 @@ impl LocalReplica {
                 {
                     cx.respond(origin, Err(RequestError::Checksum));
                 } else {
-                    let conditions = conditions.as_deref().copied().unwrap_or_default();
+                    let conditions = conditions.unwrap_or_default();
                     if conditions.fence.is_some() && cx.shared.feature_level < FENCES {
                         let why = "the nodes of this cluster do not heed fences yet: update all of them, then run `tidelog cluster raise`";
                         let error = RequestError::invalid(InvalidReason::NotPermitted, why);

@@ -27,7 +27,7 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         Request::Append { partition, session, conditions, payload_crc, .. } => {
             let (session, sequence) = session.map_or((0, 0), |s| (s.session.0, s.sequence.0));
             let crc = |c: &Conditions| u64::from(tidelog_types::checksum(&encode_conditions(c)));
-            let crcs = u64::from(*payload_crc) | conditions.as_deref().map_or(0, crc) << 32;
+            let crcs = u64::from(*payload_crc) | conditions.as_ref().map_or(0, crc) << 32;
             let kind = if conditions.is_some() { FrameKind::AppendIf } else { FrameKind::AppendRequest };
             (kind, [number, partition.0, session, sequence, crcs])
         }
@@ -265,7 +265,7 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
                 (_, Some(bytes)) => {
                     let conditions = decode_conditions(bytes, c >> 32)?;
                     let crc = c & u64::from(u32::MAX);
-                    (Some(Box::new(conditions)), payload.slice(CONDITIONS_BYTES..), crc)
+                    (Some(conditions), payload.slice(CONDITIONS_BYTES..), crc)
                 }
                 (_, None) => return Err(WireError::Field("conditions of an append")),
             };

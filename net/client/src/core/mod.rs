@@ -72,7 +72,7 @@ impl Asked {
     fn is_plain_append(&self) -> bool {
         let Request::Append { session: None, conditions, .. } = &self.request else { return false };
         // Behind an expected end there is room for one.
-        conditions.as_deref().is_none_or(|conditions| conditions.expected.is_none())
+        conditions.is_none_or(|conditions| conditions.expected.is_none())
     }
 
     /// The text for an unknown outcome: `what` happened, and advice.
@@ -122,7 +122,7 @@ impl Asked {
     /// sequence gap is looked at on its own.
     fn settles(&self, error: &RequestError) -> bool {
         let Request::Append { session, conditions, .. } = &self.request else { return false };
-        let expected = conditions.as_deref().and_then(|conditions| conditions.expected);
+        let expected = conditions.and_then(|conditions| conditions.expected);
         match error {
             RequestError::SequenceReused { .. } | RequestError::SequenceGap { .. } => true,
             // The log does not have the sequence, and an end or a token that has passed does not come back.
