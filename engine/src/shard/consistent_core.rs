@@ -54,8 +54,8 @@ pub(super) struct CoreWork {
     report_at: Monotonic,
     look_at: Monotonic,
     lead_at: Monotonic,
-    /// The version of the map that the node was given, by the shard that holds the core.
-    given: Option<u64>,
+    /// The map that the node was given, by the shard that holds the core.
+    given: Option<Arc<Map>>,
     /// The map that the last plan was made from, if it did not lead to another one yet.
     planned: Option<(u64, Vec<NodeId>, Monotonic)>,
     /// Partitions that this node handed over because it is to lose its vote: the configurations that they had, and its
@@ -196,11 +196,11 @@ impl Shard {
     fn hand_out_map(&mut self, core: PartitionId, news: &mut Vec<News>) {
         let replica = self.life.as_ref().and_then(|life| life.replicas.partitions.get(core));
         let Some(state) = replica.and_then(LocalReplica::core) else { return };
-        if self.core.given != Some(state.map().version()) {
-            self.core.given = Some(state.map().version());
+        if self.core.given.as_ref().is_none_or(|given| given.version() != state.map().version()) {
+            let map = self.core.given.insert(Arc::new(state.map().clone()));
+            news.push(News::Map(Arc::clone(map)));
             self.core.lead_at = Monotonic(0);
             self.core.strays.note(state.map());
-            news.push(News::Map(Arc::new(state.map().clone())));
         }
         if self.core.granted != state.granted().last() {
             self.core.granted = state.granted().last();
@@ -349,10 +349,10 @@ impl Shard {
         // Its state has everything that was committed before this leadership.
         let marks = replica.marks();
         let knows = replica.replica().fresh_since(clock).is_some() && marks.applied == marks.high_water;
-        let (Some(state), Some(now)) = (replica.core().filter(|_| knows), members(replica.replica())) else {
-            return;
-        };
-        let (map, founders) = (state.map().clone(), life.founding.founders().to_vec());
+        // This turn has handed the map out just before.
+        let map = self.core.given.clone().filter(|_| knows && replica.core().is_some());
+        let (Some(map), Some(now)) = (map, members(replica.replica())) else { return };
+        let founders = life.founding.founders().to_vec();
         let nodes: BTreeSet<NodeId> =
             now.voters.iter().chain(&now.learners).chain(&founders).copied().collect();
         self.core.heard.retain(|node, _| nodes.contains(node));
