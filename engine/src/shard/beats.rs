@@ -11,6 +11,9 @@
 //! - If the channel breaks, or beats or answers stop for an election time-out, each partition looks after itself
 //!   as it did before.
 //!
+//! A shard that answers a peer's beat in the second half of its own interval sends its own beats with the answer. So the
+//! shards of a cluster fall into step, and an idle one wakes at one time in each interval.
+//!
 //! Reads at leaders wait for an answer to a beat that left after they came, so they have beats sent in between. While
 //! one is under way on a channel, no further one leaves for reads: those that come meanwhile share the next one, which
 //! leaves when the answer is here. Each turn with reads would otherwise cost every node a message and a wake-up.
@@ -293,7 +296,13 @@ impl Beats {
     /// Whether a beat leaves in this turn.
     pub(super) fn are_due(&self, now: Monotonic, interval: Duration) -> bool {
         let for_reads = |pair: &Pair| pair.reads_at(interval).is_some_and(|at| now >= at);
-        !self.pairs.is_empty() && now >= self.next_at || self.pairs.values().any(for_reads)
+        self.are_all_due(now, interval) || self.pairs.values().any(for_reads)
+    }
+
+    /// Whether beats leave to all peers in this turn.
+    fn are_all_due(&self, now: Monotonic, interval: Duration) -> bool {
+        let joins = |pair: &Pair| pair.to_answer > 0 && now.after(interval / 2) >= self.next_at;
+        !self.pairs.is_empty() && now >= self.next_at || self.pairs.values().any(joins)
     }
 
     /// The marks of partitions that this shard leads, for the peers that have all their entries.
@@ -324,14 +333,14 @@ impl Beats {
         feature_level: u32,
     ) {
         self.number += u64::from(self.are_due(clock.now, interval));
-        let all = clock.now >= self.next_at && !self.pairs.is_empty();
+        let all = self.are_all_due(clock.now, interval);
         if all {
             self.next_at = clock.now.after(interval);
         }
         if feature_level < BEATS {
             for pair in self.pairs.values_mut() {
                 pair.ended.clear();
-                pair.wanted = false;
+                (pair.wanted, pair.to_answer) = (false, 0);
             }
             return;
         }

@@ -45,8 +45,8 @@ const LINGER: Duration = Duration::from_millis(500);
 /// Attempts to listen on an address in use, and the time between two of them.
 const LISTEN_ATTEMPTS_MAX: u32 = 60;
 const LISTEN_STEP: Duration = Duration::from_millis(50);
-/// Shortest and longest time between two ticks.
-const TICK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
+/// Shortest and longest time between two ticks. A client's sign of life is late by so much at most.
+const TICK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(150));
 
 #[derive(Debug)]
 enum Role {
@@ -128,7 +128,10 @@ pub struct NetTransport {
     pending: Vec<Event>,
     told: Told,
     keepalive: Bytes,
+    /// A turn of the shard takes the next tick after this time, ...
     interval: Duration,
+    /// ... and the shard is woken for it after this one.
+    wakes_after: Duration,
     last_tick: Monotonic,
     last_excuse: Monotonic,
 }
@@ -168,6 +171,7 @@ impl NetTransport {
             told: Told::default(),
             keepalive: Bytes::from(keepalive),
             interval,
+            wakes_after: interval,
             last_tick: Monotonic(0),
             last_excuse: Monotonic(0),
         }
@@ -491,7 +495,7 @@ impl Transport for NetTransport {
 
     fn deadline(&self) -> Option<Monotonic> {
         self.hello.as_ref()?;
-        Some(if self.pending.is_empty() { self.last_tick.after(self.interval) } else { self.last_tick })
+        Some(if self.pending.is_empty() { self.last_tick.after(self.wakes_after) } else { self.last_tick })
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {

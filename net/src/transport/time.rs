@@ -1,6 +1,6 @@
 //! Time-outs: dead channels, silent clients, peers to connect to again.
 
-use super::{Hold, NetTransport, Role};
+use super::{Hold, NetTransport, Role, TICK};
 use crate::options::CHANNEL_TIMEOUT_HEARTBEATS;
 use crate::peers::At;
 use core::time::Duration;
@@ -70,6 +70,9 @@ impl NetTransport {
         }
         self.accept(io);
         self.dial(io, now);
+        // While nobody is to be dialled, the next tick can wait for the turn of the next beat, two intervals from now.
+        let is_whole = self.peers.keys().all(|at| self.is_connected(*at));
+        self.wakes_after = if is_whole { (self.interval * 5 / 2).min(TICK.1) } else { self.interval };
     }
 
     /// Handles the time-outs of a connection. Returns the reason if the connection has to end.

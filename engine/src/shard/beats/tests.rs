@@ -67,12 +67,12 @@ fn beats_are_sent_once_an_interval_and_answered_at_once() {
     let mut beats = pair();
     let sent = send(&mut beats, 10);
     assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 1, 0));
-    assert_eq!(send(&mut beats, 15), []);
+    assert_eq!(send(&mut beats, 13), []);
     let first = News { over: false, vouches: true, answers: true };
-    assert_eq!(beats.hear(clock(16), PEER, &beat(3, 5, 1)), first);
+    assert_eq!(beats.hear(clock(14), PEER, &beat(3, 5, 1)), first);
     let answered = beats.answered(PEER.node, PartitionId(0)).expect("an answer");
-    assert_eq!((answered.sent, answered.answered), (clock(10).now, clock(16).now));
-    let sent = send(&mut beats, 16);
+    assert_eq!((answered.sent, answered.answered), (clock(10).now, clock(14).now));
+    let sent = send(&mut beats, 14);
     assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 0, 5));
     assert_eq!(
         beats.hear(clock(17), PEER, &beat(3, 6, 99)),
@@ -81,8 +81,19 @@ fn beats_are_sent_once_an_interval_and_answered_at_once() {
     );
     assert_eq!(
         beats.answered(PEER.node, PartitionId(0)).map(|answered| answered.answered),
-        Some(clock(16).now)
+        Some(clock(14).now)
     );
+}
+
+#[test]
+fn a_beat_that_is_nearly_due_leaves_with_an_answer() {
+    let mut beats = pair();
+    send(&mut beats, 10);
+    assert_eq!(send(&mut beats, 15), [], "there is nothing to answer");
+    beats.hear(clock(16), PEER, &beat(3, 5, 1));
+    let sent = send(&mut beats, 16);
+    assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 2, 5));
+    assert_eq!((send(&mut beats, 25).len(), send(&mut beats, 26).len()), (0, 1), "a new interval has begun");
 }
 
 /// Reads on a slow network: hundreds of beats leave before the first answer comes.
