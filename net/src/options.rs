@@ -78,7 +78,7 @@ impl Default for Limits {
             frame_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(60),
             send_timeout: Duration::from_secs(60),
-            client_keepalive: Duration::from_millis(500),
+            client_keepalive: Duration::from_millis(400),
         }
     }
 }

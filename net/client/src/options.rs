@@ -33,7 +33,7 @@ pub struct ClientOptions {
     /// First and longest time before a retry. Up to half of it is taken off at random.
     pub back_off: (Duration, Duration),
     /// A connection with requests in flight is given up when nothing arrives for this time. Nodes send a sign
-    /// of life every half second.
+    /// of life every 0.4 s.
     pub link_timeout: Duration,
     /// A connection that sent nothing for this time sends a sign of life.
     pub keepalive: Duration,

@@ -37,9 +37,9 @@ impl ClientCore {
     }
 
     /// The longest silence that is accepted from a node with unanswered requests. It sends a sign of life
-    /// every half second.
+    /// every 0.4 s. The default of 0.6 s is a little less than the usual time until a silent leader has a successor.
     fn silence_max(&self) -> Duration {
-        self.options.link_timeout / 4
+        self.options.link_timeout / 5
     }
 
     /// A request was queued for a connection, or sent over it: from now on the node's silence counts.
