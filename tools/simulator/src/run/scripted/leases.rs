@@ -17,12 +17,16 @@ fn read_from_a_lost_leader(seed: u64, wrong_ppm: i64, declared: u32) -> Vec<u8> 
     let (one, other) = followers(old);
     stage.run.world.set_drift(old, -wrong_ppm);
     [one, other].iter().for_each(|id| stage.run.world.set_drift(*id, wrong_ppm));
-    stage.run_for(1000);
+    // Clocks that are too wrong may give a lease of the consistent core two holders already now.
+    let mut broken = Vec::new();
+    let begun = stage.run.world.now() + 1000 * MILLI;
+    while let Some(step) = stage.run.world.step_until(begun) {
+        broken.extend(stage.run.step(step).err().map(|violation| violation.invariant));
+    }
     assert!(stage.leader() == old && stage.replica(old).leased_until().is_some());
     stage.cut(&[(old, one), (old, other)]);
     let end = stage.run.world.now() + 1000 * MILLI;
     stage.run.workload.leader_lost(old, end);
-    let mut broken = Vec::new();
     // In two runs of three the old leader stands still for a while. It may wake with reads in its sockets.
     let begins = stage.run.world.now() + stage.run.random.between((0, 250 * MILLI));
     let mut pause = (!seed.is_multiple_of(3)).then(|| stage.run.random.between((MILLI, 500 * MILLI)));
