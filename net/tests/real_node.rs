@@ -2,9 +2,11 @@
 //! configuration: append, retry, read.
 
 use std::io::{Cursor, Read};
+use std::path::Path;
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use tidelog::{Engine, MachineFactory};
 use tidelog_client::{
     Client, ClientError, ClientOptions, ClientRequest, Level, Outcome, RequestError, Target,
 };
@@ -12,6 +14,16 @@ use tidelog_protocol::{Patience, Request, Until};
 use tidelog_types::{Index, PartitionId, Sequence, SessionKey, SessionRef};
 
 const P: PartitionId = PartitionId(0);
+
+/// A node with so many partitions, and a client of it.
+fn served(data: &Path, partitions: u64, machines: MachineFactory) -> (Engine, Client) {
+    let mut config = Config::single(data);
+    config.apply_profile("tiny").unwrap();
+    config.cluster.partitions = partitions;
+    let node = tidelog_net::open_with(config, machines).unwrap();
+    let address = node.ready().address.expect("a node of a cluster listens");
+    (node, Client::connect(ClientOptions::new(vec![address]).cluster("dev")).unwrap())
+}
 
 /// Returns the payload before this one.
 struct Previous(Vec<u8>);
@@ -34,13 +46,8 @@ impl StateMachine for Previous {
 #[test]
 fn a_client_gets_the_results_of_a_state_machine() {
     let data = tempfile::tempdir().unwrap();
-    let mut config = Config::single(data.path());
-    config.apply_profile("tiny").unwrap();
-    config.cluster.partitions = 2;
     let machines = |id| (id == P).then(|| Box::new(Previous(Vec::new())) as Box<dyn StateMachine>);
-    let node = tidelog_net::open_with(config, Box::new(machines)).unwrap();
-    let address = node.ready().address.expect("a node of a cluster listens");
-    let client = Client::connect(ClientOptions::new(vec![address]).cluster("dev")).unwrap();
+    let (node, client) = served(data.path(), 2, Box::new(machines));
     let result = |payload: &'static [u8]| client.append(P, payload).wait().unwrap().result;
     assert_eq!(result(b"first").as_deref(), Some(&b""[..]), "an empty result is not none");
     assert_eq!(result(b"second").as_deref(), Some(&b"first"[..]));
@@ -64,11 +71,7 @@ fn a_client_gets_the_results_of_a_state_machine() {
 #[test]
 fn a_client_that_is_dropped_waits_for_appends_and_not_for_news() {
     let data = tempfile::tempdir().unwrap();
-    let mut config = Config::single(data.path());
-    config.apply_profile("tiny").unwrap();
-    let node = tidelog_net::open(config).unwrap();
-    let address = node.ready().address.expect("a node of a cluster listens");
-    let client = Client::connect(ClientOptions::new(vec![address]).cluster("dev")).unwrap();
+    let (node, client) = served(data.path(), 1, Box::new(|_| None));
     let mut read = ClientRequest::read(P, Index(1000).., Level::Local).within(Duration::from_secs(60));
     let Request::Read { patience, .. } = &mut read.request else { panic!("a read") };
     *patience = Patience { time: Duration::from_secs(30), until: Until::FirstRecord };
@@ -82,11 +85,7 @@ fn a_client_that_is_dropped_waits_for_appends_and_not_for_news() {
 #[test]
 fn a_client_appends_and_reads_through_a_node() {
     let data = tempfile::tempdir().unwrap();
-    let mut config = Config::single(data.path());
-    config.apply_profile("tiny").unwrap();
-    let node = tidelog_net::open(config).unwrap();
-    let address = node.ready().address.expect("a node of a cluster listens");
-    let client = Client::connect(ClientOptions::new(vec![address]).cluster("dev")).unwrap();
+    let (node, client) = served(data.path(), 1, Box::new(|_| None));
 
     let first = client.append(P, "first").wait().unwrap();
     let session = client.open_session(P, SessionKey(7)).wait().unwrap();
