@@ -24,7 +24,7 @@ pub struct Applied<'a> {
     pub timestamp: ReplicatedMs,
     /// The session and sequence of an append that enters the log at most once; none: a plain append. A state
     /// machine that keeps its latest results by session can return them again for an entry that asks for
-    /// them.
+    /// them. The id is [`SessionId::in_log`](tidelog_types::SessionId::in_log) of the one that the client has.
     pub session: Option<SessionRef>,
     /// The record.
     pub payload: &'a [u8],

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tidelog_consensus::{Disk, Effects, Reconfiguration};
 use tidelog_io::Io;
 use tidelog_metadata::Granted;
-use tidelog_types::{Clock, EntryMeta, Index, NodeId, PartitionId, Position, SessionId};
+use tidelog_types::{Clock, EntryMeta, Index, NodeId, PartitionId, Position};
 use tidelog_wal::Wal;
 
 /// Who asked.
@@ -140,7 +140,7 @@ impl Context<'_> {
             self.returning.answered(self.clock.now, self.wal.last_write());
         }
         let reply = match waiter.asked {
-            Asked::Session => Reply::SessionOpened { session: SessionId(position.index.0), position },
+            Asked::Session(session) => Reply::SessionOpened { session, position },
             Asked::Append => Reply::Appended { position, result },
             Asked::Members => Reply::Reconfigured { position },
         };

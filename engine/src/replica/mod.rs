@@ -60,7 +60,7 @@ use std::sync::Arc;
 use tidelog_consensus::{Asserting, Member, Message, Outgoing, ReadOutcome, Replica, Trouble};
 use tidelog_types::memory::Rare;
 use tidelog_types::{
-    Clock, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, Ticket,
+    Clock, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, SessionId, Ticket,
 };
 
 #[derive(Debug)]
@@ -73,7 +73,7 @@ struct Waiter {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Asked {
     Append,
-    Session,
+    Session(SessionId),
     Members,
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::record::record_bytes;
-use tidelog_types::{Index, RecordKind, SessionKey, SessionRef};
+use tidelog_types::{EntryMeta, Index, RecordKind, SessionKey, SessionRef};
 
 /// No read waits for longer: whoever has gone away without a word is forgotten then.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
@@ -98,6 +98,8 @@ impl LocalReplica {
                         cx.respond(origin, Err(error));
                         return Ok(());
                     }
+                    let session = session
+                        .map(|of| SessionRef { session: self.replica.session_in_log(of.session), ..of });
                     // A record that is in the log already is answered with its place, also if the lease is over.
                     let is_new = session.is_none_or(|request| self.replica.is_next(request));
                     match conditions.fence.filter(|_| is_new).map(|fence| self.standing_of(cx, fence)) {
@@ -169,9 +171,17 @@ impl LocalReplica {
             record_bytes: u32::try_from(record_bytes(payload.len(), extended)).unwrap_or(u32::MAX),
             payload_crc,
         };
-        let asked = if session_key.is_some() { Asked::Session } else { Asked::Append };
+        let admitted = self.replica.propose(cx.clock, proposal, &mut cx.shared.effects);
+        let asked = match admitted {
+            Ok(Admitted::New(EntryMeta { position, .. }) | Admitted::Known(position))
+                if session_key.is_some() =>
+            {
+                Asked::Session(self.replica.session_id(position))
+            }
+            _ => Asked::Append,
+        };
         let waiter = Waiter { origin, asked };
-        match self.replica.propose(cx.clock, proposal, &mut cx.shared.effects) {
+        match admitted {
             Ok(Admitted::New(meta)) => {
                 if matches!(waiter.origin, Origin::Local(_)) {
                     cx.returning.came(cx.clock.now);

@@ -50,9 +50,38 @@ id!(
 );
 id!(
     /// A client's identity in one partition for exactly-once appends: the index of the committed entry that
-    /// opened it, hence unique and a function of the log.
+    /// opened it. The id that a client is given also says in which [era](SessionId::of) that was.
     SessionId(u64)
 );
+
+impl SessionId {
+    /// Bits of an id that hold the index.
+    const INDEX_BITS: u32 = 48;
+    /// Generations of one era. A partition that goes on after a lost majority leaves so many out.
+    pub const ERA_GENERATIONS: u64 = 1 << 16;
+
+    /// The id for clients of the session that the entry at `opening` has opened.
+    ///
+    /// After a lost majority, other entries get the indexes of the lost ones. The highest 16 bits, the *era*, keep a lost
+    /// session apart from a later one at its index. They are 0 until the first such loss.
+    ///
+    /// # Examples
+    /// ```
+    /// use tidelog_types::{Generation, Index, Position, SessionId};
+    /// let [lost, later] = [2, 65_538].map(|at| SessionId::of(Position::new(Index(7), Generation(at))));
+    /// assert!(lost == SessionId(7) && lost < later && later.in_log() == SessionId(7));
+    /// ```
+    pub fn of(opening: crate::Position) -> SessionId {
+        let era = (opening.generation.0 / SessionId::ERA_GENERATIONS).min(u16::MAX.into());
+        SessionId(opening.index.0 | era << SessionId::INDEX_BITS)
+    }
+
+    /// The id as entries have it, and as state machines see it: without the era.
+    #[must_use]
+    pub const fn in_log(self) -> SessionId {
+        SessionId(self.0 & ((1 << SessionId::INDEX_BITS) - 1))
+    }
+}
 id!(
     /// Position of a request within its session: dense, from 1.
     Sequence(u64)

@@ -186,7 +186,7 @@ impl Client {
     }
 
     /// Its sessions: partition, id, next sequence.
-    pub(crate) fn sessions(&self) -> impl Iterator<Item = (u64, u64, u64)> {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = (u64, tidelog_types::SessionId, u64)> {
         self.sessions.iter().filter_map(|(partition, session)| Some((*partition, session.id?, session.next)))
     }
 
@@ -397,14 +397,21 @@ impl Client {
                 Ok(None)
             }
             (Asked::Open { partition, key }, Ok(Reply::SessionOpened { session, position })) => {
-                history.opened(partition, key, session.0, position.generation.0, commits, expiry_ms)?;
+                history.opened(
+                    partition,
+                    key,
+                    session.in_log().0,
+                    position.generation.0,
+                    commits,
+                    expiry_ms,
+                )?;
                 if let Some(own) = self.sessions.get_mut(&partition) {
                     own.opening = false;
                     match own.id {
                         // It had expired, and was opened anew by being asked for.
-                        Some(id) if id < session.0 => own.restart(Some(session.0)),
+                        Some(id) if id.in_log() < session.in_log() => own.restart(Some(session)),
                         Some(_) => {}
-                        None => own.id = Some(session.0),
+                        None => own.id = Some(session),
                     }
                 }
                 Ok(None)
@@ -453,7 +460,7 @@ impl Client {
         let Some((id, sequence)) = append.session else { return };
         let Some(session) = self.sessions.get_mut(&append.partition) else { return };
         let own = session.open.get(&sequence).is_some_and(|entry| entry.append.ident == append.ident);
-        if session.id != Some(id) || !own {
+        if !session.is(id) || !own {
             return; // into another client's session, or one that has expired since
         }
         session.parked.remove(&sequence);
@@ -487,7 +494,7 @@ impl Client {
             };
         };
         let partition = append.partition;
-        let own = self.sessions.get_mut(&partition).filter(|session| session.id == Some(id));
+        let own = self.sessions.get_mut(&partition).filter(|session| session.is(id));
         let kept = own.as_ref().and_then(|session| session.open.get(&sequence));
         let kept = kept.filter(|entry| entry.append.ident == append.ident);
         let is_open = kept.is_some();

@@ -134,7 +134,7 @@ impl Workload {
     }
 
     /// A session of another client: partition, id, next sequence.
-    fn rival_of(&self, id: u64) -> Option<(u64, u64, u64)> {
+    fn rival_of(&self, id: u64) -> Option<(u64, tidelog_types::SessionId, u64)> {
         let others = self.clients.values().filter(|client| client.id() != id);
         others.flat_map(Client::sessions).next()
     }
@@ -238,7 +238,7 @@ impl Workload {
     }
 
     /// A client asks for one thing more, if it has a place for it.
-    fn ask(&mut self, id: u64, rival: Option<(u64, u64, u64)>, checkers: &mut Checkers) {
+    fn ask(&mut self, id: u64, rival: Option<(u64, tidelog_types::SessionId, u64)>, checkers: &mut Checkers) {
         let Workload { world, partitions, nodes, payload_max, clients, stale, lulls, .. } = self;
         let Some(client) = clients.get_mut(&id).filter(|client| client.has_place()) else { return };
         if client.only_appends() {

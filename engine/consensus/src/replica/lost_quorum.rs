@@ -19,10 +19,10 @@ use crate::effects::{Effects, Outgoing};
 use crate::membership::{Member, Membership, Reconfiguration};
 use crate::message::Free;
 use std::sync::Arc;
-use tidelog_types::{Clock, Generation, NodeId, Position};
+use tidelog_types::{Clock, Generation, Index, NodeId, Position, SessionId};
 
 /// So many generations stay unused: the lost replicas do not get there by elections of their own.
-pub const GENERATIONS_LEFT_OUT: u64 = 1 << 16;
+pub const GENERATIONS_LEFT_OUT: u64 = SessionId::ERA_GENERATIONS;
 
 /// Why a replica does not go on alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -86,6 +86,24 @@ impl Replica {
         let replaces = self.configurations.newest_at();
         let content = Reconfiguration { replaces, map_version: 0, configuration, recovers: true };
         self.enter(clock, content, effects);
+    }
+
+    /// The id for clients of the session that the entry at `opening` has opened. Its generation may be forgotten, and 0.
+    pub fn session_id(&self, opening: Position) -> SessionId {
+        let generation =
+            if opening.generation == Generation::ZERO { self.generation } else { opening.generation };
+        SessionId::of(Position::new(opening.index, generation))
+    }
+
+    /// The id in this log of the session that a client names. If that session was lost with a majority, it is one that
+    /// no log has: the entry at its index may have opened the session of another client since.
+    pub fn session_in_log(&self, given: SessionId) -> SessionId {
+        if self.generation.0 < GENERATIONS_LEFT_OUT {
+            return given;
+        }
+        let index = Index(given.in_log().0);
+        let here = self.log.remembered_generation(index).map(|at| SessionId::of(Position::new(index, at)));
+        if here.is_some_and(|here| given < here) { SessionId(u64::MAX) } else { given.in_log() }
     }
 
     /// A message came from `from` to an earlier replica of this node. If that sender left the partition while

@@ -17,6 +17,8 @@ const PARKED_FOR: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) append: Appending,
+    /// The session as its client names it. The append has its id in the log.
+    pub(super) given: SessionId,
     pub(super) payload: Bytes,
     /// What became of an earlier try is not known.
     pub(super) unknown: bool,
@@ -25,7 +27,7 @@ pub(super) struct Entry {
 /// One partition's session of a client.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
-    pub(super) id: Option<u64>,
+    pub(super) id: Option<SessionId>,
     /// The open request is under way.
     pub(super) opening: bool,
     pub(super) next: u64,
@@ -38,8 +40,13 @@ pub(super) struct Session {
 }
 
 impl Session {
+    /// Whether it is the session with this id in the log.
+    pub(super) fn is(&self, in_log: u64) -> bool {
+        self.id.is_some_and(|id| id.in_log().0 == in_log)
+    }
+
     /// It has expired: what it was about to append is given up, and the next session begins anew.
-    pub(super) fn restart(&mut self, id: Option<u64>) {
+    pub(super) fn restart(&mut self, id: Option<SessionId>) {
         (self.id, self.next) = (id, 1);
         self.open.clear();
         self.parked.clear();
@@ -84,9 +91,9 @@ impl Client {
         session.next += 1;
         let ident = self.ident();
         let len = self.payload_len(payload_max);
-        let session = Some((id, sequence));
+        let session = Some((id.in_log().0, sequence));
         let append = Appending { session, ..Appending::plain(partition, ident, &checkers.history) };
-        let entry = Entry { append, payload: ident.payload(len), unknown: false };
+        let entry = Entry { append, given: id, payload: ident.payload(len), unknown: false };
         let sent = self.send(&entry);
         if let Some(session) = self.sessions.get_mut(&partition) {
             session.open.insert(sequence, entry);
@@ -97,13 +104,13 @@ impl Client {
     }
 
     /// An append into another client's session, about where that one is. It is tried once.
-    pub(crate) fn append_as_rival(&mut self, rival: Option<(u64, u64, u64)>, checkers: &Checkers) {
+    pub(crate) fn append_as_rival(&mut self, rival: Option<(u64, SessionId, u64)>, checkers: &Checkers) {
         let Some((partition, id, next)) = rival else { return };
         let sequence = (next + 1).saturating_sub(self.random.below(4)).max(1);
         let ident = self.ident();
-        let session = Some((id, sequence));
+        let session = Some((id.in_log().0, sequence));
         let append = Appending { session, ..Appending::plain(partition, ident, &checkers.history) };
-        self.send(&Entry { append, payload: ident.payload(100), unknown: false });
+        self.send(&Entry { append, given: id, payload: ident.payload(100), unknown: false });
     }
 
     pub(super) fn open(&mut self, partition: u64, key: u128) {
@@ -116,8 +123,8 @@ impl Client {
     }
 
     pub(super) fn send(&mut self, entry: &Entry) -> bool {
-        let Some((session, sequence)) = entry.append.session else { return false };
-        let of = SessionRef { session: SessionId(session), sequence: Sequence(sequence) };
+        let Some((_, sequence)) = entry.append.session else { return false };
+        let of = SessionRef { session: entry.given, sequence: Sequence(sequence) };
         let request =
             ClientRequest::append_once(PartitionId(entry.append.partition), of, entry.payload.clone());
         self.submit(request, Asked::Append(entry.append, !entry.unknown))
