@@ -4,6 +4,7 @@ use super::log_writes::Source;
 
 use super::{Asked, Context, LocalReplica, Origin, Waiter};
 use crate::request::{InvalidReason, Reply, RequestError};
+use std::collections::BTreeSet;
 use tidelog_consensus::{Change, ChangeRefused, Newcomer};
 use tidelog_metadata::Map;
 use tidelog_types::{Index, NodeId, Position};
@@ -17,16 +18,24 @@ pub(crate) fn has_another_directory(node: NodeId) -> String {
 
 impl LocalReplica {
     /// A replica without a leader may have been removed while it was away. It asks all nodes if one has said so, and
-    /// otherwise the voters that the partition map names, if these are newer than its own.
+    /// otherwise the voters that the partition map names, if these are newer than its own. If it cannot reach a majority, it
+    /// also asks whoever is connected: the partition may have gone on at a node that this one has never heard of.
     pub(crate) fn ask_strangers(&mut self, cx: &mut Context<'_>, map: Option<&Map>) {
-        let effects = &mut cx.shared.effects;
-        if self.replica.dismissed_by().next().is_some() {
-            self.replica.ask_strangers(cx.addresses.iter().map(|(node, _)| node), effects);
+        let (effects, beats, own) = (&mut cx.shared.effects, &cx.shared.beats, self.replica.member().node);
+        let reaches = |node| node == own || beats.is_connected(node, self.id);
+        let dismissed = self.replica.dismissed_by().next().is_some();
+        let mut asked = BTreeSet::new();
+        if dismissed || !self.replica.configuration().is_won(reaches) {
+            asked.extend(beats.holders(self.id));
+        }
+        if dismissed {
+            asked.extend(cx.addresses.iter().map(|(node, _)| node));
         } else if let Some(held) = map.and_then(|map| map.held(self.id))
             && held.members.at > self.replica.configured_at()
         {
-            self.replica.ask_strangers(held.members.voters.iter().copied(), effects);
+            asked.extend(&held.members.voters);
         }
+        self.replica.ask_strangers(asked.into_iter(), effects);
         self.settle(cx, Source::None);
     }
 

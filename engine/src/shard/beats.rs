@@ -164,6 +164,11 @@ impl Beats {
         of_node.into_iter().find(|peer| peer.holds(partition))
     }
 
+    /// The nodes whose shards of a partition are connected.
+    pub(crate) fn holders(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
+        self.pairs.keys().filter(move |peer| peer.holds(partition)).map(|peer| peer.node)
+    }
+
     /// Grows whenever [`Self::answered`] or [`Self::is_connected`] may say something else.
     pub(crate) fn version(&self) -> u64 {
         self.version
