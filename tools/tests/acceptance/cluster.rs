@@ -201,7 +201,19 @@ impl Cluster {
 
     /// A client command against all nodes.
     pub(crate) fn tidelog(&self, command: &str, args: &[&str]) -> Said {
-        tidelog(&[&[command, "--cluster", &self.contact(), "--output", "json"], args].concat())
+        self.command(&[&[command], args].concat())
+    }
+
+    /// The same for a command of several words, with its arguments.
+    pub(crate) fn command(&self, args: &[&str]) -> Said {
+        tidelog(&[args, &["--cluster", &self.contact(), "--output", "json"]].concat())
+    }
+
+    /// The lines of such a command, which must succeed.
+    pub(crate) fn done(&self, args: &[&str]) -> Vec<Value> {
+        let said = self.command(args);
+        assert_eq!(said.code, 0, "{said:?}");
+        said.json()
     }
 
     /// Appends lines; a cluster that has just lost a leader has time to find another.

@@ -2,31 +2,21 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::{Said, tidelog, tidelog_with};
+use crate::command::{tidelog, tidelog_with};
 use crate::history::{Load, judge, last_acked, read_local};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tidelog_net::{Client, ClientOptions};
 
-fn command(cluster: &Cluster, args: &[&str]) -> Said {
-    tidelog(&[args, &["--cluster", &cluster.contact(), "--output", "json"]].concat())
-}
-
-fn lines(cluster: &Cluster, args: &[&str]) -> Vec<Value> {
-    let said = command(cluster, args);
-    assert_eq!(said.code, 0, "{said:?}");
-    said.json()
-}
-
 /// The members of the core.
 fn joined_now(cluster: &Cluster) -> Vec<Value> {
-    lines(cluster, &["member", "list", "--partition", "8"])
+    cluster.done(&["member", "list", "--partition", "8"])
 }
 
 /// Partitions on each node, once nothing moves.
 fn loads(cluster: &Cluster) -> BTreeMap<u64, usize> {
     let partitions = wait_for("partitions that do not move", || {
-        let partitions = lines(cluster, &["partition", "list"]);
+        let partitions = cluster.done(&["partition", "list"]);
         partitions.iter().all(|partition| partition["moves"].is_null()).then_some(partitions)
     });
     let mut loads = BTreeMap::new();
@@ -45,7 +35,7 @@ fn partitions_follow_nodes_that_come_and_go() {
     // A client that was told of no node but the one that will leave.
     let client = Client::connect(ClientOptions::new(vec![cluster.address(2)])).expect("a client");
     let partition = client.partition_of("a key").wait().expect("an answer");
-    let explained = &lines(&cluster, &["partition", "explain", "--key", "a key"])[0];
+    let explained = &cluster.done(&["partition", "explain", "--key", "a key"])[0];
     assert_eq!(explained["partition"], partition.get(), "all programs agree");
     client.append(partition, "before").wait().expect("it is appended");
 
@@ -53,14 +43,14 @@ fn partitions_follow_nodes_that_come_and_go() {
     cluster.begin_joining(fourth);
     let address = cluster.address(fourth).to_string();
     let forecast = |cluster: &Cluster, args: &[&str]| {
-        lines(cluster, &[args, &["--dry-run"]].concat()).pop().expect("a sum")
+        cluster.done(&[args, &["--dry-run"]].concat()).pop().expect("a sum")
     };
     // The planner leaves partitions alone until their leaders have reported.
     wait_for("a forecast", || {
         (forecast(&cluster, &["member", "add", "4", "--address", &address])["replicas_copied"] == 6)
             .then_some(())
     });
-    let joined = lines(&cluster, &["member", "add", "4", "--address", &address]);
+    let joined = cluster.done(&["member", "add", "4", "--address", &address]);
     assert_eq!(joined[0]["partition"], 8, "it is a member of the core: {joined:?}");
     cluster.node(fourth).wait_ready();
     wait_for("a level cluster", || {
@@ -68,25 +58,25 @@ fn partitions_follow_nodes_that_come_and_go() {
     });
     for node in ["1", "2", "3", "4"] {
         // Whoever leads the core is a member like the others.
-        assert_eq!(lines(&cluster, &["member", "add", node]), joined_now(&cluster), "{node} is a member");
+        assert_eq!(cluster.done(&["member", "add", node]), joined_now(&cluster), "{node} is a member");
     }
     for (args, moved) in
         [(["node", "drain", "2"], 6), (["member", "remove", "2"], 6), (["node", "undrain", "2"], 0)]
     {
         assert_eq!(forecast(&cluster, &args)["partitions_moved"], moved, "{args:?}");
     }
-    let explained = &lines(&cluster, &["partition", "explain", "0"])[0];
+    let explained = &cluster.done(&["partition", "explain", "0"])[0];
     let drained = explained["nodes"].as_array().into_iter().flatten().any(|node| node["drained"] == true);
     assert!(!drained, "a dry run changes nothing: {explained}");
     assert_eq!(explained["nodes"].as_array().map(Vec::len), Some(4), "{explained}");
 
     // It is dead, and leaves all the same.
     cluster.take(2).kill();
-    lines(&cluster, &["member", "remove", "2", "--timeout", "60s"]);
+    cluster.done(&["member", "remove", "2", "--timeout", "60s"]);
     assert_eq!(loads(&cluster), [(1, 8), (3, 8), (4, 8)].into());
     let again = tidelog(&["member", "remove", "2", "--cluster", &cluster.contact()]);
     assert!(again.code == 0 && again.stdout.contains("nothing is to be done"), "it has left: {again:?}");
-    command(&cluster, &["node", "zone", "99", "a"]).refused(1, &["node 99 is no member of the cluster"]);
+    cluster.command(&["node", "zone", "99", "a"]).refused(1, &["node 99 is no member of the cluster"]);
     let statuses = wait_for("a status of the nodes that are left", || {
         let said = tidelog(&["status", "--cluster", &cluster.address(1).to_string(), "--output", "json"]);
         (said.code == 0).then(|| said.json())
@@ -95,15 +85,15 @@ fn partitions_follow_nodes_that_come_and_go() {
     assert!(!nodes.contains(&json!(2)), "it has left: {nodes:?}");
 
     // Nobody else could hold the replicas: only the leaderships move.
-    let drained = &lines(&cluster, &["node", "drain", "4"])[0];
+    let drained = &cluster.done(&["node", "drain", "4"])[0];
     assert_eq!(
         (&drained["leads"], &drained["holds"], &drained["keeps"]),
         (&json!(0), &json!(0), &json!(8)),
         "{drained}"
     );
-    lines(&cluster, &["node", "undrain", "4"]);
-    command(&cluster, &["member", "remove", "4"]).refused(1, &["only 2 nodes could hold them", "add a node"]);
-    lines(&cluster, &["node", "undrain", "4"]);
+    cluster.done(&["node", "undrain", "4"]);
+    cluster.command(&["member", "remove", "4"]).refused(1, &["only 2 nodes could hold them", "add a node"]);
+    cluster.done(&["node", "undrain", "4"]);
 
     client.append(partition, "after").wait().expect("the client finds the others");
     load.wait_acked(100);
@@ -121,23 +111,23 @@ fn operators_decide_about_zones_and_balance() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 4, partitions: 4, ..Shape::default() });
     cluster.start_all();
     wait_for("four members of the core", || {
-        let core = command(&cluster, &["member", "list", "--partition", "4"]).json().pop()?;
+        let core = cluster.command(&["member", "list", "--partition", "4"]).json().pop()?;
         (core["voters"] == json!([1, 2, 3]) && core["learners"] == json!([4])).then_some(())
     });
     assert_eq!(loads(&cluster).values().sum::<usize>(), 12);
-    lines(&cluster, &["partition", "balance", "off"]);
+    cluster.done(&["partition", "balance", "off"]);
     for (node, zone) in [("1", "a"), ("2", "a"), ("3", "b"), ("4", "c")] {
-        lines(&cluster, &["node", "zone", node, zone]);
+        cluster.done(&["node", "zone", node, zone]);
     }
-    lines(&cluster, &["partition", "balance", "on"]);
+    cluster.done(&["partition", "balance", "on"]);
     let apart = |partition: &Value| {
         let voters = partition["voters"].as_array().cloned().unwrap_or_default();
         !(voters.contains(&json!(1)) && voters.contains(&json!(2)))
     };
     wait_for("replicas in three zones", || {
-        lines(&cluster, &["partition", "list"]).iter().all(apart).then_some(())
+        cluster.done(&["partition", "list"]).iter().all(apart).then_some(())
     });
-    lines(&cluster, &["partition", "balance", "off"]);
+    cluster.done(&["partition", "balance", "off"]);
     wait_for("the last moves to end", || {
         let said = tidelog(&["partition", "cancel", "0", "--cluster", &cluster.contact()]);
         assert_eq!(said.code, 0, "{said:?}");
@@ -145,13 +135,13 @@ fn operators_decide_about_zones_and_balance() {
     });
     // An operator decides, while the cluster does not level the loads.
     let voters = |partition: &str| {
-        let list = lines(&cluster, &["partition", "explain", partition]).remove(0);
+        let list = cluster.done(&["partition", "explain", partition]).remove(0);
         (list["voters"].as_array().cloned().unwrap_or_default(), list["moves"].is_null())
     };
     let (before, _) = voters("1");
     let from = before[0].as_u64().expect("a node");
     let to = (1..=4).find(|node| !before.contains(&json!(node))).expect("a node");
-    lines(&cluster, &["partition", "move", "1", "--from", &from.to_string(), "--to", &to.to_string()]);
+    cluster.done(&["partition", "move", "1", "--from", &from.to_string(), "--to", &to.to_string()]);
     wait_for("the replica to move", || {
         let (now, rests) = voters("1");
         (rests && now.contains(&json!(to)) && !now.contains(&json!(from))).then_some(())
@@ -160,12 +150,14 @@ fn operators_decide_about_zones_and_balance() {
     let again = ["partition", "move", "1", "--from", &gone, "--to", &there, "--cluster", &cluster.contact()];
     let again = tidelog(&again);
     assert!(again.code == 0 && again.stdout.contains("nothing moves"), "{again:?}");
-    command(&cluster, &["partition", "move", "1", "--from", &to.to_string(), "--to", "9"])
+    cluster
+        .command(&["partition", "move", "1", "--from", &to.to_string(), "--to", "9"])
         .refused(1, &["node 9 is no member of the cluster"]);
     cluster.take(from).kill();
-    command(&cluster, &["partition", "move", "1", "--from", &to.to_string(), "--to", &from.to_string()])
+    cluster
+        .command(&["partition", "move", "1", "--from", &to.to_string(), "--to", &from.to_string()])
         .refused(1, &["does not answer", "start it first"]);
-    command(&cluster, &["partition", "explain", "9"]).refused(1, &["no partition 9"]);
+    cluster.command(&["partition", "explain", "9"]).refused(1, &["no partition 9"]);
     // The core is a log like any other, and takes nothing but commands.
     let garbage = ["append", "--partition", "4", "--cluster", &cluster.contact()];
     let said = tidelog_with(&garbage, "garbage\n".into());
@@ -180,12 +172,12 @@ fn a_replica_ends_though_all_members_that_it_knew_left_while_it_was_away() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 6, ..Shape::default() });
     cluster.start_all();
     cluster.append_all("first\n", &[]);
-    lines(&cluster, &["partition", "balance", "off"]);
+    cluster.done(&["partition", "balance", "off"]);
     let old: Vec<u64> = loads(&cluster).into_keys().collect();
     let new: Vec<u64> = cluster.nodes().filter(|node| !old.contains(node)).collect();
     let moves = |cluster: &Cluster, from: u64, to: u64| {
         let args = ["partition", "move", "0", "--from", &from.to_string(), "--to", &to.to_string()];
-        wait_for("the move to be accepted", || (command(cluster, &args).code == 0).then_some(()));
+        wait_for("the move to be accepted", || (cluster.command(&args).code == 0).then_some(()));
         wait_for("the move", || loads(cluster).contains_key(&to).then_some(()));
     };
     cluster.wait_high_water(old[0], 0, 2);

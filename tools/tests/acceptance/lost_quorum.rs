@@ -2,33 +2,37 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::{Said, tidelog};
+use crate::command::tidelog;
 use serde_json::{Value, json};
-
-fn command(cluster: &Cluster, args: &[&str]) -> Said {
-    tidelog(&[args, &["--cluster", &cluster.contact(), "--output", "json"]].concat())
-}
-
-fn done(cluster: &Cluster, args: &[&str]) -> Vec<Value> {
-    let said = command(cluster, args);
-    assert_eq!(said.code, 0, "{said:?}");
-    said.json()
-}
+use std::time::Duration;
+use tidelog::{PartitionId, RequestError, Sequence, SessionKey, SessionRef};
+use tidelog_net::{Client, ClientError, ClientOptions};
 
 /// Gives partition 0 these voters.
 fn reconfigure(cluster: &Cluster, voters: [u64; 3]) {
-    let list = || command(cluster, &["member", "list", "--partition", "0"]).json().pop();
+    let list = || cluster.command(&["member", "list", "--partition", "0"]).json().pop();
     let now = wait_for("a leader", list)["configuration"].to_string();
     let names = voters.map(|node| node.to_string()).join(",");
-    done(cluster, &["partition", "reconfigure", "0", "--expect", &now, "--voters", &names]);
+    cluster.done(&["partition", "reconfigure", "0", "--expect", &now, "--voters", &names]);
 }
 
 /// The same, and waits until the partition map says so.
 fn give(cluster: &Cluster, voters: [u64; 3]) {
     reconfigure(cluster, voters);
     wait_for("the map", || {
-        (done(cluster, &["partition", "list"])[0]["voters"] == json!(voters)).then_some(())
+        (cluster.done(&["partition", "list"])[0]["voters"] == json!(voters)).then_some(())
     });
+}
+
+/// Nodes 1 to 3 have partition 0, and know that its record "before" is committed. Nothing moves by itself.
+fn with_a_record_on_three_of(nodes: u64) -> Cluster {
+    let mut cluster = Cluster::prepare(&Shape { nodes, ..Shape::default() });
+    cluster.start_all();
+    wait_for("the core", || (cluster.command(&["partition", "balance", "off"]).code == 0).then_some(()));
+    give(&cluster, [1, 2, 3]);
+    let before = cluster.append_all("before\n", &[])[0];
+    (1..=3).for_each(|node| cluster.wait_high_water(node, 0, before));
+    cluster
 }
 
 fn payloads(cluster: &Cluster, partition: u64) -> Vec<String> {
@@ -75,7 +79,7 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     }
 
     let (code, plan) = wait_for("the leaders to be gone", || {
-        let said = command(&cluster, &["recover", "plan"]);
+        let said = cluster.command(&["recover", "plan"]);
         let found = said.json();
         let waits = found.iter().any(|line| line["outcome"] == "waits");
         (!waits && found.iter().any(|line| line["outcome"] == "recoverable")).then_some((said.code, found))
@@ -89,16 +93,16 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     }
 
     // Mistakes change nothing.
-    command(&cluster, &["recover", "apply", "--lost", "3,4,5"])
+    cluster
+        .command(&["recover", "apply", "--lost", "3,4,5"])
         .refused(1, &["node 3 answers", "it is not lost"]);
-    command(&cluster, &["recover", "apply", "--lost", "4"])
-        .refused(1, &["the members 5 do not answer either"]);
-    let dry = command(&cluster, &["recover", "apply", "--lost", "4,5", "--dry-run"]);
+    cluster.command(&["recover", "apply", "--lost", "4"]).refused(1, &["the members 5 do not answer either"]);
+    let dry = cluster.command(&["recover", "apply", "--lost", "4,5", "--dry-run"]);
     assert_eq!((dry.code, dry.json().len()), (0, recoverable.len()), "{dry:?}");
 
-    let said = command(&cluster, &["recover", "apply", "--lost", "4,5"]);
+    let said = cluster.command(&["recover", "apply", "--lost", "4,5"]);
     assert_eq!(said.code, 0, "{said:?}");
-    assert_eq!(command(&cluster, &["recover", "plan"]).code, 0, "every partition works");
+    assert_eq!(cluster.command(&["recover", "plan"]).code, 0, "every partition works");
     for partition in 0..partitions {
         let id = partition.to_string();
         cluster.append_all(&format!("third of {id}\n"), &["--partition", &id]);
@@ -113,21 +117,20 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
         let address = cluster.address(node).to_string();
         let id = node.to_string();
         // It is still a member of the partitions that had kept their majority.
-        let replaced = command(&cluster, &["member", "replace", &id]);
+        let replaced = cluster.command(&["member", "replace", &id]);
         assert_eq!(replaced.code, 0, "{replaced:?}");
         for found in &recoverable {
             let partition = found["partition"].to_string();
             let how = ["--partition", &partition];
-            let added =
-                command(&cluster, &[&["member", "add", &id, "--address", &address], &how[..]].concat());
+            let added = cluster.command(&[&["member", "add", &id, "--address", &address], &how[..]].concat());
             assert_eq!(added.code, 0, "{added:?}");
-            let voter = command(&cluster, &[&["member", "promote", &id], &how[..]].concat());
+            let voter = cluster.command(&[&["member", "promote", &id], &how[..]].concat());
             assert_eq!(voter.code, 0, "{voter:?}");
         }
         cluster.node(node).wait_ready();
     }
     for found in &recoverable {
-        let said = command(&cluster, &["member", "list", "--partition", &found["partition"].to_string()]);
+        let said = cluster.command(&["member", "list", "--partition", &found["partition"].to_string()]);
         // The core may have given a place to another node before the lost ones came back.
         let voters = said.json()[0]["voters"].as_array().map(Vec::len);
         assert_eq!(voters, Some(3), "{said:?}");
@@ -147,7 +150,7 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 4, partitions: 2, ..Shape::default() });
     cluster.start_all();
     let core = ["--partition", "2"];
-    let members = |cluster: &Cluster| command(cluster, &[&["member", "list"], &core[..]].concat()).json();
+    let members = |cluster: &Cluster| cluster.command(&[&["member", "list"], &core[..]].concat()).json();
     wait_for("the fourth node to be a member of the core", || {
         members(&cluster).iter().any(|view| view["learners"] == json!([4])).then_some(())
     });
@@ -156,7 +159,7 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
         std::fs::remove_dir_all(&cluster.place(node).data).expect("it is removed");
     }
     let recovered = wait_for("the leaders to be gone", || {
-        let said = command(&cluster, &["recover", "apply", "--lost", "1,2", "--timeout", "20s"]);
+        let said = cluster.command(&["recover", "apply", "--lost", "1,2", "--timeout", "20s"]);
         let core =
             said.json().into_iter().find(|line| line["partition"] == 2 && line["outcome"] == "recoverable");
         core.map(|core| (said.code, core))
@@ -168,16 +171,16 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
             |kind: &str| views.first().and_then(|view| view[kind].as_array().cloned()).unwrap_or_default();
         (nodes("voters").len() + nodes("learners").len() == 2).then_some(())
     });
-    let said = command(&cluster, &["node", "zone", "4", "a"]);
+    let said = cluster.command(&["node", "zone", "4", "a"]);
     assert_eq!(said.code, 0, "the core takes commands: {said:?}");
     // A lost node is no member now, and a new directory takes its place all the same.
     cluster.begin_joining(1);
     let address = cluster.address(1).to_string();
-    let said = command(&cluster, &["member", "add", "1", "--address", &address, "--timeout", "60s"]);
+    let said = cluster.command(&["member", "add", "1", "--address", &address, "--timeout", "60s"]);
     assert_eq!(said.code, 0, "{said:?}");
-    let said = command(&cluster, &["member", "remove", "2", "--timeout", "60s"]);
+    let said = cluster.command(&["member", "remove", "2", "--timeout", "60s"]);
     assert_eq!(said.code, 0, "the other one leaves the partitions that still name it: {said:?}");
-    let partitions = command(&cluster, &["partition", "list"]).json();
+    let partitions = cluster.command(&["partition", "list"]).json();
     let has_left =
         |partition: &Value| partition["voters"].as_array().is_some_and(|all| !all.contains(&json!(2)));
     assert!(partitions.len() == 2 && partitions.iter().all(has_left), "{partitions:?}");
@@ -195,7 +198,7 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
     });
     cluster.start_all();
     let members =
-        wait_for("leaders", || Some(command(&cluster, &["member", "list"])).filter(|said| said.code == 0))
+        wait_for("leaders", || Some(cluster.command(&["member", "list"])).filter(|said| said.code == 0))
             .json();
     let lost = [0, 1].map(|at| members[0]["voters"][at].as_u64().expect("a node"));
     for node in lost {
@@ -205,7 +208,7 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
     cluster.wait_leader(8);
     cluster.begin_joining(lost[0]);
     wait_for("the replacement in the consistent core", || {
-        let said = command(&cluster, &["member", "replace", &lost[0].to_string(), "--timeout", "3s"]);
+        let said = cluster.command(&["member", "replace", &lost[0].to_string(), "--timeout", "3s"]);
         (said.code == 1 && said.stderr.contains("is replaced in all others")).then_some(())
     });
     cluster.node(lost[0]).wait_ready();
@@ -216,12 +219,7 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
 /// though the true voters were only down. All records since its removal were lost.
 #[test]
 fn a_replica_that_was_removed_while_it_was_away_does_not_go_on_alone() {
-    let mut cluster = Cluster::prepare(&Shape { nodes: 7, ..Shape::default() });
-    cluster.start_all();
-    wait_for("the core", || (command(&cluster, &["partition", "balance", "off"]).code == 0).then_some(()));
-    give(&cluster, [1, 2, 3]);
-    let before = cluster.append_all("before\n", &[])[0];
-    cluster.wait_high_water(1, 0, before);
+    let mut cluster = with_a_record_on_three_of(7);
     cluster.take(1).kill();
     give(&cluster, [4, 5, 6]);
     cluster.append_all("after\n", &[]);
@@ -233,26 +231,76 @@ fn a_replica_that_was_removed_while_it_was_away_does_not_go_on_alone() {
     cluster.begin(1);
     wait_for("the old replica", || cluster.partition(1, 0));
 
-    let plan = command(&cluster, &["recover", "plan", "--partition", "0"]).json().remove(0);
+    let plan = cluster.command(&["recover", "plan", "--partition", "0"]).json().remove(0);
     assert_eq!(plan["missing"], json!([4, 5, 6]), "{plan}");
     assert!(plan["committed_to"].as_u64() > plan["kept_to"].as_u64(), "entries would surely be lost: {plan}");
-    command(&cluster, &["recover", "apply", "--lost", "2,3", "--partition", "0"])
+    cluster
+        .command(&["recover", "apply", "--lost", "2,3", "--partition", "0"])
         .refused(1, &["partition 0: the members 4,5,6 do not answer either"]);
     (4..=6).for_each(|node| cluster.begin(node));
     assert_eq!(payloads(&cluster, 0), ["before", "after"]);
 }
 
+/// Node 1 was away when node 4 took its replica. It went on alone, though node 4 was running, or its address was given.
+/// With both addresses it never learned that the partition had gone on.
+#[test]
+fn a_newcomer_that_the_other_survivor_does_not_know_is_not_passed_over() {
+    let mut cluster = with_a_record_on_three_of(3);
+    cluster.take(1).kill();
+    let fourth = cluster.prepare_newcomer();
+    cluster.begin_joining(fourth);
+    cluster.done(&["member", "add", "4", "--address", &cluster.address(fourth).to_string()]);
+    give(&cluster, [2, 3, 4]);
+    let after = cluster.append_all("after\n", &[])[0];
+    cluster.wait_high_water(fourth, 0, after);
+    (2..=4).for_each(|node| cluster.take(node).kill());
+    cluster.start_node(1);
+    let apply = ["recover", "apply", "--lost", "2,3"];
+    cluster.command(&apply).refused(1, &[&format!("nobody answers at {}", cluster.address(fourth))]);
+
+    cluster.start_node(fourth);
+    wait_for("a channel", || cluster.status(1).filter(|status| status["connected"] == json!([4])));
+    tidelog(&[&apply[..], &["--cluster", &cluster.address(1).to_string()]].concat())
+        .refused(1, &["node 4 is connected to node 1"]);
+    cluster.done(&apply);
+    assert_eq!(payloads(&cluster, 0), ["before", "after"]);
+    assert_eq!(cluster.done(&["member", "list", "--partition", "0"])[0]["voters"], json!([1, 4]));
+}
+
+/// A new session got the id of a lost one. Two clients were told the same index for their records.
+#[test]
+fn a_lost_session_is_not_taken_for_a_later_one() {
+    const P: PartitionId = PartitionId(0);
+    let mut cluster = with_a_record_on_three_of(3);
+    let end = cluster.partition(1, 0).expect("a replica")["last"].as_u64().expect("an index");
+    cluster.take(1).kill();
+    let addresses = cluster.nodes().map(|node| cluster.address(node)).collect();
+    let client =
+        Client::connect(ClientOptions::new(addresses).timeout(Duration::from_secs(40))).expect("a client");
+    let open = |key| client.open_session(P, SessionKey(key)).wait().expect("a session");
+    // Behind the entries that the recovery will write.
+    cluster.append_all(&"lost\n".repeat(10), &[]);
+    let lost = open(0);
+    assert!(lost.0 > end + 10);
+    (2..=3).for_each(|node| cluster.take(node).kill());
+    cluster.start_node(1);
+    cluster.done(&["recover", "apply", "--lost", "2,3"]);
+
+    let later = (1..).map(open).find(|later| later.in_log() >= lost).expect("a session");
+    assert_eq!(later.in_log(), lost, "it was opened at the same index");
+    let append =
+        |session| client.append_once(P, SessionRef { session, sequence: Sequence(1) }, "same").wait();
+    let first = append(later).expect("its own first record");
+    assert_eq!(append(later).expect("a retry").position, first.position);
+    assert_eq!(append(lost), Err(ClientError::Refused(RequestError::SessionExpired)));
+}
+
 /// The core had no majority when the members changed, so no map knew the new voter. A removed replica went on alone.
 #[test]
 fn a_silent_node_that_no_map_names_holds_up_a_recovery() {
-    let mut cluster = Cluster::prepare(&Shape { nodes: 6, ..Shape::default() });
-    cluster.start_all();
-    wait_for("the core", || (command(&cluster, &["partition", "balance", "off"]).code == 0).then_some(()));
-    give(&cluster, [1, 2, 3]);
-    let before = cluster.append_all("before\n", &[])[0];
-    cluster.wait_high_water(3, 0, before);
+    let mut cluster = with_a_record_on_three_of(6);
     wait_for("the sixth node to be a member of the core", || {
-        let views = command(&cluster, &["member", "list", "--partition", "1"]).json();
+        let views = cluster.command(&["member", "list", "--partition", "1"]).json();
         views.iter().any(|view| view["learners"] == json!([6])).then_some(())
     });
     wait_for("a core whose log is everywhere", || {
@@ -267,8 +315,9 @@ fn a_silent_node_that_no_map_names_holds_up_a_recovery() {
     (3..=5).for_each(|node| cluster.begin(node));
     cluster.wait_leader_among(1, &[3, 4, 5]);
 
-    command(&cluster, &["recover", "apply", "--lost", "1,2"])
-        .refused(1, &["the nodes 6 do not answer either"]);
+    let plan = cluster.command(&["recover", "plan", "--partition", "0"]).json().remove(0);
+    assert_eq!(plan["silent"], json!([1, 2, 6]), "{plan}");
+    cluster.command(&["recover", "apply", "--lost", "1,2"]).refused(1, &["the nodes 6 do not answer either"]);
     [1, 2, 6].into_iter().for_each(|node| cluster.begin(node));
     assert_eq!(payloads(&cluster, 0), ["before", "after"]);
 }

@@ -7,10 +7,13 @@
 //! A replica may have been removed while its node was away, and name voters that have left long ago. So the
 //! members are those of the partition map, where that is newer than every log.
 
+mod roll_call;
+
 use super::{Cluster, HowArgs, LOOK, ListArgs, Members, Nodes, Others, REQUEST, View, names, reach};
 use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
+use roll_call::RollCall;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -33,6 +36,7 @@ changes until `tidelog recover apply`. Exit code 1 if a partition does not work.
 const APPLY_EXAMPLES: &str = "Example:
   tidelog recover apply --lost 2,3 --cluster 127.0.0.1:7101
 
+Give the addresses of all nodes: one that was away may not know the others. Every node must answer or be named with --lost, also one that seems to have no replica of the partition. \
 The replica with the newest log goes on without the others. Records that only the lost nodes had are lost, also \
 acknowledged ones. Never start the lost nodes on their old data directories again: a majority of them would go on serving \
 clients by itself. New directories take their places (`tidelog member replace`, `tidelog member add`).";
@@ -87,6 +91,10 @@ struct Found {
     /// itself.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     missing_learners: Nodes,
+    /// Of a recoverable partition: nodes that must answer or be named as lost before it goes on. Those that are no members
+    /// are among them.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    silent: Nodes,
     /// The node that is to go on.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<u64>,
@@ -99,7 +107,8 @@ struct Found {
     /// Nodes that still run with replicas of before the partition went on without them.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     left_behind: Nodes,
-    /// One of those leads the others: it serves clients, too, with other records.
+    /// One of those leads the others, or a node that went on in another recovery leads: it serves clients, too, with
+    /// other records.
     #[serde(skip_serializing_if = "Option::is_none")]
     also_led_by: Option<u64>,
 }
@@ -150,6 +159,7 @@ impl Found {
                 voters,
                 missing,
                 missing_learners: Nodes::new(),
+                silent: Nodes::new(),
                 node,
                 kept_to,
                 kept_to_generation,
@@ -172,7 +182,13 @@ impl Found {
             members.learners.extend(view.order.iter().flat_map(|order| ids(&order.moved().0)));
         }
         let left_behind = left_behind(partition, nodes, &Nodes::new());
-        let also = replicas.iter().find(|(node, p)| left_behind.contains(node) && leads(p));
+        let has = |p: &PartitionStatus, node| {
+            [&p.voters, &p.outgoing, &p.learners].iter().any(|of| of.contains(node))
+        };
+        let is_apart =
+            |node, p| leader.is_some_and(|(first, of)| first != node && !has(of, node) && !has(p, first));
+        let also =
+            replicas.iter().find(|(node, p)| leads(p) && (left_behind.contains(node) || is_apart(node, p)));
         let there = |node: &u64| replicas.iter().any(|(there, _)| there == node);
         let majority =
             |half: &[u64]| half.is_empty() || 2 * half.iter().filter(|n| there(n)).count() > half.len();
@@ -193,6 +209,7 @@ impl Found {
             outcome,
             missing: voters.iter().filter(|node| !there(node)).copied().collect(),
             missing_learners: members.learners.iter().filter(|node| !there(node)).copied().collect(),
+            silent: Nodes::new(),
             voters,
             node: chosen.map(|(node, _)| *node),
             kept_to: chosen.map_or(0, |(_, p)| p.last),
@@ -203,9 +220,27 @@ impl Found {
         }
     }
 
-    /// Members that do not answer, and were not given up as lost.
-    fn silent(&self, lost: &Nodes) -> Nodes {
-        &(&self.missing | &self.missing_learners) - lost
+    /// These partitions, with the nodes that each waits for.
+    fn survey(partitions: impl Iterator<Item = u64>, call: &RollCall, mapped: &Mapped) -> Vec<Found> {
+        let nodes = &call.answered;
+        // Every node is a member of the core. A silent one may have a newer map than all others, or a replica that no map knows.
+        let core = nodes.iter().find_map(|node| node.core_partition);
+        let others =
+            core.map_or_else(|| call.silent.clone(), |core| Found::look(core, nodes, mapped).absent());
+        let mut all: Vec<Found> = partitions.map(|partition| Found::look(partition, nodes, mapped)).collect();
+        for found in all.iter_mut().filter(|found| found.is_recoverable()) {
+            found.silent = call.unheard(&(&found.absent() | &others));
+        }
+        all
+    }
+
+    fn is_recoverable(&self) -> bool {
+        self.outcome == Outcome::Recoverable
+    }
+
+    /// Members of which no replica answers.
+    fn absent(&self) -> Nodes {
+        &self.missing | &self.missing_learners
     }
 
     fn text(&self) -> String {
@@ -216,7 +251,11 @@ impl Found {
             Outcome::Works => {
                 let mut text = format!("partition {partition}: it works, and node {node} leads it");
                 let others = names(&self.left_behind);
-                if let Some(also) = self.also_led_by {
+                if let Some(also) = self.also_led_by.filter(|also| !self.left_behind.contains(also)) {
+                    text += &format!(
+                        "\n  node {also} leads it as well: each of the two went on alone, and two logs serve clients. Stop the one that was given up as lost in the later recovery, and remove its data directory"
+                    );
+                } else if let Some(also) = self.also_led_by {
                     text += &format!(
                         "\n  node {also} leads it as well, for the voters {others}, which were given up as lost: two logs serve clients. Stop those of them that were given up as lost, and give `tidelog recover apply` again for the others; records that only they have are no part of the partition"
                     );
@@ -253,6 +292,12 @@ impl Found {
                         sure + 1
                     );
                 }
+                if !self.silent.is_empty() {
+                    let silent = names(&self.silent);
+                    text += &format!(
+                        "\n  before it goes on, the nodes {silent} must answer or be named with --lost"
+                    );
+                }
                 text
             }
         }
@@ -286,15 +331,18 @@ fn say(out: &mut Printer, output: &OutputArgs, found: &Found) -> Result<(), Fail
 fn plan(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     let wanted = partitions(&cluster, args.partition)?;
-    let nodes = nodes_of(&cluster.client, &args.cluster.cluster)?;
-    let mapped = mapped(&cluster, &nodes)?;
+    let call = RollCall::take(&cluster)?;
+    let mapped = mapped(&cluster, &call.answered)?;
+    let all = Found::survey(wanted, &call, &mapped);
     let (mut out, mut exit) = (Printer::new(), Exit::Done);
-    for partition in wanted {
-        let found = Found::look(partition, &nodes, &mapped);
-        if found.outcome != Outcome::Works || !found.left_behind.is_empty() {
+    for found in &all {
+        if found.outcome != Outcome::Works || !found.left_behind.is_empty() || found.also_led_by.is_some() {
             exit = Exit::Failed;
         }
-        say(&mut out, &args.output, &found)?;
+        say(&mut out, &args.output, found)?;
+    }
+    if all.iter().any(Found::is_recoverable) {
+        call.is_complete()?;
     }
     Ok(exit)
 }
@@ -303,7 +351,8 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.how.cluster)?;
     let wanted = partitions(&cluster, args.partition)?;
     let lost: Nodes = args.lost.iter().copied().collect();
-    let nodes = nodes_of(&cluster.client, &cluster.args.cluster)?;
+    let call = RollCall::take(&cluster)?;
+    let nodes = &call.answered;
     if let Some(node) =
         nodes.iter().find(|node| lost.contains(&node.node) && node.partitions.iter().any(|p| !p.barred))
     {
@@ -313,37 +362,38 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         ))
         .advise("name only nodes that never come back"));
     }
-    let mapped = mapped(&cluster, &nodes)?;
-    let found: Vec<Found> = wanted.map(|partition| Found::look(partition, &nodes, &mapped)).collect();
-    // Every node is a member of the core. A silent one may have a newer map than all others, or a replica that no map knows.
-    let core =
-        nodes.iter().find_map(|node| node.core_partition).map(|core| Found::look(core, &nodes, &mapped));
-    let is_recoverable = |found: &&Found| found.outcome == Outcome::Recoverable;
-    let core = core.filter(|_| found.iter().any(|found| is_recoverable(&found)));
+    let mapped = mapped(&cluster, nodes)?;
+    let found = Found::survey(wanted, &call, &mapped);
     // Nothing changes before all of it is known to be meant.
-    for found in found.iter().filter(is_recoverable).chain(&core) {
-        let others = found.silent(&lost);
-        if !others.is_empty() {
-            let why = match found.outcome {
-                Outcome::Recoverable => format!(
-                    "partition {}: the members {} do not answer either",
-                    found.partition,
-                    names(&others)
-                ),
-                _ => {
-                    format!("the nodes {} do not answer either, and may have newer replicas", names(&others))
-                }
-            };
-            return Err(Failure::failed(why)
-                .advise("start them, and give the command again; or name them with --lost, too. A barred node counts as lost"));
-        }
+    if found.iter().any(Found::is_recoverable) {
+        call.is_complete()?;
+    }
+    if let Some(split) =
+        found.iter().find(|found| found.also_led_by.is_some_and(|also| !found.left_behind.contains(&also)))
+    {
+        return Err(Failure::failed(format!(
+            "partition {} has two logs that serve clients",
+            split.partition
+        ))
+        .advise("`tidelog recover plan` names their leaders"));
+    }
+    if let Some(found) = found.iter().find(|found| !found.silent.is_subset(&lost)) {
+        let others = &found.silent - &lost;
+        let why = if others.is_subset(&found.absent()) {
+            format!("partition {}: the members {} do not answer either", found.partition, names(&others))
+        } else {
+            format!("the nodes {} do not answer either, and may have newer replicas", names(&others))
+        };
+        return Err(Failure::failed(why).advise(
+            "start them, and give the command again; or name them with --lost, too. A barred node counts as lost",
+        ));
     }
     let mut out = Printer::new();
     let (mut partitions, mut others) = (Vec::new(), Vec::new());
     for found in &found {
         match found.outcome {
             Outcome::Recoverable => partitions.push(found.partition),
-            Outcome::Works if left_behind(found.partition, &nodes, &lost).is_empty() => {}
+            Outcome::Works if left_behind(found.partition, nodes, &lost).is_empty() => {}
             Outcome::Works => partitions.push(found.partition),
             Outcome::Waits | Outcome::Damaged | Outcome::Gone => others.push(found.partition),
         }
@@ -466,79 +516,4 @@ fn wait(time: Duration, mut look: impl FnMut() -> Result<Option<String>, Failure
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use tidelog_types::filled;
-
-    fn node(node: u64, role: &str, last: (u64, u64), high_water: u64, damaged: u64) -> NodeStatus {
-        let (last_generation, last) = last;
-        let (role, voters) = (role.into(), vec![1, 2, 3, 4, 5]);
-        let replica = filled!(PartitionStatus { role, last_generation, last, high_water, damaged, voters });
-        filled!(NodeStatus { node, partitions: vec![replica] })
-    }
-
-    fn found_among(nodes: &[NodeStatus]) -> Found {
-        Found::look(0, nodes, &Mapped::new())
-    }
-
-    /// The plan said that a majority answered, and that nothing had to be done.
-    #[test]
-    fn a_barred_replica_is_no_voter_that_is_left() {
-        let mut nodes = [1, 2, 3].map(|id| node(id, "follower", (2, 90 + id), 90, 0));
-        assert_eq!(found_among(&nodes).outcome, Outcome::Waits);
-        nodes[2].partitions[0].barred = true;
-        let found = found_among(&nodes);
-        assert_eq!(
-            (found.outcome, found.node, found.missing),
-            (Outcome::Recoverable, Some(2), [3, 4, 5].into())
-        );
-    }
-
-    /// A learner that was asleep while the others went on stayed behind for ever, and with it the grants of the consistent core.
-    #[test]
-    fn silent_learners_are_asked_for() {
-        let mut left = node(5, "follower", (2, 90), 90, 0);
-        left.partitions[0].learners = vec![6, 7];
-        let found = found_among(&[left]);
-        assert_eq!(found.outcome, Outcome::Recoverable);
-        assert_eq!(found.silent(&Nodes::from([1, 2, 3, 4])), Nodes::from([6, 7]));
-        assert!(found.silent(&Nodes::from([1, 2, 3, 4, 6, 7])).is_empty());
-    }
-
-    /// The newest log is the one of the highest generation, not the longest one; a damaged one cannot go on.
-    #[test]
-    fn the_newest_whole_log_goes_on() {
-        let look = |nodes: &[NodeStatus]| {
-            let found = found_among(nodes);
-            (found.outcome, found.node, found.kept_to, found.committed_to)
-        };
-        let (long, newer) = (node(1, "follower", (2, 90), 70, 0), node(2, "candidate", (3, 80), 75, 0));
-        let damaged = node(3, "follower", (3, 95), 95, 1);
-        assert_eq!(look(&[long.clone(), newer.clone()]), (Outcome::Recoverable, Some(2), 80, 75));
-        assert_eq!(look(&[newer.clone(), damaged.clone()]), (Outcome::Recoverable, Some(2), 80, 95));
-        assert!(
-            found_among(&[newer.clone(), damaged.clone()]).text().contains("surely lost: entries 81 to 95")
-        );
-        assert_eq!(look(std::slice::from_ref(&damaged)).0, Outcome::Damaged);
-        assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, Outcome::Waits);
-        assert_eq!(look(&[long, node(2, "leader", (3, 80), 75, 0)]).0, Outcome::Works);
-        // One that goes on alone leads once its disk has that.
-        let mut alone = node(1, "leader", (70_000, 91), 90, 0);
-        alone.partitions[0].voters = vec![1];
-        alone.partitions[0].configuration = 91;
-        assert_eq!(look(std::slice::from_ref(&alone)).0, Outcome::Waits);
-        alone.partitions[0].high_water = 91;
-        assert_eq!(look(&[alone]).0, Outcome::Works);
-        assert_eq!(look(&[]).0, Outcome::Gone);
-        // Those that were given up as lost run again, and have a leader of their own.
-        let again = [node(1, "leader", (70_000, 91), 91, 0), node(2, "leader", (3, 91), 91, 0)];
-        let mut again = again.to_vec();
-        // They have held an election since.
-        (again[0].partitions[0].generation, again[1].partitions[0].generation) =
-            (1 + GENERATIONS_LEFT_OUT, 2);
-        let found = found_among(&again);
-        assert_eq!((found.node, found.also_led_by), (Some(1), Some(2)));
-        assert!(found.text().contains("two logs serve clients"), "{}", found.text());
-        assert_eq!(found_among(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
-    }
-}
+mod tests;

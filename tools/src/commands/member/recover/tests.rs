@@ -1,0 +1,92 @@
+use super::*;
+use tidelog_types::filled;
+
+fn node(node: u64, role: &str, last: (u64, u64), high_water: u64, damaged: u64) -> NodeStatus {
+    let (last_generation, last) = last;
+    let (role, voters) = (role.into(), vec![1, 2, 3, 4, 5]);
+    let replica = filled!(PartitionStatus { role, last_generation, last, high_water, damaged, voters });
+    filled!(NodeStatus { node, partitions: vec![replica] })
+}
+
+fn found_among(nodes: &[NodeStatus]) -> Found {
+    let call = RollCall { answered: nodes.to_vec(), ..RollCall::default() };
+    Found::survey(0..1, &call, &Mapped::new()).remove(0)
+}
+
+/// The plan said that a majority answered, and that nothing had to be done.
+#[test]
+fn a_barred_replica_is_no_voter_that_is_left() {
+    let mut nodes = [1, 2, 3].map(|id| node(id, "follower", (2, 90 + id), 90, 0));
+    assert_eq!(found_among(&nodes).outcome, Outcome::Waits);
+    nodes[2].partitions[0].barred = true;
+    let found = found_among(&nodes);
+    assert_eq!((found.outcome, found.node, found.missing), (Outcome::Recoverable, Some(2), [3, 4, 5].into()));
+}
+
+/// A learner that was asleep while the others went on stayed behind for ever, and with it the grants of the consistent core.
+#[test]
+fn silent_learners_are_asked_for() {
+    let mut left = node(5, "follower", (2, 90), 90, 0);
+    left.partitions[0].learners = vec![6, 7];
+    let found = found_among(&[left]);
+    assert_eq!(found.outcome, Outcome::Recoverable);
+    assert_eq!(found.silent, Nodes::from([1, 2, 3, 4, 6, 7]));
+    assert!(found.text().contains("the nodes 1,2,3,4,6,7 must answer"), "{}", found.text());
+}
+
+/// The target of a move had no replica yet. It was taken for silent, and could not be named as lost either.
+#[test]
+fn a_member_that_answers_without_a_replica_is_not_waited_for() {
+    let left = node(1, "follower", (2, 90), 90, 0);
+    let open = filled!(NodeStatus { node: 2, shards: 1, scrub: vec![Default::default()] });
+    let opening = filled!(NodeStatus { node: 3, shards: 2, scrub: vec![Default::default()] });
+    assert_eq!(found_among(&[left, open, opening]).silent, Nodes::from([3, 4, 5]));
+}
+
+/// An interrupted recovery was given again for another node. The first one came back, and the plan said that all was well.
+#[test]
+fn two_nodes_that_each_went_on_alone_are_named() {
+    let alone = |id| {
+        let mut alone = node(id, "leader", (GENERATIONS_LEFT_OUT + id, 91), 91, 0);
+        alone.partitions[0].generation = GENERATIONS_LEFT_OUT + id;
+        alone.partitions[0].voters = vec![id];
+        alone
+    };
+    let found = found_among(&[alone(1), alone(2)]);
+    assert_eq!((found.node, found.also_led_by), (Some(2), Some(1)));
+    assert!(found.text().contains("each of the two went on alone"), "{}", found.text());
+}
+
+/// The newest log is the one of the highest generation, not the longest one; a damaged one cannot go on.
+#[test]
+fn the_newest_whole_log_goes_on() {
+    let look = |nodes: &[NodeStatus]| {
+        let found = found_among(nodes);
+        (found.outcome, found.node, found.kept_to, found.committed_to)
+    };
+    let (long, newer) = (node(1, "follower", (2, 90), 70, 0), node(2, "candidate", (3, 80), 75, 0));
+    let damaged = node(3, "follower", (3, 95), 95, 1);
+    assert_eq!(look(&[long.clone(), newer.clone()]), (Outcome::Recoverable, Some(2), 80, 75));
+    assert_eq!(look(&[newer.clone(), damaged.clone()]), (Outcome::Recoverable, Some(2), 80, 95));
+    assert!(found_among(&[newer.clone(), damaged.clone()]).text().contains("surely lost: entries 81 to 95"));
+    assert_eq!(look(std::slice::from_ref(&damaged)).0, Outcome::Damaged);
+    assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, Outcome::Waits);
+    assert_eq!(look(&[long, node(2, "leader", (3, 80), 75, 0)]).0, Outcome::Works);
+    // One that goes on alone leads once its disk has that.
+    let mut alone = node(1, "leader", (70_000, 91), 90, 0);
+    alone.partitions[0].voters = vec![1];
+    alone.partitions[0].configuration = 91;
+    assert_eq!(look(std::slice::from_ref(&alone)).0, Outcome::Waits);
+    alone.partitions[0].high_water = 91;
+    assert_eq!(look(&[alone]).0, Outcome::Works);
+    assert_eq!(look(&[]).0, Outcome::Gone);
+    // Those that were given up as lost run again, and have a leader of their own.
+    let again = [node(1, "leader", (70_000, 91), 91, 0), node(2, "leader", (3, 91), 91, 0)];
+    let mut again = again.to_vec();
+    // They have held an election since.
+    (again[0].partitions[0].generation, again[1].partitions[0].generation) = (1 + GENERATIONS_LEFT_OUT, 2);
+    let found = found_among(&again);
+    assert_eq!((found.node, found.also_led_by), (Some(1), Some(2)));
+    assert!(found.text().contains("two logs serve clients"), "{}", found.text());
+    assert_eq!(found_among(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
+}
