@@ -256,7 +256,10 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
     let stays = match keeps {
         0 => String::new(),
         keeps => {
-            format!(". It keeps {}, because no other node could hold them", count(keeps as u64, "replica"))
+            format!(
+                ". It keeps {}, because no other node that answers could hold them",
+                count(keeps as u64, "replica")
+            )
         }
     };
     match args.output.output {

@@ -2,7 +2,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::{PROGRAM, Said, tidelog, tidelog_with};
+use crate::command::{PROGRAM, tidelog, tidelog_with};
 use crate::history::{Load, judge, judge_all, last_acked, read_local};
 use crate::node::free_address;
 use serde_json::{Value, json};
@@ -10,14 +10,9 @@ use std::time::Duration;
 use tidelog::{Index, Level, NodeId, PartitionId};
 use tidelog_net::{Client, ClientOptions, Target};
 
-fn command(cluster: &Cluster, args: &[&str]) -> Said {
-    tidelog(&[args, &["--cluster", &cluster.contact(), "--output", "json"]].concat())
-}
-
+/// The last line of a command that must succeed.
 fn done(cluster: &Cluster, args: &[&str]) -> Value {
-    let said = command(cluster, args);
-    assert_eq!(said.code, 0, "{said:?}");
-    said.json().pop().expect("a line")
+    cluster.done(args).pop().expect("a line")
 }
 
 /// A node that the cluster was not formed with becomes a voter under load, and a founder leaves for good.
@@ -28,8 +23,9 @@ fn a_fourth_node_joins_and_a_founder_leaves() {
     let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "20s"]);
     load.wait_acked(300);
 
+    cluster.command(&["member", "add", "4", "--dry-run"]).refused(1, &["node 4 is not known here"]);
     let fourth = cluster.prepare_newcomer();
-    command(&cluster, &["member", "add", "4"]).refused(1, &["node 4 is not known here", "--address"]);
+    cluster.command(&["member", "add", "4"]).refused(1, &["node 4 is not known here", "--address"]);
     cluster.begin_joining(fourth);
     cluster.node(fourth).wait_waiting(&["joins a running cluster", "tidelog member add 4 --address"]);
     let status = cluster.status(fourth).expect("it answers");
@@ -104,7 +100,8 @@ fn a_wiped_node_is_replaced_by_itself() {
     cluster.begin_joining(3);
     cluster.node(3).wait_waiting(&["joins a running cluster", "tidelog member replace 3"]);
     let address = cluster.address(3).to_string();
-    command(&cluster, &["member", "add", "3", "--address", &address, "--partition", "0"])
+    cluster
+        .command(&["member", "add", "3", "--address", &address, "--partition", "0"])
         .refused(1, &["node 3 is a member with another data directory", "tidelog member replace 3"]);
     let plan = done(&cluster, &["member", "replace", "3", "--dry-run"]);
     assert_eq!(
@@ -115,7 +112,7 @@ fn a_wiped_node_is_replaced_by_itself() {
 
     // It is interrupted after each step, and given again.
     wait_for("the replacement", || {
-        let said = command(&cluster, &["member", "replace", "3", "--timeout", "0s"]);
+        let said = cluster.command(&["member", "replace", "3", "--timeout", "0s"]);
         if said.code != 0 {
             said.refused(1, &["give the command again"]);
         }
@@ -185,8 +182,8 @@ fn a_node_that_is_emptied_again_at_once_is_replaced_again() {
 fn one_of_four_voters_is_replaced_and_votes_again() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 4, ..Shape::default() });
     cluster.start_all();
-    wait_for("the core", || (command(&cluster, &["partition", "balance", "off"]).code == 0).then_some(()));
-    let list = || command(&cluster, &["member", "list", "--partition", "0"]).json().pop();
+    wait_for("the core", || (cluster.command(&["partition", "balance", "off"]).code == 0).then_some(()));
+    let list = || cluster.command(&["member", "list", "--partition", "0"]).json().pop();
     let now = wait_for("a leader", list)["configuration"].to_string();
     done(&cluster, &["partition", "reconfigure", "0", "--expect", &now, "--voters", "1,2,3,4"]);
     cluster.take(3).kill();
@@ -207,7 +204,8 @@ fn the_new_address_of_a_founder_belongs_into_the_configuration() {
     let text = std::fs::read_to_string(config).expect("it is read");
     std::fs::write(config, text.replace(&old, &new)).expect("it is written");
     cluster.start_node(1);
-    command(&cluster, &["member", "add", "1", "--address", &new, "--timeout", "30s"])
+    cluster
+        .command(&["member", "add", "1", "--address", &new, "--timeout", "30s"])
         .refused(1, &["node 1 is a founder", "[cluster] nodes"]);
 }
 
@@ -306,7 +304,7 @@ fn what_cannot_join_says_why() {
     let follower = leader % 3 + 1;
     let add = |cluster: &Cluster, node: u64, address: &str| {
         let (node, partition) = (node.to_string(), ["--partition", "0", "--timeout", "5s"]);
-        command(cluster, &[&["member", "add", &node, "--address", address], &partition[..]].concat())
+        cluster.command(&[&["member", "add", &node, "--address", address], &partition[..]].concat())
     };
 
     // Nobody is there, or another node.
@@ -357,20 +355,21 @@ fn no_partition_is_passed_over_because_nobody_leads_it() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 4, partitions, ..Shape::default() });
     cluster.start_all();
     wait_for("a leader for each partition", || {
-        (command(&cluster, &["member", "list"]).code == 0).then_some(())
+        (cluster.command(&["member", "list"]).code == 0).then_some(())
     });
     cluster.take(3).kill();
     cluster.take(4).kill();
     std::fs::remove_dir_all(&cluster.place(4).data).expect("it is removed");
     wait_for("the partitions without a leader", || {
-        let said = command(&cluster, &["member", "list"]);
+        let said = cluster.command(&["member", "list"]);
         (said.code == 1).then(|| said.refused(1, &["no node that answers leads", "partition"]))
     });
 
     cluster.begin_joining(4);
     cluster.node(4).wait_waiting(&["joins a running cluster"]);
     let replace = ["member", "replace", "4", "--timeout"];
-    command(&cluster, &[&replace[..], &["1s"]].concat())
+    cluster
+        .command(&[&replace[..], &["1s"]].concat())
         .refused(1, &["no node that answers leads", "give the command again"]);
     cluster.begin(3);
     done(&cluster, &[&replace[..], &["40s"]].concat());
@@ -402,7 +401,7 @@ fn nodes_that_joined_find_each_other_without_the_founders() {
     }
     cluster.append_all("before\n", &[]);
     for founder in 1..=3u64 {
-        let left = command(&cluster, &["member", "remove", &founder.to_string(), "--timeout", "60s"]);
+        let left = cluster.command(&["member", "remove", &founder.to_string(), "--timeout", "60s"]);
         assert_eq!(left.code, 0, "{left:?}");
         cluster.take(founder).kill();
     }

@@ -95,6 +95,15 @@ fn stays(cluster: &Cluster<'_>, node: u64) -> Result<(), Failure> {
 pub(super) fn waits_at(args: &MemberArgs) -> Result<Option<SocketAddr>, Failure> {
     let cluster = Cluster::connect(&args.how.cluster)?;
     let nodes = nodes_of(&cluster.client, &cluster.args.cluster)?;
+    // The leaders would refuse it, but a dry run does not ask them.
+    let node = args.node;
+    if args.how.dry_run
+        && !cluster.client.nodes().contains_key(&NodeId(node))
+        && !nodes.iter().any(|it| it.node == node)
+    {
+        return Err(Failure::failed(format!("node {node} is not known here"))
+            .advise(format!("`tidelog member add {node} --address ADDRESS` says where it is")));
+    }
     let waits = nodes.iter().find(|node| node.node == args.node && node.cluster.is_empty());
     // One that has left may still run, and joins as a whole.
     let joins = args.partition.is_none() && nodes.iter().any(|node| node.core_partition.is_some());
