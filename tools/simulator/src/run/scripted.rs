@@ -10,6 +10,7 @@ use tidelog_types::{Generation, Index, PartitionId};
 
 mod beats;
 mod leases;
+mod results;
 mod rolled_back;
 
 const MILLI: u64 = 1_000_000;
@@ -164,6 +165,11 @@ impl Stage {
         Some(tidelog_types::Position::new(Index(last), Generation(log.generation_at(last).unwrap())))
     }
 
+    /// Whether a node's log ends with this entry, and is damaged. The byte that went bad may lie outside its entries.
+    fn has_lost(&self, id: u64, last: tidelog_types::Position) -> bool {
+        self.replica(id).last() == last && self.replica(id).damaged_entries() > 0
+    }
+
     /// Whether the batch of a node's entry may be struck by a script: it is proven, and
     /// holds nothing but entries.
     fn is_plain(&self, id: u64, index: u64) -> bool {
@@ -233,7 +239,7 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
         let alone = [one, other]
             .iter()
             .all(|id| Index(stage.run.checkers.disk((*id, 0)).unwrap().log(0).last()) < lost.index);
-        (alone && stage.replica(old).last() == lost).then_some((timeout, before, old, one, other, lost))
+        (alone && stage.has_lost(old, lost)).then_some((timeout, before, old, one, other, lost))
     });
 
     // It meets one of the others, which elects it and denies what it lost. That is not enough.
@@ -293,7 +299,7 @@ fn a_committed_tail_waits_for_whoever_has_it() {
         let has = lost.index <= Index(stage.run.checkers.disk((with, 0)).unwrap().log(0).last());
         stage.run.boot(old).unwrap();
         // The other one has what the leader lost, and a write that was under way left nothing behind.
-        (has && stage.replica(old).last() == lost).then_some((timeout, old, with, without, lost))
+        (has && stage.has_lost(old, lost)).then_some((timeout, old, with, without, lost))
     });
 
     // Elected, it asks; the one that it meets denies, again and again.
@@ -341,23 +347,6 @@ fn what_nobody_keeps_holds_up_no_other_range() {
         "{gone} is lost, and of {left:?} others have some"
     );
     assert!(stage.said.iter().any(|said| said.to == 1 && matches!(said.repair, Repair::Fetched { .. })));
-    stage.end();
-}
-
-/// The other two make the leader's entries durable and committed. Its own disk hangs, so it cannot apply
-/// them; then it is deposed.
-#[test]
-fn entries_that_their_leader_cannot_apply_are_acknowledged_without_a_result() {
-    let mut stage = Stage::with(15, |profile| profile.machines = true);
-    let leader = stage.leader();
-    let before = stage.run.checkers.history.outcomes;
-    assert!(before.results > 0);
-    stage.run.world.hang_disk(leader, std::time::Duration::from_secs(60));
-    assert!(stage.until(30_000, |stage| !stage.replica(leader).is_leader()), "it hands over");
-    stage.run_for(50);
-    let after = stage.run.checkers.history.outcomes;
-    assert!(after.without_result > before.without_result, "{before:?}, {after:?}");
-    stage.run.world.thaw_disk(leader);
     stage.end();
 }
 
