@@ -8,6 +8,11 @@ use std::time::Duration;
 use tidelog::{PartitionId, RequestError, Sequence, SessionKey, SessionRef};
 use tidelog_net::{Client, ClientError, ClientOptions};
 
+/// The core moves no partition from now on.
+fn stop_balancing(cluster: &Cluster) {
+    wait_for("the core", || (cluster.command(&["partition", "balance", "off"]).code == 0).then_some(()));
+}
+
 /// Gives partition 0 these voters.
 fn reconfigure(cluster: &Cluster, voters: [u64; 3]) {
     let list = || cluster.command(&["member", "list", "--partition", "0"]).json().pop();
@@ -28,7 +33,7 @@ fn give(cluster: &Cluster, voters: [u64; 3]) {
 fn with_a_record_on_three_of(nodes: u64) -> Cluster {
     let mut cluster = Cluster::prepare(&Shape { nodes, ..Shape::default() });
     cluster.start_all();
-    wait_for("the core", || (cluster.command(&["partition", "balance", "off"]).code == 0).then_some(()));
+    stop_balancing(&cluster);
     give(&cluster, [1, 2, 3]);
     let before = cluster.append_all("before\n", &[])[0];
     (1..=3).for_each(|node| cluster.wait_high_water(node, 0, before));
@@ -58,6 +63,8 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     let partitions = 7;
     let mut cluster = Cluster::prepare(&Shape { nodes: 5, partitions, ..Shape::default() });
     cluster.start_all();
+    // The test fills the lost places itself.
+    stop_balancing(&cluster);
     let mut ends = Vec::new();
     for partition in 0..partitions {
         let id = partition.to_string();
@@ -81,7 +88,11 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     let (code, plan) = wait_for("the leaders to be gone", || {
         let said = cluster.command(&["recover", "plan"]);
         let found = said.json();
-        let waits = found.iter().any(|line| line["outcome"] == "waits");
+        // A leader that is left alone takes a moment to notice.
+        let is_alone = |line: &Value| line["missing"] == json!([4, 5]) && line["voters"][3].is_null();
+        let waits = found
+            .iter()
+            .any(|line| line["outcome"] == "waits" || line["outcome"] == "works" && is_alone(line));
         (!waits && found.iter().any(|line| line["outcome"] == "recoverable")).then_some((said.code, found))
     });
     assert_eq!(code, 1, "{plan:?}");
@@ -131,7 +142,6 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     }
     for found in &recoverable {
         let said = cluster.command(&["member", "list", "--partition", &found["partition"].to_string()]);
-        // The core may have given a place to another node before the lost ones came back.
         let voters = said.json()[0]["voters"].as_array().map(Vec::len);
         assert_eq!(voters, Some(3), "{said:?}");
     }
