@@ -26,17 +26,19 @@ use tidelog_net::client::PartitionView;
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog recover plan --cluster 127.0.0.1:7101
-  tidelog recover apply --lost 2,3 --cluster 127.0.0.1:7101";
+  tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  tidelog recover apply --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const PLAN_EXAMPLES: &str = "Example:
-  tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102
+  tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-Start every node that can still run first. A partition needs this only if a majority of its voters is lost for good: nothing \
+Start every node that can still run first, and give the addresses of all nodes. \
+A partition needs this only if a majority of its voters is lost for good: nothing \
 changes until `tidelog recover apply`. Exit code 1 if a partition does not work.";
 const APPLY_EXAMPLES: &str = "Example:
-  tidelog recover apply --lost 2,3 --cluster 127.0.0.1:7101
+  tidelog recover apply --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-Give the addresses of all nodes: one that was away may not know the others. Every node must answer or be named with --lost, also one that seems to have no replica of the partition. \
+Give the addresses of all nodes: one that was away may not know the others. \
+Every node must answer or be named with --lost, also one that seems to have no replica of the partition. \
 The replica with the newest log goes on without the others. Records that only the lost nodes had are lost, also \
 acknowledged ones. Never start the lost nodes on their old data directories again: a majority of them would go on serving \
 clients by itself. New directories take their places (`tidelog member replace`, `tidelog member add`).";
