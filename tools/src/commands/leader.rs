@@ -8,6 +8,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
+use tidelog::{RequestError, TransferReason};
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, Completed, RequestQueue};
 use tidelog_types::{NodeId, PartitionId};
@@ -19,12 +20,15 @@ const TRANSFER_EXAMPLES: &str = "Examples:
   tidelog leader transfer --all --to 2 --cluster 127.0.0.1:7101 --output json
   tidelog leader transfer --partition 0 --cluster 127.0.0.1:7101
 
-Without --to, the leader chooses the voter that is best placed. Writers are told to try again for some milliseconds, at most for an
+Without --to, the leader chooses the voter that is best placed. A leader that cannot hand over yet is asked again until --timeout:
+it may just have been elected, or the target may be catching up. Writers are told to try again for some milliseconds, at most for an
 election time-out; then the old leader leads on. Repeat the command if it was interrupted: a transfer that is under way goes on.
 Exit code 1 if a leadership is not where it was asked to be; the message says why.";
 
 /// Most partitions whose leaderships move at once.
 const AT_ONCE: usize = 64;
+/// Time before leaders that have refused are asked again.
+const AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -91,7 +95,14 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let (mut begun, mut done) = (BTreeMap::new(), Vec::new());
     let mut out = Printer::new();
     let mut all = true;
+    // Thousands of partitions do not each wait for a target that is down.
+    let mut patient = true;
+    let (mut refused, mut again_at) = (Vec::new(), clock::now());
     loop {
+        if clock::now() >= again_at {
+            refused.drain(..).try_for_each(|partition| submit(&mut queue, partition, &args))?;
+            again_at = clock::now().after(AGAIN_AFTER);
+        }
         while begun.len() < AT_ONCE
             && let Some(partition) = partitions.pop()
         {
@@ -101,11 +112,22 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         if begun.is_empty() {
             break;
         }
-        queue.wait(None, &mut done);
+        if refused.len() == begun.len() {
+            std::thread::park_timeout(AGAIN_AFTER);
+        } else {
+            queue.wait((!refused.is_empty()).then_some(AGAIN_AFTER), &mut done);
+        }
         for Completed { tag: partition, outcome, .. } in done.drain(..) {
-            let Some(since) = begun.remove(&partition) else { continue };
-            let took = clock::now().since(since).as_millis();
-            let line = Line::new(partition, outcome, u64::try_from(took).unwrap_or(u64::MAX));
+            let Some(took) = begun.get(&partition).map(|since| clock::now().since(*since)) else { continue };
+            if may_pass(&outcome, &args) {
+                patient &= took < args.timeout;
+                if patient {
+                    refused.push(partition);
+                    continue;
+                }
+            }
+            begun.remove(&partition);
+            let line = Line::new(partition, outcome, u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
             all &= line.transferred == Some(true);
             match args.output.output {
                 Output::Json => out.object(&line)?,
@@ -115,6 +137,18 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
     }
     Ok(if all { Exit::Done } else { Exit::Failed })
+}
+
+/// Whether another try may succeed. One that was late has held writers up, and is not repeated.
+fn may_pass(outcome: &Result<Reply, ClientError>, args: &Args) -> bool {
+    let Err(ClientError::Refused(RequestError::NotTransferred { reason, .. })) = outcome else {
+        return false;
+    };
+    match reason {
+        TransferReason::Changing | TransferReason::Unsteady | TransferReason::Behind => true,
+        TransferReason::Overtaken => args.to.is_some(),
+        _ => false,
+    }
 }
 
 fn submit(queue: &mut RequestQueue, partition: u64, args: &Args) -> Result<(), Failure> {

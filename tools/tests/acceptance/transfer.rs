@@ -55,6 +55,26 @@ fn a_leadership_moves_on_request() {
     assert!(why.contains("node 9 is no voter of the partition"), "{why}");
 }
 
+/// A leader refused for the moment in which it had not heard from the target yet, and the command gave up.
+#[test]
+fn a_transfer_waits_for_its_target() {
+    let mut cluster = Cluster::start(&Shape::default());
+    let target = cluster.wait_leader(0) % 3 + 1;
+    cluster.take(target).kill();
+    let (to, contact) = (target.to_string(), cluster.contact());
+    let args =
+        ["leader", "transfer", "--partition", "0", "--to", &to, "--cluster", &contact, "--output", "json"];
+    let within = |time| tidelog(&[&args[..], &["--timeout", time]].concat());
+    let said = within("1s");
+    assert!(said.code == 1 && said.json()[0]["took_ms"].as_u64() >= Some(1000), "{said:?}");
+    let said = std::thread::scope(|scope| {
+        let asked = scope.spawn(|| within("40s"));
+        cluster.start_node(target);
+        asked.join().expect("no panic")
+    });
+    assert_eq!((said.code, &said.json()[0]["leader"]), (0, &target.into()), "{said:?}");
+}
+
 /// SIGTERM of a node that leads everything: each partition gets another leader in one step.
 #[test]
 fn a_node_that_stops_hands_over_first() {
@@ -101,7 +121,7 @@ fn a_drained_node_leads_nothing() {
         extra: "[replication]\nbalance_after = \"500ms\"\n",
         ..Shape::default()
     });
-    assert_eq!(transfer(&cluster, &["--all", "--to", "2"]).code, 0);
+    cluster.done(&["leader", "transfer", "--all", "--to", "2", "--timeout", "40s"]);
     let contact = cluster.contact();
     let node = |args: &[&str]| {
         let said = tidelog(&[&["node"], args, &["--cluster", &contact, "--output", "json"]].concat());
@@ -123,6 +143,6 @@ fn leaderships_spread_over_the_nodes() {
         extra: "[replication]\nbalance_after = \"500ms\"\n",
         ..Shape::default()
     });
-    assert_eq!(transfer(&cluster, &["--all", "--to", "1"]).code, 0);
+    cluster.done(&["leader", "transfer", "--all", "--to", "1", "--timeout", "40s"]);
     wait_for("leaderships to spread", || is_level(&leads(&cluster, 6)).then_some(()));
 }
