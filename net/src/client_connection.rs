@@ -148,6 +148,7 @@ impl ClientConnection {
                 | Request::Admit { .. }
                 | Request::Transfer { .. }
                 | Request::Forget { .. }
+                | Request::PrepareRecovery { .. }
                 | Request::Recover { .. }
                 | Request::Raise { .. }
                 | Request::Drain { .. } => 0,

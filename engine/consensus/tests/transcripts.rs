@@ -100,6 +100,16 @@ impl Script {
                 let (voters, learners) = (list(voters)?, list(learners)?);
                 self.changed = self.world.change(number(node)?, Some(Index(number(id)?)), &voters, &learners);
             }
+            ["prepare-recovery", node, generation, expected] => {
+                let answer = match self.world.prepare_recovery(number(node)?, number(generation)?) {
+                    Some(Ok(true)) => "done",
+                    Some(Ok(false)) => "busy",
+                    _ => "refused",
+                };
+                if answer != *expected {
+                    return Err(format!("the answer is: {answer}"));
+                }
+            }
             ["go-on-alone", node] => match self.world.go_on_alone(number(node)?) {
                 Some(Ok(_)) => {}
                 Some(Err(why)) => return Err(why.to_string()),
@@ -554,6 +564,7 @@ transcripts! {
     restarted_voter_is_silent
     rolled_back_between_leaderships
     rolled_back_follower
+    second_recovery
     session_below_the_base
     session_expires
     session_expiry_is_cut

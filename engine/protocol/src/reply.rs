@@ -57,6 +57,8 @@ pub enum Reply {
     },
     /// The node gives its replica up.
     Forgotten,
+    /// The generation that a recovery asked for is promised durably.
+    Prepared,
     /// The node uses this feature level. It uses the one that was asked for a moment later.
     Raised {
         /// The level.

@@ -6,7 +6,7 @@ use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
 use std::net::SocketAddr;
 use tidelog_types::{
-    AppendOptions, Expect, Fence, Index, NodeId, PartitionId, Position, SessionKey, SessionRef,
+    AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, SessionKey, SessionRef,
 };
 
 /// How fresh a read must be.
@@ -191,6 +191,14 @@ pub enum Request {
         /// The partition.
         partition: PartitionId,
     },
+    /// Have the node that is asked promise a generation, because a replica of a partition without a leader is about to go
+    /// on alone. The node is busy until the promise is durable.
+    PrepareRecovery {
+        /// The partition.
+        partition: PartitionId,
+        /// The generation.
+        generation: Generation,
+    },
     /// Have the node that is asked go on alone with a partition whose majority is lost for good, as an
     /// operator says. The answer names the entry that makes it the only member; the partition is back when
     /// that is committed.
@@ -260,6 +268,7 @@ macro_rules! partition_of {
             | Request::Admit { partition, .. }
             | Request::Transfer { partition, .. }
             | Request::Forget { partition }
+            | Request::PrepareRecovery { partition, .. }
             | Request::Recover { partition, .. }
             | Request::Query { partition, .. }
             | Request::Read { partition, .. } => Some(partition),

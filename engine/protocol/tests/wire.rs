@@ -269,6 +269,10 @@ fn request() -> impl Strategy<Value = Request> {
         prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)
             .prop_map(|waiting| Request::Raise { waiting }),
         any::<u64>().prop_map(|around| Request::Routes { around: PartitionId(around) }),
+        any::<[u64; 2]>().prop_map(|[p, generation]| Request::PrepareRecovery {
+            partition: PartitionId(p),
+            generation: Generation(generation),
+        }),
         any::<[u64; 3]>().prop_map(|[p, index, generation]| Request::Recover {
             partition: PartitionId(p),
             end: Position::new(Index(index), Generation(generation)),

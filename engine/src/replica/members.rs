@@ -7,7 +7,7 @@ use crate::request::{InvalidReason, Reply, RequestError};
 use std::collections::BTreeSet;
 use tidelog_consensus::{Change, ChangeRefused, Newcomer};
 use tidelog_metadata::Map;
-use tidelog_types::{Index, NodeId, Position};
+use tidelog_types::{Generation, Index, NodeId, Position};
 
 /// Why a node cannot be added with the directory that waits.
 pub(crate) fn has_another_directory(node: NodeId) -> String {
@@ -143,6 +143,26 @@ impl LocalReplica {
         );
         cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
     }
+
+    /// An operator says that the majority is lost for good, and that some replica is about to go on.
+    pub(super) fn prepare_recovery(&mut self, cx: &mut Context<'_>, origin: Origin, generation: Generation) {
+        let answer = match self.replica.prepare_recovery(cx.clock, generation, &mut cx.shared.effects) {
+            Ok(true) => {
+                tracing::info!(partition = %self.id, %generation, "the replica is prepared for a recovery");
+                Ok(Reply::Prepared)
+            }
+            Ok(false) => Err(RequestError::busy(cx.retry_after)),
+            Err(why) => {
+                let node = self.replica.member().node;
+                let why =
+                    format!("node {node} does not prepare the recovery of partition {}: {why}", self.id);
+                Err(RequestError::invalid(InvalidReason::NotPermitted, why))
+            }
+        };
+        cx.respond(origin, answer);
+        self.settle(cx, Source::None);
+    }
+
     /// An operator says that the majority is lost for good, and that this replica is to go on.
     pub(super) fn go_on_alone(&mut self, cx: &mut Context<'_>, origin: Origin, end: Position) {
         let node = self.replica.member().node;

@@ -136,6 +136,7 @@ impl LocalReplica {
             }
             Request::Transfer { to, .. } => self.ask_transfer(cx, origin, to),
             Request::Forget { .. } => self.forget(cx, origin),
+            Request::PrepareRecovery { generation, .. } => self.prepare_recovery(cx, origin, generation),
             Request::Recover { end, .. } => self.go_on_alone(cx, origin, end),
             Request::Status { .. }
             | Request::Snapshot { .. }

@@ -119,6 +119,7 @@ impl Shard {
                                     | Request::Admit { .. }
                                     | Request::Transfer { .. }
                                     | Request::Forget { .. }
+                                    | Request::PrepareRecovery { .. }
                                     | Request::Recover { .. }
                             ) =>
                     {

@@ -6,7 +6,9 @@ use core::time::Duration;
 use std::net::SocketAddr;
 use tidelog_protocol::frame::STATUS_PARTITIONS_MAX;
 use tidelog_protocol::{Level, Patience, Request, Until, index_bounds};
-use tidelog_types::{AppendOptions, Index, NodeId, PartitionId, Position, SessionKey, SessionRef};
+use tidelog_types::{
+    AppendOptions, Generation, Index, NodeId, PartitionId, Position, SessionKey, SessionRef,
+};
 
 /// Most bytes of records in the answer to [`ClientRequest::read`].
 const READ_BYTES_MAX: u32 = 1 << 20;
@@ -179,6 +181,12 @@ impl ClientRequest {
     /// `waiting`: members whose data directories are lost, and which wait to be replaced.
     pub fn raise(node: NodeId, waiting: Vec<NodeId>) -> ClientRequest {
         ClientRequest::new(Request::Raise { waiting }).at(Target::Node(node))
+    }
+
+    /// Has a node promise a generation before [`ClientRequest::recover`]. Every replica that is left is to promise the
+    /// same one: 65,536 above the highest that any of them has. A later recovery then cannot be taken for this one.
+    pub fn prepare_recovery(partition: PartitionId, node: NodeId, generation: Generation) -> ClientRequest {
+        ClientRequest::new(Request::PrepareRecovery { partition, generation }).at(Target::Node(node))
     }
 
     /// Has a node go on alone with a partition whose majority is lost for good. `end` is the end of that

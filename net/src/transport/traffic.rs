@@ -438,6 +438,7 @@ impl NetTransport {
                 | FrameKind::Admit
                 | FrameKind::Transfer
                 | FrameKind::Forget
+                | FrameKind::PrepareRecovery
                 | FrameKind::Recover
                 | FrameKind::Raise
                 | FrameKind::Routes

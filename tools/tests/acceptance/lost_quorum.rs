@@ -275,6 +275,8 @@ fn a_newcomer_that_the_other_survivor_does_not_know_is_not_passed_over() {
     cluster.done(&apply);
     assert_eq!(payloads(&cluster, 0), ["before", "after"]);
     assert_eq!(cluster.done(&["member", "list", "--partition", "0"])[0]["voters"], json!([1, 4]));
+    // Had node 4 been lost at once, a recovery by node 1 would have had a later era.
+    cluster.node(1).wait_logged(&["the replica is prepared for a recovery partition=0"]);
 }
 
 /// A new session got the id of a lost one. Two clients were told the same index for their records.

@@ -44,7 +44,7 @@ impl Step {
 /// How far a generation may rise in one election time-out by what peers say. An election raises it by one, so
 /// that a replica which was away for a million elections meets the others in one step. And no message can use
 /// the generations up: at this pace they last for longer than 2^42 election time-outs.
-const GENERATION_STEP_MAX: u64 = 1 << 20;
+pub(super) const GENERATION_STEP_MAX: u64 = 1 << 20;
 
 impl Replica {
     /// Whether so high a generation is more than elections can have made since the last step.

@@ -11,8 +11,12 @@
 //!   so it neither votes for the others nor confirms their entries.
 //! - Its generation is [`GENERATIONS_LEFT_OUT`] higher, so no position of its log is one of theirs.
 //! - It tells them that they are no members ([`Replica::turn_away`]).
+//!
+//! The replica that goes on may be lost, too, before the others have heard from it. So all replicas that are left promise
+//! a higher generation first ([`Replica::prepare_recovery`]). A second recovery then begins above the first.
 
 use super::election::Votes;
+use super::generation_step::GENERATION_STEP_MAX;
 use super::{Replica, State};
 use crate::codec::NUMBER_MAX;
 use crate::effects::{Effects, Outgoing};
@@ -42,9 +46,36 @@ pub enum NoRecovery {
 }
 
 impl Replica {
+    fn may_recover(&self, clock: Clock, generation: Generation) -> Result<(), NoRecovery> {
+        match self.leader.filter(|_| self.is_leader() || self.is_led(clock)) {
+            Some(leader) => Err(NoRecovery::Led(leader)),
+            None if self.removed || self.barred || generation.0 > NUMBER_MAX => Err(NoRecovery::Barred),
+            None => Ok(()),
+        }
+    }
+
+    /// Promises `generation`, because some replica is about to go on alone. Returns whether the promise is durable;
+    /// the caller asks again until it is. One call raises the generation by a bounded step.
+    ///
+    /// # Errors
+    /// Says why not. Then nothing has changed.
+    pub fn prepare_recovery(
+        &mut self,
+        clock: Clock,
+        generation: Generation,
+        effects: &mut Effects,
+    ) -> Result<bool, NoRecovery> {
+        self.may_recover(clock, generation)?;
+        if generation > self.generation {
+            let most = Generation(self.generation.0.saturating_add(GENERATION_STEP_MAX));
+            self.promise(clock, generation.min(most), None, effects);
+        }
+        Ok(self.generation >= generation && self.tickets.is_durable(self.promised))
+    }
+
     /// Goes on alone, because an operator knows that the majority is lost. `end` is the end of the log that
     /// the operator has chosen this replica for. The entry returned makes it the only member; the
-    /// partition is back when that is committed.
+    /// partition is back when that is committed. A repeated call returns the same entry.
     ///
     /// # Errors
     /// Says why not. Then nothing has changed.
@@ -54,13 +85,8 @@ impl Replica {
         end: Position,
         effects: &mut Effects,
     ) -> Result<Position, NoRecovery> {
-        if let Some(leader) = self.leader.filter(|_| self.is_leader() || self.is_led(clock)) {
-            return Err(NoRecovery::Led(leader));
-        }
         let generation = Generation(self.generation.0.saturating_add(GENERATIONS_LEFT_OUT));
-        if self.removed || self.barred || generation.0 > NUMBER_MAX {
-            return Err(NoRecovery::Barred);
-        }
+        self.may_recover(clock, generation)?;
         if !self.damage.is_empty() || self.sessions.has_unknown() || self.configurations.is_uncertain() {
             return Err(NoRecovery::Damaged);
         }
@@ -68,10 +94,12 @@ impl Replica {
         if last != end || self.beginning.is_some() {
             return Err(NoRecovery::Moved(last));
         }
-        self.promise(clock, generation, Some(self.config.node), effects);
-        self.state = State::GoesOnAlone(self.promised);
-        self.await_leader(clock);
-        Ok(Position::new(last.index.next(), generation))
+        if !matches!(self.state, State::GoesOnAlone(_)) {
+            self.promise(clock, generation, Some(self.config.node), effects);
+            self.state = State::GoesOnAlone(self.promised);
+            self.await_leader(clock);
+        }
+        Ok(Position::new(last.index.next(), self.generation))
     }
 
     /// The promise is durable: this replica is the only member from now on, and leads.
@@ -97,13 +125,18 @@ impl Replica {
 
     /// The id in this log of the session that a client names. If that session was lost with a majority, it is one that
     /// no log has: the entry at its index may have opened the session of another client since.
+    ///
+    /// If the generation of that entry is forgotten, the oldest one that is remembered stands for it. A session from before
+    /// a recovery may then expire although it was not lost.
     pub fn session_in_log(&self, given: SessionId) -> SessionId {
         if self.generation.0 < GENERATIONS_LEFT_OUT {
             return given;
         }
         let index = Index(given.in_log().0);
-        let here = self.log.remembered_generation(index).map(|at| SessionId::of(Position::new(index, at)));
-        if here.is_some_and(|here| given < here) { SessionId(u64::MAX) } else { given.in_log() }
+        let here = SessionId::of(Position::new(index, self.log.generation_at_most(index)));
+        let is_same =
+            if self.log.remembered_generation(index).is_some() { given == here } else { given >= here };
+        if is_same { given.in_log() } else { SessionId(u64::MAX) }
     }
 
     /// A message came from `from` to an earlier replica of this node. If that sender left the partition while

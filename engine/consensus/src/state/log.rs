@@ -91,6 +91,11 @@ impl Log {
         run.map(|run| run.generation)
     }
 
+    /// The generation of the entry at `index`. Where that is forgotten, the lowest one that is known not to be below it.
+    pub(crate) fn generation_at_most(&self, index: Index) -> Generation {
+        self.run_at_or_before(index).or(self.runs.first()).map_or(Generation::ZERO, |run| run.generation)
+    }
+
     fn run_at_or_before(&self, index: Index) -> Option<&Run> {
         let after = self.runs.partition_point(|run| run.first <= index);
         after.checked_sub(1).and_then(|at| self.runs.get(at))
@@ -220,6 +225,7 @@ mod tests {
         assert_eq!(log.runs.len(), RUNS_BELOW_MAX + 1);
         assert_eq!(log.remembered_generation(Index(2)), None);
         assert_eq!(log.remembered_generation(Index(3)), Some(Generation(3)));
+        assert_eq!([2, 3, 4].map(|at| log.generation_at_most(Index(at)).0), [3, 3, 4]);
     }
 
     #[test]

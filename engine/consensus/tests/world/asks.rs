@@ -37,6 +37,12 @@ impl World {
         self.input(id, &[], |replica, clock, effects| replica.go_on_alone(clock, end, effects))
     }
 
+    /// An operator says that some replica is about to go on alone.
+    pub fn prepare_recovery(&mut self, id: u64, generation: u64) -> Option<Result<bool, NoRecovery>> {
+        let generation = tidelog_types::Generation(generation);
+        self.input(id, &[], |replica, clock, effects| replica.prepare_recovery(clock, generation, effects))
+    }
+
     /// An operator confirms that the partition does not have node `id`'s replica any more.
     pub fn forget(&mut self, id: u64) -> Option<bool> {
         self.input(id, &[], |replica, clock, effects| replica.forget(clock, effects))

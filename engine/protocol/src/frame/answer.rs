@@ -51,6 +51,7 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
         Ok(Reply::Transferred { leader, generation }) => (6, leader.0, generation.0, &[]),
         Ok(Reply::Drained { leads }) => (7, *leads, 0, &[]),
         Ok(Reply::Forgotten) => (8, 0, 0, &[]),
+        Ok(Reply::Prepared) => (12, 0, 0, &[]),
         Ok(Reply::Raised { level }) => (9, u64::from(*level), 0, &[]),
         Ok(Reply::Answer { answer }) => {
             assert!(
@@ -145,6 +146,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         6 => Ok(Reply::Transferred { leader: NodeId(a), generation: Generation(b) }),
         7 => Ok(Reply::Drained { leads: a }),
         8 => Ok(Reply::Forgotten),
+        12 => Ok(Reply::Prepared),
         9 => Ok(Reply::Raised { level: u32::try_from(a).map_err(|_| WireError::Field("feature level"))? }),
         10 => Ok(Reply::Answer { answer: Bytes::copy_from_slice(extra) }),
         11 => Ok(Reply::Routes(routes::decode(a, PartitionId(b), extra)?.into())),

@@ -75,6 +75,8 @@ pub enum FrameKind {
     Query = 45,
     /// Ask for the nodes and the leaders.
     Routes = 46,
+    /// Promise a generation before a replica goes on alone.
+    PrepareRecovery = 47,
     /// Read records, and wait for them.
     PatientRead = 52,
     /// Small answers.
@@ -114,6 +116,7 @@ impl FrameKind {
             44 => K::AppendIf,
             45 => K::Query,
             46 => K::Routes,
+            47 => K::PrepareRecovery,
             52 => K::PatientRead,
             48 => K::Answers,
             49 => K::Records,
@@ -138,6 +141,7 @@ impl FrameKind {
             | K::Drain
             | K::Forget
             | K::Routes
+            | K::PrepareRecovery
             | K::Recover => (0, 0),
             K::PatientRead => (0, PATIENCE_BYTES as u32),
             K::AppendRequest => (0, PAYLOAD_BYTES_MAX as u32),

@@ -49,6 +49,9 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         Request::Snapshot { partition } => (FrameKind::Snapshot, [number, partition.0, 0, 0, 0]),
         Request::Routes { around } => (FrameKind::Routes, [number, around.0, 0, 0, 0]),
         Request::Forget { partition } => (FrameKind::Forget, [number, partition.0, 0, 0, 0]),
+        Request::PrepareRecovery { partition, generation } => {
+            (FrameKind::PrepareRecovery, [number, partition.0, generation.0, 0, 0])
+        }
         Request::Recover { partition, end } => {
             (FrameKind::Recover, [number, partition.0, end.index.0, end.generation.0, 0])
         }
@@ -318,6 +321,9 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
             }
             Request::Query { partition, level, patience, query }
         }
+        FrameKind::PrepareRecovery if [b, c] == [0; 2] => {
+            Request::PrepareRecovery { partition, generation: Generation(a) }
+        }
         FrameKind::Recover if c == 0 => {
             Request::Recover { partition, end: Position::new(Index(a), Generation(b)) }
         }
@@ -340,6 +346,7 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
         | FrameKind::Snapshot
         | FrameKind::Forget
         | FrameKind::Routes
+        | FrameKind::PrepareRecovery
         | FrameKind::Recover
         | FrameKind::Query
         | FrameKind::Raise

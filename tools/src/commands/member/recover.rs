@@ -408,7 +408,7 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         out.flush()?;
     }
     if !args.how.dry_run {
-        go_on(&cluster, args, &lost, &mapped, &partitions)?;
+        go_on(&cluster, args, &lost, nodes, &mapped, &partitions)?;
     }
     match super::without(others.into_iter(), &[]) {
         none if none.is_empty() => Ok(Exit::Done),
@@ -422,39 +422,47 @@ fn go_on(
     cluster: &Cluster<'_>,
     args: &ApplyArgs,
     lost: &Nodes,
+    before: &[NodeStatus],
     mapped: &Mapped,
     partitions: &[u64],
 ) -> Result<(), Failure> {
     let nodes = || nodes_of(&cluster.client, &cluster.args.cluster);
-    let before = nodes()?;
-    let replicas_of = |partition: u64| -> Nodes {
-        if Found::look(partition, &before, mapped).outcome != Outcome::Recoverable {
-            return Nodes::new();
-        }
-        let has = |node: &&NodeStatus| node.partitions.iter().any(|p| p.partition == partition);
-        before.iter().filter(has).map(|node| node.node).filter(|node| !lost.contains(node)).collect()
+    // The choice stands: if a chosen node falls silent, another one must not go on beside it.
+    let chosen: BTreeMap<u64, Found> = partitions
+        .iter()
+        .map(|partition| (*partition, Found::look(*partition, before, mapped)))
+        .filter(|(_, found)| found.is_recoverable())
+        .collect();
+    let replicas = |partition: u64| {
+        let left = before.iter().filter(|node| !lost.contains(&node.node));
+        let chosen = chosen.contains_key(&partition);
+        left.filter(move |_| chosen).filter_map(move |node| {
+            Some((node.node, node.partitions.iter().find(|p| p.partition == partition)?))
+        })
     };
+    let replicas_of = |partition: u64| -> Nodes { replicas(partition).map(|(node, _)| node).collect() };
+    let mut unprepared = Vec::new();
+    for partition in chosen.keys() {
+        let able = || replicas(*partition).filter(|(_, p)| !p.barred);
+        let generation =
+            Generation(able().map(|(_, p)| p.generation).max().unwrap_or(0) + GENERATIONS_LEFT_OUT);
+        unprepared.extend(able().map(|(node, _)| {
+            (node, ClientRequest::prepare_recovery(PartitionId(*partition), NodeId(node), generation))
+        }));
+    }
+    wait(args.how.timeout, || Ok(ask(cluster, &mut unprepared)))?;
     wait(args.how.timeout, || {
         let nodes = nodes()?;
-        let mut asked = Vec::new();
-        for found in partitions.iter().map(|partition| Found::look(*partition, &nodes, mapped)) {
-            match (found.outcome, found.node) {
-                (Outcome::Works, _) => {}
-                (Outcome::Recoverable, Some(node)) => {
-                    let end = Position::new(Index(found.kept_to), Generation(found.kept_to_generation));
-                    let request = ClientRequest::recover(PartitionId(found.partition), NodeId(node), end);
-                    asked.push((found.partition, Some(cluster.client.request(request.within(REQUEST)))));
-                }
-                _ => asked.push((found.partition, None)),
-            }
-        }
-        let left = asked.len();
-        let mut why = None;
-        for (partition, answer) in asked {
-            if let Some(Err(error)) = answer.map(|answer| answer.wait()) {
-                why = Some(format!("partition {partition}: {error}"));
-            }
-        }
+        let waiting: Vec<(u64, &Found)> = chosen
+            .values()
+            .filter(|found| Found::look(found.partition, &nodes, mapped).outcome != Outcome::Works)
+            .filter_map(|found| Some((found.node?, found)))
+            .collect();
+        let request = |(node, found): &(u64, &Found)| {
+            let end = Position::new(Index(found.kept_to), Generation(found.kept_to_generation));
+            (*node, ClientRequest::recover(PartitionId(found.partition), NodeId(*node), end))
+        };
+        let (left, why) = (waiting.len(), ask(cluster, &mut waiting.iter().map(request).collect()));
         Ok((left > 0)
             .then(|| why.unwrap_or_else(|| format!("{left} partitions have yet to make it durable"))))
     })?;
@@ -482,6 +490,18 @@ fn go_on(
         reach(cluster, &args.how, &[*partition], Others::GoOn, wanted)?;
     }
     Ok(())
+}
+
+/// Sends requests to their nodes, and keeps those that failed. Returns why one of them did.
+fn ask(cluster: &Cluster<'_>, requests: &mut Vec<(u64, ClientRequest)>) -> Option<String> {
+    let send = |(_, request): &(u64, ClientRequest)| cluster.client.request(request.clone().within(REQUEST));
+    let mut answers = requests.iter().map(send).collect::<Vec<_>>().into_iter();
+    let mut why = None;
+    requests.retain(|(node, _)| {
+        let error = answers.next().and_then(|answer| answer.wait().err());
+        error.map(|error| why = Some(format!("node {node}: {error}"))).is_some()
+    });
+    why
 }
 
 /// Nodes with replicas of a partition as it was before it went on without them. The two are
