@@ -378,7 +378,14 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
-    let views = cluster.views(args.partition)?;
+    let wanted = args.partition.map_or_else(|| cluster.partitions(), |one| Ok(one..one + 1))?;
+    // A leadership may be on its way to another node.
+    let until = clock::now().after(ELECTION);
+    let mut views = cluster.views(args.partition)?;
+    while !without(wanted.clone(), &views).is_empty() && clock::now() < until {
+        std::thread::park_timeout(LOOK);
+        views = cluster.views(args.partition)?;
+    }
     let mut out = Printer::new();
     for view in &views {
         match args.output.output {
@@ -387,7 +394,6 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    let wanted = args.partition.map_or_else(|| cluster.partitions(), |one| Ok(one..one + 1))?;
     let missing = without(wanted, &views);
     if !missing.is_empty() {
         return Err(Failure::failed(format!("no node that answers leads {missing}")));
@@ -411,7 +417,7 @@ fn each(args: &MemberArgs, wanted: impl Fn(&View, u64) -> Members) -> Result<Exi
 pub(crate) const LOOK: Duration = Duration::from_millis(100);
 /// Time that a leader has to answer before all nodes are asked.
 const LEADER: Duration = Duration::from_millis(500);
-/// Time for which a command waits for a leader of the core.
+/// Time for which a command waits for a leader that it only asks.
 const ELECTION: Duration = Duration::from_secs(3);
 /// Time that a single request may take; then the leader is looked for again.
 const REQUEST: Duration = Duration::from_secs(5);
@@ -421,8 +427,8 @@ const REQUEST: Duration = Duration::from_secs(5);
 enum Others {
     /// The change is relative to what there is.
     GoOn,
-    /// The wanted members rest on those that there were.
-    Stop,
+    /// The wanted members rest on those of this configuration.
+    Stop { expect: u64 },
 }
 
 /// Fails if there is no such partition. Without an answer that says so there may be one.
@@ -456,14 +462,25 @@ fn reach(
                 None => {}
                 Some(view) => {
                     let now = Members { voters: view.voters.clone(), learners: view.learners.clone() };
-                    if own.is_empty() {
-                        own.push(now);
-                    } else if others == Others::Stop && !own.contains(&now) {
-                        let why = format!("somebody else has changed the members meanwhile: {}", view.text());
-                        return Err(Failure::failed(why).advise(format!(
+                    let why = match others {
+                        Others::Stop { expect } if own.is_empty() => {
+                            let is_other =
+                                view.configuration != expect && view.step(&wanted(view)) != Step::Done;
+                            is_other.then(|| format!("the configuration is not {expect}."))
+                        }
+                        Others::Stop { .. } if !own.contains(&now) => {
+                            Some("somebody else has changed the members meanwhile:".to_owned())
+                        }
+                        _ => None,
+                    };
+                    if let Some(why) = why {
+                        return Err(Failure::failed(format!("{why} {}", view.text())).advise(format!(
                             "if that is what is to be changed: --expect {}",
                             view.configuration
                         )));
+                    }
+                    if own.is_empty() {
+                        own.push(now);
                     }
                 }
             }

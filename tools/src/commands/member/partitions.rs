@@ -1,7 +1,7 @@
 //! `tidelog partition`: where partitions are, where they move, and all members of one at once.
 
 use super::forecast::{self, DryRunArgs};
-use super::{Cluster, ClusterArgs, HowArgs, LOOK, Members, Nodes, Others, REQUEST, Step, names, reach};
+use super::{Cluster, ClusterArgs, HowArgs, LOOK, Members, Nodes, Others, REQUEST, names, reach};
 use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::logging;
@@ -532,15 +532,7 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
         learners: args.learners.iter().copied().collect(),
     };
     let cluster = Cluster::connect(&args.how.cluster)?;
-    let views = cluster.views(Some(args.partition))?;
-    if let Some(view) = views.first()
-        && view.configuration != args.expect
-        && view.step(&wanted) != Step::Done
-    {
-        return Err(Failure::failed(format!("the configuration is not {}. {}", args.expect, view.text()))
-            .advise(format!("if that is what is to be changed: --expect {}", view.configuration)));
-    }
-    reach(&cluster, &args.how, &[args.partition], Others::Stop, |_| wanted.clone())
+    reach(&cluster, &args.how, &[args.partition], Others::Stop { expect: args.expect }, |_| wanted.clone())
 }
 
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
