@@ -224,6 +224,7 @@ impl Driver {
         let mut before = meter.read();
         let mut batches_before = None;
         let mut pause_until = began;
+        let mut lives = false;
         loop {
             let mut now = clock::now();
             phase = match phase {
@@ -254,7 +255,13 @@ impl Driver {
                 }
                 if now >= until {
                     self.give_up_unsent(arrivals.as_mut(), start, end, now, measured);
-                    return self.give_up_unanswered(start, end, now, measured);
+                    let in_flight = self.in_flight();
+                    self.give_up_unanswered(start, end, now, measured);
+                    // A target that acknowledges only after the span is slow, not stuck.
+                    if lives || measured.acked > 0 {
+                        return Ok(());
+                    }
+                    return Err(BenchError::Stuck { in_flight, seconds: self.drain_max.as_secs() });
                 }
             } else if now >= pause_until {
                 self.feed(target, arrivals.as_mut(), now, now.after_nanos(1));
@@ -265,6 +272,7 @@ impl Driver {
             let mut busy = false;
             let mut answers = core::mem::take(&mut self.done);
             for done in answers.drain(..) {
+                lives |= done.outcome == Outcome::Acked;
                 busy |= self.finish(phase, done, now, measured);
             }
             self.done = answers;
@@ -384,14 +392,7 @@ impl Driver {
         }
     }
 
-    fn give_up_unanswered(
-        &mut self,
-        start: Moment,
-        end: Moment,
-        now: Moment,
-        measured: &mut Measured,
-    ) -> Result<(), BenchError> {
-        let in_flight = self.in_flight();
+    fn give_up_unanswered(&mut self, start: Moment, end: Moment, now: Moment, measured: &mut Measured) {
         for (writer, slot) in (0u32..).zip(&mut self.slots) {
             if core::mem::take(&mut slot.in_flight) {
                 self.free.push(writer);
@@ -402,10 +403,6 @@ impl Driver {
                 }
             }
         }
-        if measured.acked == 0 {
-            return Err(BenchError::Stuck { in_flight, seconds: self.drain_max.as_secs() });
-        }
-        Ok(())
     }
 }
 

@@ -84,7 +84,7 @@ fn a_bench_that_does_not_reach_its_rate_says_so_and_fails() {
     let bench = |pace: &[&str]| {
         let dir = dir.path().to_str().expect("UTF-8");
         let short = ["--seconds", "0.3", "--warmup", "0.1", "--rounds", "1", "--no-device"];
-        let small = ["--segment-size", "16MiB", "--output", "json"];
+        let small = ["--payload", "16B", "--segment-size", "16MiB", "--output", "json"];
         tidelog(&[&["bench", "append", "--dir", dir], &short[..], &small, pace].concat())
     };
     let said = bench(&["--rate", "10000000"]);
