@@ -83,7 +83,7 @@ impl ClientCore {
             }
             (Some(address), None) => {
                 let others = self.tried(Some(address), now);
-                format!("{address} received the request and did not answer within {within} ms; {others}")
+                format!("it had {within} ms; {address} received the request and has not answered; {others}")
             }
             (None, Some(address)) => {
                 let last = self.last_of(address, now);
