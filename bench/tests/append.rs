@@ -15,6 +15,17 @@ fn options(subject: Subject, dir: &tempfile::TempDir) -> AppendOptions {
     }
 }
 
+/// Only records that are acknowledged in the measured time count. One sync of a busy host can outlast it.
+fn measure(options: &mut AppendOptions) -> Report {
+    loop {
+        let report = append(options).unwrap();
+        if report.records > 0 || report.errors > 0 || options.seconds > 10.0 {
+            return report;
+        }
+        options.seconds *= 2.0;
+    }
+}
+
 /// What holds of every report.
 fn check(report: &Report, dir: &tempfile::TempDir) {
     assert!(report.records > 0 && report.errors == 0, "{report}");
@@ -32,7 +43,7 @@ fn check(report: &Report, dir: &tempfile::TempDir) {
 #[test]
 fn an_engine_through_its_handle() {
     let dir = tempfile::tempdir().unwrap();
-    let report = append(&options(Subject::Engine, &dir)).unwrap();
+    let report = measure(&mut options(Subject::Engine, &dir));
     check(&report, &dir);
     assert_eq!((report.name.as_str(), report.shape.writers), ("tidelog", Some(8)));
 }
@@ -45,7 +56,7 @@ fn an_engine_on_the_load_s_own_thread_in_several_rounds_beside_the_device() {
     options.partitions = 5;
     options.device_cell = Some(Duration::from_millis(1));
     options.profiles = vec!["laptop".into()];
-    let report = append(&options).unwrap();
+    let report = measure(&mut options);
     check(&report, &dir);
     assert_eq!(report.device.as_ref().unwrap().rounds, 2);
     assert!(report.records_per_batch.unwrap() >= 1.0 && report.profile == "laptop");
@@ -58,21 +69,21 @@ fn an_open_loop_acknowledges_what_it_offered() {
     options.pace = Pace::Open { per_second: 500.0, spacing: Spacing::Uniform, in_flight_max: 1000 };
     let log = dir.path().join("latency.hlog");
     options.latency_log = Some(log.clone());
-    let report = append(&options).unwrap();
+    let report = measure(&mut options);
     assert!(
         std::fs::read_to_string(&log).unwrap().contains("Tag")
             || std::fs::metadata(&log).unwrap().len() > 100
     );
     std::fs::remove_file(log).unwrap();
     check(&report, &dir);
-    // 0.2 s at 500/s, each counted whether it was fast or slow.
-    assert!((99..=101).contains(&report.latencies.count()), "{report}");
+    // Each is counted, whether it was fast or slow.
+    assert!((report.latencies.count() as f64 - 500.0 * options.seconds).abs() <= 1.0, "{report}");
 }
 
 #[test]
 fn a_baseline() {
     let dir = tempfile::tempdir().unwrap();
-    let report = append(&options(Subject::Baseline { which: Baseline::Blocking, depth: 1 }, &dir)).unwrap();
+    let report = measure(&mut options(Subject::Baseline { which: Baseline::Blocking, depth: 1 }, &dir));
     check(&report, &dir);
     assert!(report.batches.unwrap() > 0 && report.name == "blocking");
 }
@@ -84,7 +95,7 @@ fn a_node_over_the_network_one_connection_a_writer_and_pipelined() {
     let addresses = vec![node.ready().address.unwrap()];
     for (connections, used) in [(None, 8), (Some(2), 2)] {
         let subject = Subject::Cluster { addresses: addresses.clone(), connections, servers: Vec::new() };
-        let report = append(&options(subject, &dir)).unwrap();
+        let report = measure(&mut options(subject, &dir));
         check(&report, &dir);
         assert_eq!((report.shape.connections, report.name.as_str()), (Some(used), "tidelog1"));
     }

@@ -27,6 +27,8 @@ struct Kept {
     payloads: Vec<Vec<u8>>,
     last: Index,
     each: Duration,
+    /// Once this is set, entries take no time.
+    hurry: Arc<AtomicBool>,
     /// What is to go wrong.
     panics: Option<&'static str>,
     /// A restoration waits here until this is set.
@@ -40,7 +42,7 @@ impl StateMachine for Kept {
     fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
         assert!(entry.index > self.last, "an entry is applied once");
         assert!(self.panics != Some("apply"), "no more of this");
-        if !self.each.is_zero() {
+        if !self.each.is_zero() && !self.hurry.load(Ordering::SeqCst) {
             std::thread::park_timeout(self.each);
         }
         self.last = entry.index;
@@ -312,7 +314,8 @@ fn a_long_restoration_and_a_long_way_to_catch_up_hold_up_nobody() {
     let (engine, log) = open(&dir);
     with_a_snapshot(&log);
     let gate = Arc::<AtomicBool>::default();
-    let slow = Kept { gate: Some(Arc::clone(&gate)), each: Duration::from_millis(2), ..Kept::default() };
+    let slow = Kept { gate: Some(Arc::clone(&gate)), each: Duration::from_millis(50), ..Kept::default() };
+    let hurry = Arc::clone(&slow.hurry);
     let attaching = log.attach(slow);
     let results = append_all(&log, 100..600);
     assert!(results.iter().all(Option::is_none), "it is not restored before the gate opens");
@@ -320,9 +323,10 @@ fn a_long_restoration_and_a_long_way_to_catch_up_hold_up_nobody() {
     assert!(matches!(second.reason(), MachineRefusal::Late(_)), "{second}");
     gate.store(true, Ordering::SeqCst);
     attaching.wait_timeout(PATIENCE).unwrap();
-    // A second of entries lies before this one.
+    // 25 seconds of entries lie before this one.
     assert_eq!(log.append("during the catching up").wait().unwrap().result, None);
     assert!(log.marks().applied < log.marks().high_water);
+    hurry.store(true, Ordering::SeqCst);
     while log.append("until it has caught up").wait().unwrap().result.is_none() {}
     let kept = log.detach().wait().unwrap().downcast::<Kept>().unwrap();
     let own = kept.payloads.iter().filter(|kept| kept.starts_with(b"record")).cloned().collect::<Vec<_>>();

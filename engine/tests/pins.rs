@@ -198,14 +198,15 @@ fn the_first_readable_entry_can_be_read_while_older_ones_are_kept() {
     };
     assert!(node.log.marks().low_water <= Index(1), "nothing is removed: {:?}", node.log.marks());
     // The mark may rise between the two looks; nothing is appended any more, so it comes to rest.
-    let (mut first, mut read) = (first, node.read_from(first));
-    while let Err(RequestError::Truncated { first: later }) = read {
-        assert!(later > first, "what is called readable is read");
-        (first, read) = (later, node.read_from(later));
-    }
-    let last = node.log.marks().high_water;
-    assert!(read.unwrap() > 0 && first <= last);
-    assert_eq!(node.read_from(first.prev()).unwrap_err(), RequestError::Truncated { first });
+    let mut first = first;
+    let read = loop {
+        match (node.read_from(first), node.read_from(first.prev())) {
+            (Ok(read), Err(RequestError::Truncated { first: told })) if told == first => break read,
+            (_, Err(RequestError::Truncated { first: later })) if later > first => first = later,
+            other => panic!("what is called readable is read, and nothing before it: {other:?}"),
+        }
+    };
+    assert!(read > 0 && first <= node.log.marks().high_water);
     let begun = node.log.read(.., Level::Local).wait().unwrap();
     assert!(
         begun.records.first().is_some_and(|record| record.index >= first),

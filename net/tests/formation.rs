@@ -1,5 +1,7 @@
 //! The formation of a cluster over loopback, and the nodes that take part in it.
 
+mod loopback;
+
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -42,10 +44,7 @@ fn hear(conn: &mut TcpStream) -> PeerHello {
 /// the founder refused for ever.
 #[test]
 fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
-    // Free ports, let go of just before the nodes listen there.
-    let listeners: Vec<_> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    let addresses: Vec<_> = listeners.iter().map(|l| l.local_addr().unwrap()).collect();
-    drop(listeners);
+    let addresses = [(); 3].map(|()| loopback::free_address());
     let dirs: Vec<_> = (0..3).map(|_| TempDir::new().unwrap()).collect();
     let first = open(1, &dirs[0], &addresses);
 

@@ -1,6 +1,8 @@
 //! Reads at every level on every replica, over real connections.
 
+mod loopback;
 mod nodes;
+mod waiting;
 
 use nodes::{Nodes, P};
 use std::collections::BTreeSet;
@@ -11,6 +13,7 @@ use tidelog_client::{
     Token, Until,
 };
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
+use waiting::wait_for;
 
 #[test]
 fn every_replica_reflects_what_was_acknowledged_before() {
@@ -87,8 +90,11 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
     let at = client.append(P, "last").wait().unwrap();
     let ahead = Position::new(Index(at.index.0 + 1000), at.generation);
     let token = client.token(P, ahead).unwrap();
-    let request = ClientRequest::read(P, .., Level::Session(token)).at(Target::Node(NodeId(2)));
-    let late = client.request(request.within(Duration::from_millis(300))).wait().unwrap_err();
+    read(Level::Session(client.token(P, at.position).unwrap()), 2).wait().unwrap();
+    let mut request = ClientRequest::read(P, .., Level::Session(token)).at(Target::Node(NodeId(2)));
+    let Request::Read { patience, .. } = &mut request.request else { panic!("a read") };
+    patience.time = Duration::from_millis(300);
+    let late = client.request(request).wait().unwrap_err();
     assert!(
         matches!(late, ClientError::Refused(RequestError::Ahead { asked, high_water }) if asked == ahead.index && high_water >= at.index),
         "{late:?}"
@@ -203,7 +209,12 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
     let next = ClientRequest::new(next).at(Target::Node(NodeId(leader))).within(Duration::from_secs(20));
     let waits = client.request(next);
     let others: Vec<NodeId> = (1..=3).filter(|id| *id != leader).map(NodeId).collect();
-    client.change_members(P, Index(0), others, Vec::new()).wait().unwrap();
+    wait_for("both followers to be close", || {
+        match client.change_members(P, Index(0), others.clone(), Vec::new()).wait() {
+            Err(ClientError::Refused(RequestError::MembersUnchanged { again: true, .. })) => None,
+            changed => Some(changed.unwrap()),
+        }
+    });
     // The outcome of an append that meets the end of the leadership is unknown.
     while client.append(P, "last").wait().is_err() {}
     let read = reader.join().unwrap();
@@ -226,9 +237,13 @@ fn a_thousand_tails_wait_for_one_record() {
     // Each asks for its next record, and waits.
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
     let mut tails: Vec<_> = (0..1000).map(|_| partition.tail(From::Index(at.index.next()))).collect();
-    for tail in &mut tails {
-        while tail.poll_next(&mut cx).is_ready() {}
-    }
+    wait_for("all of them to wait", || {
+        for tail in &mut tails {
+            while tail.poll_next(&mut cx).is_ready() {}
+        }
+        let bounds = nodes.engine(1).status().wait().ok()?.bounds;
+        bounds.into_iter().find(|bound| bound.name == "parked_reads" && bound.used == 1000)
+    });
     let next = partition.append("after").wait().unwrap();
     let mut places = BTreeSet::new();
     for tail in tails {

@@ -223,7 +223,10 @@ fn nobody_there_is_unavailable_and_a_killed_server_makes_unknown_or_unavailable(
     let address = server.address;
     let options = ClientOptions::new(vec![address]).timeout(Duration::from_millis(500));
     let client = Client::connect(options).unwrap();
-    client.append(P, Bytes::from_static(b"x")).wait().unwrap();
+    client
+        .request(tidelog_client::ClientRequest::append(P, "x").within(Duration::from_secs(60)))
+        .wait()
+        .unwrap();
     server.stop();
     let error = client.append(P, Bytes::from_static(b"x")).wait().unwrap_err();
     assert!(matches!(error, ClientError::Unavailable { .. } | ClientError::Unknown { .. }), "{error}");

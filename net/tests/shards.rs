@@ -1,22 +1,31 @@
 //! Nodes with different numbers of shards, in one cluster and over real connections.
 
+mod loopback;
+mod waiting;
+
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 use tidelog::config::{Config, Founder};
-use tidelog::{Engine, PartitionId};
+use tidelog::{Engine, NodeStatus, PartitionId};
 use tidelog_client::{Client, ClientOptions, ClientRequest, Level, Reply, Target};
 use tidelog_protocol::{Patience, Request, Until};
 use tidelog_types::{Index, NodeId};
+use waiting::{LONG, wait_for};
 
 const PARTITIONS: u64 = 12;
-const LONG: Duration = Duration::from_secs(60);
 
 /// Addresses that are free now, one for each shard.
 fn addresses(shards: u32) -> Vec<SocketAddr> {
-    let listeners: Vec<_> = (0..shards).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    listeners.iter().map(|listener| listener.local_addr().unwrap()).collect()
+    (0..shards).map(|_| loopback::free_address()).collect()
+}
+
+/// A node answers without the shards that are late.
+fn of_all_shards(ask: impl Fn() -> NodeStatus) -> NodeStatus {
+    wait_for("the status of all shards", || {
+        Some(ask()).filter(|status| status.scrub.len() == status.shards as usize)
+    })
 }
 
 fn config(dir: &Path, founders: &[Founder], id: u64) -> Config {
@@ -25,6 +34,8 @@ fn config(dir: &Path, founders: &[Founder], id: u64) -> Config {
     let own = founders.iter().find(|founder| founder.id == NodeId(id)).unwrap();
     config.node.id = NodeId(id);
     config.node.shards = u32::try_from(own.addresses.len()).unwrap();
+    // A slow sync of a busy host does not change leaders.
+    config.replication.stall_timeout = Duration::from_secs(10);
     config.cluster.name = "shards".into();
     config.cluster.nodes = founders.to_vec();
     (config.cluster.partitions, config.cluster.replication) = (PARTITIONS, founders.len());
@@ -56,7 +67,7 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
         }
     }
     let seeds = founders.iter().map(|founder| founder.addresses[0]).collect();
-    let client = Client::connect(ClientOptions::new(seeds).cluster("shards")).unwrap();
+    let client = Client::connect(ClientOptions::new(seeds).cluster("shards").timeout(LONG)).unwrap();
     let mut kept = BTreeMap::new();
     (0..5).for_each(|round| append(&client, round, &mut kept));
     assert_eq!(kept.values().map(Vec::len).sum::<usize>() as u64, 5 * PARTITIONS, "nothing was in the way");
@@ -84,7 +95,7 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
         assert_eq!(missing.count(), 0, "partition {partition} on node {id}");
     }
     for (id, node) in &nodes {
-        let status = node.status().wait().unwrap();
+        let status = of_all_shards(|| node.status().wait().unwrap());
         assert_eq!(status.core_partition, Some(PARTITIONS));
         assert_eq!(status.partitions.len() as u64, PARTITIONS + 1, "node {id}");
         assert!(status.partitions.iter().take(12).all(|partition| partition.high_water >= 5));
@@ -93,19 +104,13 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
     // What concerns a whole node is asked of all of its shards.
     // The nodes have yet to connect to one that was just started: until then it is refused.
     let raise = || client.request(ClientRequest::raise(NodeId(3), Vec::new())).wait();
-    let mut raised = raise();
-    for _ in 0..100_000 {
-        if raised.is_ok() {
-            break;
-        }
-        raised = raise();
-    }
-    assert!(matches!(raised, Ok(Reply::Raised { .. })), "{raised:?}");
+    let raised = wait_for("the feature level", || raise().ok());
+    assert!(matches!(raised, Reply::Raised { .. }), "{raised:?}");
     let leads = |drained| match client.request(ClientRequest::drain(NodeId(3), drained)).wait().unwrap() {
         Reply::Drained { leads } => leads,
         other => panic!("{other:?}"),
     };
-    assert!((0..100_000).any(|_| leads(true) == 0), "a drained node leads nothing");
+    wait_for("a drained node to lead nothing", || (leads(true) == 0).then_some(()));
     drop(client);
     nodes.into_values().for_each(|node| node.close().unwrap());
 }
@@ -123,7 +128,7 @@ fn any_shard_answers_clients_for_its_node() {
                 client.read(partition, at.position.index.., Level::Linearizable, Target::Address(address));
             assert_eq!(read.wait().unwrap().records[0].payload, "here");
         }
-        let status = client.status(Target::Address(address)).wait().unwrap();
+        let status = of_all_shards(|| client.status(Target::Address(address)).wait().unwrap());
         assert_eq!((status.shards, status.partitions.len() as u64), (3, PARTITIONS), "{address}");
         assert!(status.partitions.iter().all(|partition| Index(partition.high_water) > Index(0)));
     }
@@ -173,7 +178,6 @@ fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
         config.cluster.partitions = MANY;
         // On a busy host, short time-outs would change leaders while redirects are counted.
         config.replication.election_timeout = Duration::from_secs(2);
-        config.replication.stall_timeout = Duration::from_secs(10);
         tidelog_net::open(config).unwrap()
     });
     let partitions = || (0..MANY).map(PartitionId);
@@ -190,6 +194,7 @@ fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
         });
         assert!(is_led_elsewhere);
     }
+    wait_for("a partition map", || nodes[0].status().wait().ok()?.map_version.filter(|version| *version > 0));
     let client = connect();
     for partition in partitions() {
         client.append(partition, "record").wait().unwrap();

@@ -1,20 +1,22 @@
 //! Three nodes with state machines, on real disks and sockets: one is away until the others have removed what
 //! it lacks. It fetches a snapshot.
 
+mod loopback;
+mod waiting;
+
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use tidelog::{Engine, Index, PartitionStatus};
 use tidelog_client::{Client, ClientOptions};
 use tidelog_types::PartitionId;
+use waiting::{LONG, wait_for};
 
 const P: PartitionId = PartitionId(0);
-/// Longest that anything here may take.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A checksum over all payloads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -61,14 +63,11 @@ struct Node {
     machine: Shared,
 }
 
-fn start(dir: &Path, id: u64) -> Node {
-    let [_, high, middle, low] = std::process::id().to_be_bytes();
-    let founder = |id: u64| {
-        format!("{{ id = {id}, address = \"127.{}.{middle}.{low}:{}\" }}", 128 + high % 64, 7300 + id)
-    };
+fn start(dir: &Path, addresses: &[SocketAddr; 3], id: u64) -> Node {
+    let founder = |id: usize| format!("{{ id = {id}, address = \"{}\" }}", addresses[id - 1]);
     let text = format!(
         "profile = [\"laptop\", \"tiny\"]\n[node]\nid = {id}\ndata_dir = {:?}\n[cluster]\nname = \"snapshots\"\n\
-         partitions = 1\nnodes = [{}]\n[snapshot]\nevery = \"1MiB\"\n[retention]\nfollower_bytes = \"64KiB\"\n\
+         partitions = 1\nnodes = [{}]\n[replication]\nstall_timeout = \"10s\"\n[snapshot]\nevery = \"1MiB\"\n[retention]\nfollower_bytes = \"64KiB\"\n\
          follower_age = \"1s\"\n",
         dir.join(format!("n{id}")),
         [1, 2, 3].map(founder).join(", ")
@@ -90,23 +89,13 @@ impl Node {
     }
 }
 
-fn wait_for<T>(what: &str, mut seen: impl FnMut() -> Option<T>) -> T {
-    let step = Duration::from_millis(50);
-    for _ in 0..PATIENCE.as_millis() / step.as_millis() {
-        if let Some(seen) = seen() {
-            return seen;
-        }
-        std::thread::park_timeout(step);
-    }
-    panic!("after {PATIENCE:?} still waiting for {what}");
-}
-
 #[test]
 fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let mut nodes: BTreeMap<u64, Node> = (1..=3).map(|id| (id, start(dir.path(), id))).collect();
-    let addresses = nodes.values().map(|node| node.engine.ready().address.unwrap()).collect();
-    let client = Client::connect(ClientOptions::new(addresses).cluster("snapshots")).unwrap();
+    let addresses = [(); 3].map(|()| loopback::free_address());
+    let mut nodes: BTreeMap<u64, Node> = (1..=3).map(|id| (id, start(dir.path(), &addresses, id))).collect();
+    let client =
+        Client::connect(ClientOptions::new(addresses.to_vec()).cluster("snapshots").timeout(LONG)).unwrap();
     let append = || client.append(P, vec![3; 16 << 10]).wait();
     wait_for("a leader", || append().ok());
     let leads = |id: &u64| nodes[id].status().is_some_and(|status| status.role == "leader");
@@ -120,7 +109,7 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
         let removed = |node: &Node| node.status().is_some_and(|status| status.low_water > last + 1);
         nodes.values().all(removed).then_some(())
     });
-    nodes.insert(behind, start(dir.path(), behind));
+    nodes.insert(behind, start(dir.path(), &addresses, behind));
     let sums = |nodes: &BTreeMap<u64, Node>| nodes.values().map(Node::sum).collect::<Vec<_>>();
     let mut looks = 0;
     wait_for("the state machines to be the same", || {
@@ -140,7 +129,7 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
 
     // What it got is as good as what it had: it starts again from it, and leads with one other node.
     nodes.remove(&behind).unwrap().engine.close().unwrap();
-    nodes.insert(behind, start(dir.path(), behind));
+    nodes.insert(behind, start(dir.path(), &addresses, behind));
     nodes.remove(&leader).unwrap().engine.close().unwrap();
     wait_for("an append", || append().ok());
     wait_for("both to have it", || {

@@ -29,7 +29,7 @@ fn never_meets_itself(kind: BackEnd) {
     let mut io = open_back_end(kind, &IoOptions::small()).expect("it opens");
     let (first, last) = range();
     let mut met = 0;
-    for _ in 0..4 * u32::from(last - first) {
+    for _ in 0..16 * u32::from(last - first) {
         let io: &mut dyn Io = io.as_mut();
         let error = Foreground::new(io).run(Op::Connect { address }).expect_err("nobody listens");
         assert_eq!(error.kind, IoErrorKind::Refused, "{error}");

@@ -1,7 +1,9 @@
 //! Some nodes with one partition, in this process and over loopback.
 
+use crate::loopback::free_address;
+use crate::waiting::LONG;
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::config::{Config, Founder};
 use tidelog::{Engine, Partition};
@@ -9,7 +11,6 @@ use tidelog_client::{Client, ClientOptions};
 use tidelog_types::{NodeId, PartitionId};
 
 pub(crate) const P: PartitionId = PartitionId(0);
-const LONG: Duration = Duration::from_secs(60);
 
 pub(crate) struct Nodes {
     dir: tempfile::TempDir,
@@ -19,9 +20,7 @@ pub(crate) struct Nodes {
 
 /// So many nodes at addresses that are free now.
 fn founders(count: u64) -> Vec<Founder> {
-    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap());
-    (1..).zip(addresses).map(|(id, at)| Founder::new(NodeId(id), vec![at])).collect()
+    (1..=count).map(|id| Founder::new(NodeId(id), vec![free_address()])).collect()
 }
 
 impl Nodes {
@@ -39,6 +38,8 @@ impl Nodes {
     fn open(&mut self, id: u64) {
         let mut config = Config::single(self.dir.path().join(format!("n{id}")));
         config.apply_profile("tiny").unwrap();
+        // A slow sync of a busy host does not change the leader.
+        config.replication.stall_timeout = Duration::from_secs(10);
         config.node.id = NodeId(id);
         config.cluster.name = "reads".into();
         config.cluster.nodes = self.founders.clone();
@@ -71,6 +72,10 @@ impl Nodes {
         self.nodes[&id].partition_by_id(P).unwrap()
     }
 
+    pub(crate) fn engine(&self, id: u64) -> &Engine {
+        &self.nodes[&id]
+    }
+
     /// The node that leads, as one of them knows it.
     pub(crate) fn leader(&self) -> u64 {
         let (id, _) = self.nodes.first_key_value().unwrap();
@@ -79,7 +84,7 @@ impl Nodes {
 
     pub(crate) fn client(&self) -> Client {
         let seeds: Vec<SocketAddr> = self.founders.iter().map(|founder| founder.addresses[0]).collect();
-        Client::connect(ClientOptions::new(seeds).cluster("reads")).unwrap()
+        Client::connect(ClientOptions::new(seeds).cluster("reads").timeout(LONG)).unwrap()
     }
 
     pub(crate) fn close(self) {

@@ -1,0 +1,12 @@
+//! Addresses for nodes that must know each other before they listen.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+/// An address that no other node and no outgoing connection uses: each test process has a loopback address of its own.
+/// A port that the kernel chose and that was given back may be chosen again.
+pub(crate) fn free_address() -> SocketAddr {
+    static NEXT: AtomicU16 = AtomicU16::new(7301);
+    let [_, high, middle, low] = std::process::id().to_be_bytes();
+    SocketAddr::from(([127, 128 + high % 64, middle, low], NEXT.fetch_add(1, Ordering::Relaxed)))
+}
