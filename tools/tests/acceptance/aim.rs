@@ -3,6 +3,7 @@
 //! It reads the log by `wal dump` and, for what a dump does not show (headers, footers), by the formats under
 //! `docs/formats`. It knows nothing of what is still live: what was written is there to be hit.
 
+use crate::clock::wait_for;
 use crate::command::tidelog;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -48,6 +49,10 @@ pub(crate) type Targets = BTreeMap<Kind, Vec<Target>>;
 
 /// What there is to aim at in a data directory.
 pub(crate) fn targets(data: &Path) -> Targets {
+    wait_for("a look during which the node gives no segment back", || look(data))
+}
+
+fn look(data: &Path) -> Option<Targets> {
     let said =
         tidelog(&["wal", "dump", "--output", "json", "--payload", "none", data.to_str().expect("UTF-8")]);
     let mut targets = Targets::new();
@@ -84,7 +89,7 @@ pub(crate) fn targets(data: &Path) -> Targets {
                     add(Kind::Opening, file(), at..at + 120, at);
                 }
                 if line["footer"] == true {
-                    let (own, echo) = footer(&file(), at);
+                    let (own, echo) = footer(&file(), at)?;
                     add(Kind::FooterOwn, file(), own, at);
                     if !echo.is_empty() {
                         add(Kind::FooterEcho, file(), echo, at);
@@ -99,7 +104,7 @@ pub(crate) fn targets(data: &Path) -> Targets {
                 // A header without its zero at the end; an extension is hit as part of the payload would be,
                 // never here.
                 let header = at..at + 60;
-                let behind = at + 64 + if extended(&file(), at) { 64 } else { 0 };
+                let behind = at + 64 + if extended(&file(), at)? { 64 } else { 0 };
                 let payload = behind..behind + number("payload_bytes");
                 match line["kind"].as_str().expect("a kind") {
                     "data" => {
@@ -125,33 +130,46 @@ pub(crate) fn targets(data: &Path) -> Targets {
         of_kind.retain(|target| !target.bytes.is_empty());
         !of_kind.is_empty()
     });
-    targets
+    Some(targets)
 }
 
-fn little(file: &Path, at: u64) -> u64 {
+fn little(file: &Path, at: u64) -> Option<u64> {
     let mut bytes = [0; 4];
-    let handle = std::fs::File::open(file).expect("the segment");
-    handle.read_exact_at(&mut bytes, at).expect("a read");
-    u64::from(u32::from_le_bytes(bytes))
+    open(file)?.read_exact_at(&mut bytes, at).expect("a read");
+    Some(u64::from(u32::from_le_bytes(bytes)))
+}
+
+/// None if the node has given the file back.
+fn open(file: &Path) -> Option<std::fs::File> {
+    match std::fs::OpenOptions::new().read(true).write(true).open(file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+        opened => Some(opened.expect("the file")),
+    }
 }
 
 /// A batch's footer: its head with what it says of its own batch, and what it says of the one before.
-fn footer(file: &Path, batch: u64) -> (Range<u64>, Range<u64>) {
-    let at = batch + little(file, batch + 84);
-    let own_end = at + 64 + 40 * little(file, at + 40);
-    (at..own_end, own_end..own_end + 40 * little(file, at + 44))
+fn footer(file: &Path, batch: u64) -> Option<(Range<u64>, Range<u64>)> {
+    let at = batch + little(file, batch + 84)?;
+    let own_end = at + 64 + 40 * little(file, at + 40)?;
+    Some((at..own_end, own_end..own_end + 40 * little(file, at + 44)?))
 }
 
-fn extended(file: &Path, record: u64) -> bool {
+fn extended(file: &Path, record: u64) -> Option<bool> {
     // Flags are the upper half of the four bytes from offset 12 on.
-    (little(file, record + 12) >> 16) & 1 != 0
+    Some((little(file, record + 12)? >> 16) & 1 != 0)
 }
 
 /// Turns one bit over.
 pub(crate) fn flip(file: &Path, at: u64, bit: u32) {
-    let handle = std::fs::OpenOptions::new().read(true).write(true).open(file).expect("the file");
+    try_flip(file, at, bit).expect("the file");
+}
+
+/// The same in a file that its node may have given back.
+pub(crate) fn try_flip(file: &Path, at: u64, bit: u32) -> Option<()> {
+    let handle = open(file)?;
     let mut byte = [0];
     handle.read_exact_at(&mut byte, at).expect("a read");
     byte[0] ^= 1 << bit;
     handle.write_all_at(&byte, at).expect("a write");
+    Some(())
 }

@@ -124,7 +124,7 @@ fn a_node_is_added_to_a_log_that_was_shortened() {
     }
     load.wait_acked(200);
     let told = load.finish();
-    cluster.wait_high_water(new, 0, last_acked(&told));
+    [voters[0], new].into_iter().for_each(|node| cluster.wait_high_water(node, 0, last_acked(&told)));
     let view = member(&list).json().remove(0);
     assert_eq!(view["voters"], json!([1, 2, 3, 4]), "{view}");
     same_end(&cluster, [voters[0], new]);

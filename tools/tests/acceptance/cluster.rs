@@ -27,6 +27,10 @@ impl Default for Shape<'_> {
     }
 }
 
+/// For tests that count elections, or must not see one: a host that stands still for a second changes no leader.
+pub(crate) const STEADY: &str =
+    "[replication]\nelection_timeout = \"2s\"\nchannel_timeout = \"2s\"\nstall_timeout = \"5s\"\n";
+
 /// Small files: a node of a test writes little.
 const SMALL: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n";
 
@@ -130,6 +134,12 @@ impl Cluster {
         let mut cluster = Cluster::prepare(shape);
         cluster.start_all();
         cluster.wait_leader(0);
+        for node in cluster.nodes() {
+            wait_for("a leader of every partition", || {
+                let is_led = |p: &Value| p["leader"].is_u64() && p["high_water"].as_u64() > Some(0);
+                cluster.status(node)?["partitions"].as_array()?.iter().all(is_led).then_some(())
+            });
+        }
         cluster
     }
 
@@ -270,6 +280,25 @@ impl Cluster {
             let leads = views.iter().filter(|v| v["role"] == "leader").count() == 1;
             (leads && views.iter().all(|v| agree(v) && v["high_water"].as_u64() > Some(0))).then_some(leader)
         })
+    }
+
+    /// Waits until the leader knows that a node has an entry durably. A follower's high-water mark does not say that.
+    pub(crate) fn wait_confirmed(&self, node: u64, partition: u64, index: u64) {
+        self.wait_high_water(node, partition, index);
+        wait_for(&format!("node {node} to confirm index {index}"), || {
+            let leader = self.partition(node, partition)?["leader"].as_u64()?;
+            let told = self.partition(leader, partition)?;
+            let has =
+                |follower: &Value| follower["node"] == node && follower["confirmed"].as_u64() >= Some(index);
+            let own = leader == node && told["durable"].as_u64() >= Some(index);
+            (own || told["followers"].as_array()?.iter().any(has)).then_some(())
+        });
+    }
+
+    /// Gives the leadership of a partition to a node.
+    pub(crate) fn make_leader(&self, node: u64, partition: u64) {
+        let (node, partition) = (node.to_string(), partition.to_string());
+        self.done(&["leader", "transfer", "--partition", &partition, "--to", &node, "--timeout", "40s"]);
     }
 
     /// Waits until a node's own high-water mark of a partition is at least this.

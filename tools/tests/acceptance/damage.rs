@@ -10,14 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Within a batch, a byte of the first record's payload: behind the batch's header and the record's.
-const HIT: u64 = 128 + 64 + 5;
+/// Within a record, a byte of its payload.
+const HIT: u64 = 64 + 5;
 
 /// A batch in a file.
 pub(crate) struct Batch {
     pub(crate) file: PathBuf,
     pub(crate) offset: u64,
     bytes: u64,
+    /// Where the record lies that the batch was found by.
+    record: u64,
 }
 
 fn dump(dir: &Path) -> Vec<Value> {
@@ -36,9 +38,9 @@ pub(crate) fn batch_of(dir: &Path, index: u64) -> Batch {
         let number = |field: &str| line[field].as_u64().expect("a number");
         if line["event"] == "batch" {
             let file = PathBuf::from(line["file"].as_str().expect("a path"));
-            batch = Some(Batch { file, offset: number("offset"), bytes: number("bytes") });
+            batch = Some(Batch { file, offset: number("offset"), bytes: number("bytes"), record: 0 });
         } else if line["kind"] == "data" && line["index"] == index {
-            return batch.expect("a record lies in a batch");
+            return Batch { record: number("offset"), ..batch.expect("a record lies in a batch") };
         }
     }
     panic!("index {index} is not in {}", dir.display());
@@ -86,7 +88,7 @@ fn a_flipped_bit_in_the_middle_of_the_log() {
 
     let data = cluster.place(2).data.clone();
     let batch = batch_of(&data, hit);
-    overwrite(&batch.file, batch.offset + HIT, |bytes| bytes[0] ^= 0x10, 1);
+    overwrite(&batch.file, batch.record + HIT, |bytes| bytes[0] ^= 0x10, 1);
     let file = batch.file.to_str().expect("UTF-8");
     let place = [file, &batch.offset.to_string(), "partition 0", &format!("index {hit}"), "damaged"];
     let verdict = tidelog(&["wal", "verify", cluster.place(2).data_name()]);
@@ -134,7 +136,7 @@ fn damage_that_nobody_reads() {
     let hits: Vec<u64> = indexes.iter().copied().skip(2).step_by(3).take(8).collect();
     for index in &hits {
         let batch = batch_of(&data, *index);
-        overwrite(&batch.file, batch.offset + HIT, |bytes| bytes[0] ^= 0x10, 1);
+        overwrite(&batch.file, batch.record + HIT, |bytes| bytes[0] ^= 0x10, 1);
     }
     let scrub = |field: &str| {
         let status = cluster.status(2)?;
@@ -164,7 +166,7 @@ fn a_flipped_bit_in_the_only_copy() {
     cluster.append_all("after\n", &[]);
     cluster.stop();
     let batch = batch_of(&cluster.place(1).data, hit);
-    overwrite(&batch.file, batch.offset + HIT, |bytes| bytes[0] ^= 0x10, 1);
+    overwrite(&batch.file, batch.record + HIT, |bytes| bytes[0] ^= 0x10, 1);
     let file = batch.file.to_str().expect("UTF-8");
     cluster.start_node(1);
     let place = [file, &batch.offset.to_string(), "partition 0", &format!("index {hit}")];
@@ -182,7 +184,7 @@ fn a_flipped_bit_in_the_only_copy() {
     assert_eq!(before.json()[0]["payload"], "YmVmb3Jl", "the text `before`");
     // Put back, it is sound again.
     cluster.stop();
-    overwrite(&batch.file, batch.offset + HIT, |bytes| bytes[0] ^= 0x10, 1);
+    overwrite(&batch.file, batch.record + HIT, |bytes| bytes[0] ^= 0x10, 1);
     cluster.start_node(1);
     cluster.append_all("more\n", &[]);
     assert_eq!(payloads(&cluster, 1), ["before", "the one that is hit", "after", "more"]);
@@ -205,7 +207,7 @@ fn different_damage_on_every_node() {
         for at in [node - 1, node + 2] {
             let index = indexes[usize::try_from(at).expect("small")];
             let batch = batch_of(&cluster.place(node).data, index);
-            overwrite(&batch.file, batch.offset + HIT, |bytes| bytes[0] ^= 1, 1);
+            overwrite(&batch.file, batch.record + HIT, |bytes| bytes[0] ^= 1, 1);
         }
         assert_eq!(tidelog(&["wal", "verify", cluster.place(node).data_name()]).code, 1);
     }
@@ -261,7 +263,7 @@ fn two_hundred_flipped_bytes() {
             let number = |field: &str| line[field].as_u64().expect("a number");
             if line["event"] == "batch" {
                 let file = PathBuf::from(line["file"].as_str().expect("a path"));
-                let batch = Batch { file, offset: number("offset"), bytes: number("bytes") };
+                let batch = Batch { file, offset: number("offset"), bytes: number("bytes"), record: 0 };
                 batches.push((batch, BTreeSet::new()));
             } else if line["kind"].as_str().is_some_and(|kind| kind.starts_with("checkpoint")) {
                 let (_, checkpoints) = batches.last_mut().expect("a record lies in a batch");
@@ -339,7 +341,7 @@ fn a_torn_tail() {
     let first = cluster.append_all("whole\n", &[])[0];
     let last = cluster.append_all(&format!("torn{}\n", "n".repeat(9000)), &[])[0];
     for node in cluster.nodes() {
-        cluster.wait_high_water(node, 0, last);
+        cluster.wait_confirmed(node, 0, last);
     }
     let node = cluster.nodes().find(|node| *node != cluster.wait_leader(0)).expect("a follower");
     cluster.kill_all();

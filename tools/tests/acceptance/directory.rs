@@ -2,7 +2,7 @@
 //! words, and stays as it is.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
+use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::{Said, tidelog};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -148,7 +148,7 @@ fn a_configuration_is_not_sound_if_its_directory_is_not() {
 #[test]
 fn a_directory_of_another_cluster_with_the_same_name() {
     let mut other = Cluster::prepare(&Shape::default());
-    let mut cluster = Cluster::start(&Shape::default());
+    let mut cluster = Cluster::start(&Shape { extra: STEADY, ..Shape::default() });
     let index = cluster.append_all("here\n", &[])[0];
     other.start_all();
     other.wait_leader(0);

@@ -87,10 +87,10 @@ fn filled_and_freed(disk: &Disk) {
 
     // More than there is room for.
     let mut told = Vec::new();
-    let mut append = |cluster: &Cluster, round: usize, records: usize| {
+    let mut append = |cluster: &Cluster, round: usize, records: usize, timeout: &str| {
         let line = |n| format!("{round}:{n}:{}", "z".repeat(500_000));
         let lines: Vec<String> = (0..records).map(line).collect();
-        let said = cluster.append(&lines.join("\n"), &["--in-flight", "16", "--timeout", "1s"]);
+        let said = cluster.append(&lines.join("\n"), &["--in-flight", "16", "--timeout", timeout]);
         let outcomes = said.json();
         assert_eq!(outcomes.len(), records);
         told.extend(outcomes.iter().zip(lines).map(|(line, payload)| crate::history::Told {
@@ -101,7 +101,7 @@ fn filled_and_freed(disk: &Disk) {
         }));
         outcomes
     };
-    let outcomes = append(&cluster, 0, 250);
+    let outcomes = append(&cluster, 0, 250, "1s");
     let count =
         |outcomes: &[Value], outcome: &str| outcomes.iter().filter(|line| line["outcome"] == outcome).count();
     assert!(count(&outcomes, "acked") > 50, "most of it fits");
@@ -114,13 +114,13 @@ fn filled_and_freed(disk: &Disk) {
     // A new process on the full disk is refused appends just as well, and loses nothing.
     cluster.take(1).kill();
     cluster.start_node(1);
-    assert_eq!(count(&append(&cluster, 1, 1), "acked"), 0);
+    assert_eq!(count(&append(&cluster, 1, 1, "1s"), "acked"), 0);
 
     // Space comes back: so do appends, by themselves.
     std::fs::remove_file(&filler).expect("it is removed");
     let said = cluster.append("small\n", &[]);
     assert_eq!(said.code, 0, "{said:?}");
-    assert!(count(&append(&cluster, 2, 10), "acked") > 5);
+    assert!(count(&append(&cluster, 2, 10, "10s"), "acked") > 5);
     let small = crate::history::Told {
         payload: "small".into(),
         outcome: "acked".into(),

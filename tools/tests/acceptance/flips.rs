@@ -8,7 +8,7 @@
 //!
 //! `TIDELOG_TEST_ROUNDS` asks for more rounds.
 
-use crate::aim::{Kind, Target, flip, targets};
+use crate::aim::{Kind, Target, flip, targets, try_flip};
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
@@ -117,16 +117,17 @@ impl Aimed {
     }
 
     /// A structure of this kind, and in it a byte and a bit.
-    fn choose(&mut self, kind: Kind) -> (Target, u64, u32) {
+    /// None if the last one has gone with its segment.
+    fn choose(&mut self, kind: Kind) -> Option<(Target, u64, u32)> {
         let mut targets = targets(&self.cluster.place(HIT).data);
-        let of_kind = targets.remove(&kind).expect("it was ensured");
+        let of_kind = targets.remove(&kind)?;
         // Every other time one of the newest, which an opening reads and the node lives by.
         let from = if self.random.below(2) == 0 { of_kind.len().saturating_sub(3) } else { 0 };
         let at = from + usize::try_from(self.random.below((of_kind.len() - from) as u64)).expect("small");
         let target = of_kind[at].clone();
         let byte = target.bytes.start + self.random.below(target.bytes.end - target.bytes.start);
         let bit = u32::try_from(self.random.below(8)).expect("small");
-        (target, byte, bit)
+        Some((target, byte, bit))
     }
 
     /// What the node gives to a reader is what was acknowledged, or an error; whether it
@@ -187,16 +188,21 @@ impl Aimed {
 
     /// Hits a node that is down.
     fn stopped(&mut self, kind: Kind, kill: bool) {
-        self.ensure(kind);
-        let process = self.cluster.take(HIT);
-        if kill {
-            process.kill();
-        } else {
-            process.signal(nix::sys::signal::Signal::SIGTERM);
-            let (code, log) = process.wait_end();
-            assert_eq!(code, Some(0), "{log}");
-        }
-        let (target, byte, bit) = self.choose(kind);
+        let (target, byte, bit) = wait_for("a structure that outlasts the node", || {
+            self.ensure(kind);
+            let process = self.cluster.take(HIT);
+            if kill {
+                process.kill();
+            } else {
+                process.signal(nix::sys::signal::Signal::SIGTERM);
+                let (code, log) = process.wait_end();
+                assert_eq!(code, Some(0), "{log}");
+            }
+            self.choose(kind).or_else(|| {
+                self.cluster.start_node(HIT);
+                None
+            })
+        });
         flip(&target.file, byte, bit);
         let what = format!("{kind:?} stopped {}@{byte} bit {bit} (at {})", target.file.display(), target.at);
         eprintln!("{what}");
@@ -223,13 +229,14 @@ impl Aimed {
     /// Hits a node that runs: its scrubber finds and names it. (The identity it does not read.) Then the node
     /// is started again.
     fn running(&mut self, kind: Kind) {
-        self.ensure(kind);
-        let (target, byte, bit) = self.choose(kind);
-        let what = format!("{kind:?} running {}@{byte} bit {bit} (at {})", target.file.display(), target.at);
-        eprintln!("{what}");
         let repaired = self.scrub("repaired").and_then(|n| n.as_u64());
         let rewritten = self.scrub("rewritten").and_then(|n| n.as_u64());
-        flip(&target.file, byte, bit);
+        let (target, byte, bit) = wait_for("a structure in a segment that stays", || {
+            self.ensure(kind);
+            self.choose(kind).filter(|(target, byte, bit)| try_flip(&target.file, *byte, *bit).is_some())
+        });
+        let what = format!("{kind:?} running {}@{byte} bit {bit} (at {})", target.file.display(), target.at);
+        eprintln!("{what}");
         self.nothing_changed_is_served();
         if !matches!(kind, Kind::IdentityFirst | Kind::IdentitySecond) {
             // A file that was given back meanwhile holds nothing that anybody would miss.
@@ -242,8 +249,9 @@ impl Aimed {
         self.wait_whole();
         let repaired = self.scrub("repaired").and_then(|n| n.as_u64()) > repaired;
         let rewritten = self.scrub("rewritten").and_then(|n| n.as_u64()) > rewritten;
-        if matches!(kind, Kind::SegmentHeader | Kind::SegmentHeaderCopy) && target.file.exists() {
-            let file = std::fs::read(&target.file).expect("it is there");
+        if matches!(kind, Kind::SegmentHeader | Kind::SegmentHeaderCopy)
+            && let Ok(file) = std::fs::read(&target.file)
+        {
             assert!(rewritten && file[..4096] == file[4096..8192], "{what}: the copies are the same again");
         }
         self.cluster.take(HIT).kill();

@@ -195,6 +195,7 @@ fn nodes_with_full_disks_vote() {
     told.push(one_more_by(&cluster.address(full).to_string(), "asked of the full one"));
 
     // The leader is gone: the full one votes for the one that has everything.
+    cluster.make_leader(leader, 0);
     let before = generation(&cluster, free);
     cluster.take(leader).kill();
     assert_eq!(cluster.wait_leader_among(0, &[full, free]), free, "the full one lacks entries");

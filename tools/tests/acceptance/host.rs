@@ -90,7 +90,8 @@ fn may(path: &Path, mode: u32) {
 /// A copy of the program in a directory, where every user may run it.
 fn program_for_nobody(dir: &Path) -> PathBuf {
     let program = dir.join("tidelog");
-    std::fs::copy(PROGRAM, &program).expect("a copy of the program");
+    // A child of another test would inherit the open file, and the copy could not be run meanwhile.
+    assert_eq!(run(Command::new("cp").arg(PROGRAM).arg(&program), Vec::new()).code, 0);
     may(dir, 0o755);
     program
 }

@@ -1,6 +1,6 @@
 //! Nodes whose past is not what it was: copied, put back from an older copy, run twice, emptied.
 
-use crate::cluster::{Cluster, Shape};
+use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::tidelog;
 use crate::kernel::with_data_on;
 use crate::node::{Process, free_address};
@@ -210,7 +210,7 @@ fn the_loss_of_the_newest_segments_is_found_out_by_the_others() {
     let victim = cluster.wait_leader(0) % 3 + 1;
     // More than one segment.
     let last = cluster.append_all(&format!("{}\n", "x".repeat(100_000)).repeat(200), &[]).pop().expect("one");
-    cluster.wait_high_water(victim, 0, last);
+    cluster.wait_confirmed(victim, 0, last);
     cluster.take(victim).kill();
     let files = std::fs::read_dir(cluster.place(victim).data.join("shard-0000")).expect("a log");
     let files = files.map(|file| file.expect("an entry").path());
@@ -225,7 +225,7 @@ fn the_loss_of_the_newest_segments_is_found_out_by_the_others() {
 /// Two processes on two copies of one directory used to be let in both, and both counted.
 #[test]
 fn a_directory_that_runs_twice() {
-    let mut cluster = Cluster::start(&Shape::default());
+    let mut cluster = Cluster::start(&Shape { extra: STEADY, ..Shape::default() });
     cluster.append_all("here\n", &[]);
     let leader = cluster.wait_leader(0);
     let victim = leader % 3 + 1;

@@ -1,7 +1,7 @@
 //! The key space: values that several programs change without losing each other's changes.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
+use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::{Said, tidelog, tidelog_with};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -122,7 +122,7 @@ fn no_change_of_a_key_is_lost_when_the_leader_of_the_core_dies() {
 /// The leader of the core is alone, and takes a change. The client asks again and is refused. It used to say that nothing was changed.
 #[test]
 fn what_may_have_been_changed_is_not_called_refused() {
-    let mut cluster = Cluster::start(&Shape::default());
+    let mut cluster = Cluster::start(&Shape { extra: STEADY, ..Shape::default() });
     core(&cluster, &["put", "a", "1"]);
     let leader = cluster.wait_leader(1);
     let others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();

@@ -166,6 +166,9 @@ fn a_watch_hears_of_everything_that_ends_with_leases() {
             scope.spawn(move || {
                 for key in 0..1024 {
                     core.put_leased(format!("{number}/{key}"), "", *lease).wait().expect("it is set");
+                    if key % 32 == 0 {
+                        assert!(core.keep([*lease]).wait().expect("an answer").is_empty());
+                    }
                 }
             });
         }
@@ -181,11 +184,11 @@ fn a_watch_hears_of_everything_that_ends_with_leases() {
 #[test]
 fn a_late_holder_changes_nothing() {
     let mut cluster = Cluster::start(&Shape::default());
-    let first = line(&run(&cluster, &["lease", "grant", "printer", "--ttl", "1s", "--holder", "a"]));
+    let grant = |ttl| line(&run(&cluster, &["lease", "grant", "printer", "--ttl", ttl, "--holder", "a"]));
+    let first = grant("1h");
     assert_eq!(first["lease"], first["token"]);
     assert_eq!(first["fence"], format!("printer:{}", first["token"]));
     assert!(first["resource"].is_string(), "jq rounds such numbers");
-    assert!((1..=1000).contains(&first["expires_in_ms"].as_u64().expect("a number")), "{first}");
     let held = run(&cluster, &["lease", "grant", "printer", "--ttl", "1s"]);
     held.refused(1, &["held by \"a\"", "--wait"]);
     assert_eq!(held.json(), [json!({ "outcome": "held", "holder": "a" })]);
@@ -196,6 +199,10 @@ fn a_late_holder_changes_nothing() {
         line(&run(&cluster, &["core", "put", "printers/a", "ready", "--lease", &lease]))["version"],
         1
     );
+
+    let short = grant("2s");
+    assert_eq!(short["lease"], first["lease"]);
+    assert!((1..=2000).contains(&short["expires_in_ms"].as_u64().expect("a number")), "{short}");
 
     // Nobody keeps it: the next one gets the resource, and the key is gone.
     let second = line(&run(&cluster, &["lease", "grant", "printer", "--ttl", "1h", "--wait"]));
@@ -257,8 +264,10 @@ fn fences_hold_without_the_core() {
         ];
         tidelog_with(&args, "a record".into())
     };
-    let first = line(&run(&cluster, &["lease", "grant", "printer", "--ttl", "1s"]));
+    let grant = |ttl| line(&run(&cluster, &["lease", "grant", "printer", "--ttl", ttl, "--holder", "a"]));
+    let first = grant("1h");
     assert_eq!(append(&first["token"]).code, 0);
+    assert_eq!(grant("2s")["lease"], first["lease"]);
     let second = line(&run(&cluster, &["lease", "grant", "printer", "--ttl", "1h", "--wait"]));
     assert_eq!(append(&second["token"]).code, 0);
     (1..=3).for_each(|node| cluster.take(node).kill());

@@ -161,9 +161,10 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
     cluster.start_all();
     let core = ["--partition", "2"];
     let members = |cluster: &Cluster| cluster.command(&[&["member", "list"], &core[..]].concat()).json();
-    wait_for("the fourth node to be a member of the core", || {
-        members(&cluster).iter().any(|view| view["learners"] == json!([4])).then_some(())
+    let added = wait_for("the fourth node to be a member of the core", || {
+        members(&cluster).into_iter().find(|view| view["learners"] == json!([4]))?["configuration"].as_u64()
     });
+    [3, 4].into_iter().for_each(|node| cluster.wait_high_water(node, 2, added));
     for node in [1, 2] {
         cluster.take(node).kill();
         std::fs::remove_dir_all(&cluster.place(node).data).expect("it is removed");

@@ -187,7 +187,7 @@ fn one_node_alone_removes_no_replica() {
     // Otherwise the consistent core would give the partition its replicas again.
     assert_eq!(command(&contact, &["partition", "balance", "off"]).code, 0);
     let indexes = cluster.append_all("one\ntwo\n", &[]);
-    cluster.wait_high_water(away, 0, indexes[1]);
+    cluster.wait_confirmed(away, 0, indexes[1]);
     let forget = |node: u64| command(&contact, &["partition", "forget", "0", &node.to_string()]);
     forget(away).refused(1, &["no other node says that it was removed", "member remove"]);
 

@@ -53,6 +53,8 @@ fn a_fourth_node_joins_and_a_founder_leaves() {
         (&json!(1), &json!([1, 2, 3])),
         "it votes again: {core}"
     );
+    // Node 4 is no member of the core, and would have to be told the address.
+    cluster.make_leader(2, 0);
     let added = done(&cluster, &[&["member", "add", "1"], &partition[..]].concat());
     assert_eq!((&added["voters"], &added["learners"]), (&json!([2, 3, 4]), &json!([1])), "{added}");
 

@@ -31,6 +31,11 @@ impl Printed {
         printed
     }
 
+    /// Whether the pipe has ended, and all of it is read.
+    fn is_whole(&self) -> bool {
+        Arc::strong_count(&self.0) == 1
+    }
+
     fn text(&self) -> String {
         self.0.lock().expect("no panic").clone()
     }
@@ -92,16 +97,13 @@ impl Process {
         });
         match ended {
             None => Ok(self.wait_ready()),
-            Some(status) => {
-                // The last words of one that failed may still be on their way.
-                wait_for("its last words", || {
-                    let said =
-                        status.code() == Some(0) || self.log().lines().any(|l| l.starts_with("error: "));
-                    said.then_some(())
-                });
-                Err((status.code(), self.log()))
-            }
+            Some(status) => Err((status.code(), self.whole_log())),
         }
+    }
+
+    /// The log of a process that has ended. Its last words may still be on their way.
+    fn whole_log(&self) -> String {
+        wait_for("its last words", || self.stderr.is_whole().then(|| self.log()))
     }
 
     /// What it has logged so far.
@@ -146,7 +148,7 @@ impl Process {
     /// Waits for its end, and returns its exit code and its log.
     pub(crate) fn wait_end(mut self) -> (Option<i32>, String) {
         let status = wait_for("a node's end", || self.child.try_wait().expect("a child"));
-        (status.code(), self.log())
+        (status.code(), self.whole_log())
     }
 
     fn end(&mut self) {

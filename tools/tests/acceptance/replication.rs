@@ -1,7 +1,7 @@
 //! Three nodes doing their work: appends, reads, sessions, status, and a clean stop.
 
 use crate::clock::{Deadline, wait_for};
-use crate::cluster::{Cluster, Shape};
+use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::{tidelog, tidelog_with};
 use crate::history::{Load, judge_all, read_local};
 use serde_json::{Value, json};
@@ -265,7 +265,7 @@ fn a_read_has_the_time_that_it_is_given() {
 /// and nothing happens to them.
 #[test]
 fn followers_let_go_of_what_retention_does_not_want() {
-    let extra = "[retention]\nbytes = \"64KiB\"\nfollower_bytes = \"64KiB\"\n";
+    let extra = &format!("{STEADY}[retention]\nbytes = \"64KiB\"\nfollower_bytes = \"64KiB\"\n");
     let mut cluster = Cluster::prepare(&Shape { extra, ..Shape::default() });
     cluster.start_all();
     let leader = cluster.wait_leader(0);

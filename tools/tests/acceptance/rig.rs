@@ -84,8 +84,9 @@ impl Rig {
 
     /// Brings a dead disk back with what had been flushed to it. Nobody has a file of it open.
     pub(crate) fn revive(&self) -> Result<(), String> {
-        done(Command::new("umount").arg(&self.at))?;
-        done(Command::new("umount").arg(&self.outer))?;
+        for at in [&self.at, &self.outer] {
+            wait_for("the kernel to close the files of a ring", || done(Command::new("umount").arg(at)).ok());
+        }
         mount(&self.outer_image, &self.outer)?;
         mount(&self.inner_image, &self.at)
     }

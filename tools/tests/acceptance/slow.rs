@@ -67,9 +67,9 @@ fn a_stopped_leader_costs_a_few_attempts() {
 #[test]
 fn plain_records_under_way_to_a_stopped_leader_hold_nothing_up() {
     let mut cluster = Cluster::start(&Shape::default());
-    let leader = cluster.wait_leader(0);
     let load = Load::start(&cluster, "plain", &["--in-flight", "64", "--timeout", "60s"]);
     load.wait_acked(500);
+    let leader = cluster.wait_leader(0);
     cluster.node(leader).signal(Signal::SIGSTOP);
     load.wait_acked(500);
     cluster.node(leader).signal(Signal::SIGCONT);

@@ -46,9 +46,11 @@ fn a_leader_whose_disk_hangs() {
         cluster.move_data(node, disk.at.join("data"));
     }
     cluster.start_all();
-    let leader = cluster.wait_leader(0);
+    cluster.wait_leader(0);
     let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "10s"]);
     load.wait_acked(300);
+    let leader = cluster.wait_leader(0);
+    let stalls = number(cluster.status(leader), "stalls");
     let at = &disks[usize::try_from(leader - 1).expect("a small number")].at;
     let frozen = match Frozen::new(at) {
         Ok(frozen) => frozen,
@@ -59,16 +61,16 @@ fn a_leader_whose_disk_hangs() {
     let next = cluster.wait_leader_among(0, &others);
     load.wait_acked(1000);
     assert!(number(cluster.status(leader), "stalled_ms") > 0, "it says so in its status, and serves that");
+    assert_eq!(number(cluster.status(leader), "stalls"), stalls + 1);
     assert_eq!(number(cluster.status(next), "stalled_ms"), 0);
 
     drop(frozen);
     cluster.node(leader).wait_logged(&["the disk takes writes again"]);
-    load.wait_acked(1000);
-    let behind = |key| number(cluster.status(leader), key);
-    wait_for("its disk to be well again", || {
-        (behind("stalled_ms") == 0 && behind("stalls") == 1).then_some(())
+    let well = wait_for("its disk to be well again", || {
+        cluster.status(leader).filter(|status| status["stalled_ms"] == 0)
     });
-    assert!(behind("ranks_behind_ms") > 0, "it ranks behind the others for a while");
+    assert!(number(Some(well), "ranks_behind_ms") > 0, "it ranks behind the others for a while");
+    load.wait_acked(1000);
     let told = load.finish();
     assert!(judge_all(&cluster, &told) >= 2300);
     assert_eq!(cluster.wait_leader(0), next, "leadership does not come back by itself");

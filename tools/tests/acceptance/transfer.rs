@@ -1,7 +1,7 @@
 //! Leaderships that move on request, and before a node stops.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
+use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::{Said, tidelog};
 use crate::history::{Load, Told};
 use nix::sys::signal::Signal;
@@ -26,7 +26,7 @@ fn assert_acknowledged(told: &[Told]) {
 /// The named node leads in the next generation, and what was done is said.
 #[test]
 fn a_leadership_moves_on_request() {
-    let cluster = Cluster::start(&Shape { partitions: 3, ..Shape::default() });
+    let cluster = Cluster::start(&Shape { partitions: 3, extra: STEADY, ..Shape::default() });
     let leader = cluster.wait_leader(0);
     let target = leader % 3 + 1;
     let (to, before) = (target.to_string(), generation(&cluster, leader, 0));
@@ -78,7 +78,7 @@ fn a_transfer_waits_for_its_target() {
 /// SIGTERM of a node that leads everything: each partition gets another leader in one step.
 #[test]
 fn a_node_that_stops_hands_over_first() {
-    let mut cluster = Cluster::start(&Shape { partitions: 4, ..Shape::default() });
+    let mut cluster = Cluster::start(&Shape { partitions: 4, extra: STEADY, ..Shape::default() });
     let leader = cluster.wait_leader(0);
     let said = transfer(&cluster, &["--all", "--to", &leader.to_string()]);
     assert_eq!(said.code, 0, "{said:?}");
