@@ -1,6 +1,7 @@
 """The cost of many partitions and of several shards. Needs no root.
 
     shards.py partitions ROUNDS     three nodes: 1, 1,000, 4,000 and 10,000 busy partitions
+    shards.py single ROUNDS         one node: 1, 1,000 and 10,000 busy partitions
     shards.py wake ROUNDS           three nodes: the first record of a quiet partition against one of a busy partition
     shards.py shards ROUNDS         one node: two shards against one
     shards.py hop ROUNDS            one node: a read at the shard that holds its partition against one at the other shard
@@ -42,8 +43,12 @@ def partitions():
     compare({f'{count} partitions': dict(partitions=count) for count in (1, 1000, 4000, 10000)}, ['--closed 64', '--closed 256', '--pipelined 1024'])
 
 
+def single():
+    compare({f'{count} partitions': dict(partitions=count, shards=(1,), replication=1) for count in (1, 1000, 10000)}, ['--closed 64'])
+
+
 def shards():
-    compare({f'{count} shards': dict(partitions=2, shards=(count,), replication=1) for count in (1, 2)}, ['--closed 256', '--pipelined 1024'])
+    compare({f'{count} shards': dict(partitions=2, shards=(count,), replication=1) for count in (1, 2)}, ['--closed 256', '--closed 512', '--pipelined 1024', '--pipelined 2048'])
 
 
 def wake():
@@ -120,6 +125,6 @@ async def kills():
     sys.exit(bool(missing))
 
 
-done = {'partitions': partitions, 'wake': wake, 'shards': shards, 'hop': hop, 'kills': kills}[MODE]()
+done = {'partitions': partitions, 'single': single, 'wake': wake, 'shards': shards, 'hop': hop, 'kills': kills}[MODE]()
 if asyncio.iscoroutine(done):
     asyncio.run(done)

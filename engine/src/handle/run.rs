@@ -85,8 +85,7 @@ pub(super) fn run(
     let mut ready = Ready { address: node.address(), recovery: String::new() };
     let mut wait = Wait::No;
     let outcome = loop {
-        let settled = !node.is_alone() || node.shard().is_settled();
-        if settled && threads.are_open() && !threads.told {
+        if !threads.told && threads.are_open() && (!node.is_alone() || node.shard().is_settled()) {
             threads.told = true;
             ready.recovery = describe(node.shard());
             for (others, recovery) in threads.open.drain(..) {

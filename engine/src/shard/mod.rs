@@ -323,7 +323,7 @@ impl Shard {
 
     /// Whether every replica here leads, with its whole log committed and applied: what a single node
     /// waits for before it is given to its embedder. On a full disk nothing can be committed, and
-    /// there is no point in waiting.
+    /// there is no point in waiting. It looks at every replica, so it is not for each turn of a node that serves.
     pub fn is_settled(&self) -> bool {
         self.room.lacking().is_some()
             || self.life.as_ref().is_some_and(|life| {
