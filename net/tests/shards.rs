@@ -23,9 +23,7 @@ fn addresses(shards: u32) -> Vec<SocketAddr> {
 
 /// A node answers without the shards that are late.
 fn of_all_shards(ask: impl Fn() -> NodeStatus) -> NodeStatus {
-    wait_for("the status of all shards", || {
-        Some(ask()).filter(|status| status.scrub.len() == status.shards as usize)
-    })
+    wait_for("the status of all shards", || Some(ask()).filter(NodeStatus::has_all_shards))
 }
 
 fn config(dir: &Path, founders: &[Founder], id: u64) -> Config {

@@ -90,12 +90,19 @@ pub struct NodeStatus {
     /// A problem with disk space, in words; empty: none.
     #[serde(default)]
     pub disk_trouble: String,
-    /// Results of scrubbing for each shard, since its log was opened.
+    /// Results of scrubbing for each shard that has answered and has an open log, since that was opened.
     #[serde(default)]
     pub scrub: Vec<ScrubStatus>,
     /// How full the node's queues are. Only the piece of a status that begins with partition 0 has them.
     #[serde(default)]
     pub bounds: Vec<BoundStatus>,
+}
+
+impl NodeStatus {
+    /// Whether every shard has answered with an open log. Otherwise replicas may be missing from the status.
+    pub fn has_all_shards(&self) -> bool {
+        self.scrub.len() >= self.shards.max(1) as usize
+    }
 }
 
 /// One bounded queue, in the shard in which it is fullest.

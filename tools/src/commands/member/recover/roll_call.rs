@@ -33,11 +33,8 @@ impl RollCall {
 
     /// Those of these nodes that may have replicas which they have not shown. One that serves has shown all.
     pub(super) fn unheard(&self, nodes: &Nodes) -> Nodes {
-        // Each shard whose log is open reports on its scrubbing.
         let serves = |node: &&NodeStatus| {
-            node.waiting.is_empty()
-                && node.scrub.len() >= node.shards.max(1) as usize
-                && !node.partitions.iter().any(|p| p.barred)
+            node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.barred)
         };
         nodes - &self.answered.iter().filter(serves).map(|node| node.node).collect()
     }
