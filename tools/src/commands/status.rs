@@ -11,6 +11,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
+use tidelog::internal::GENERATIONS_LEFT_OUT;
 use tidelog::internal::request::{FollowerStatus, NodeStatus, PartitionStatus, Reply, SnapshotProgress};
 use tidelog::internal::space::about;
 use tidelog_bench::clock;
@@ -22,7 +23,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog status --cluster 127.0.0.1:7101 --output json
   tidelog status --cluster 127.0.0.1:7101 --bounds
 
-One address is enough: the other nodes of the cluster are found through it. Exit code 1 if a node could not be reached.";
+One address is enough: the other nodes of the cluster are found through it. Exit code 1 if a node could not be reached,
+or if a node that was given up in a recovery leads a partition again.";
 
 /// How long a node has to answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -150,6 +152,14 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         out.line(warning)?;
     }
     out.flush()?;
+    if let Some((partition, [old, new])) = two_logs(&lines) {
+        let why = format!(
+            "partition {partition} has two logs that serve clients, led by the nodes {old} and {new}"
+        );
+        return Err(Failure::failed(why).advise(format!(
+            "node {old} was given up as lost in a recovery: stop it. `tidelog recover plan` names all such nodes"
+        )));
+    }
     Ok(if lines.iter().all(|line| line.error.is_none()) { Exit::Done } else { Exit::Failed })
 }
 
@@ -230,6 +240,29 @@ fn add_lag(lines: &mut [Line]) {
     for p in lines.iter_mut().flat_map(|line| &mut line.status.partitions) {
         p.lag = highest.get(&p.partition).map(|mark| mark - p.high_water);
     }
+}
+
+/// A partition with a leader from before a recovery and one from after it, in this order. Leaders that are closer are those of one
+/// log, and the earlier one is about to learn it.
+fn two_logs(lines: &[Line]) -> Option<(u64, [u64; 2])> {
+    let mut leaders = BTreeMap::new();
+    for line in lines {
+        for p in line.partitions().iter().filter(|p| p.role == "leader") {
+            let one = (p.generation, line.status.node);
+            let Some(other) = leaders.insert(p.partition, one) else { continue };
+            let (old, new) = (one.min(other), one.max(other));
+            if is_before_recovery(old.0, new.0) {
+                return Some((p.partition, [old.1, new.1]));
+            }
+        }
+    }
+    None
+}
+
+/// Whether a recovery lies between two generations. It leaves [`GENERATIONS_LEFT_OUT`] out, less the elections that the
+/// replicas of before have held since; no election leads half as far.
+pub(super) fn is_before_recovery(generation: u64, later: u64) -> bool {
+    later.saturating_sub(generation) >= GENERATIONS_LEFT_OUT / 2
 }
 
 /// A warning if two nodes' clocks are surely further apart than replicated time forgives without a word.
@@ -450,6 +483,18 @@ mod tests {
         let mut lines = [line(1, 0, 1, 40), line(2, 0, 1, 100), line(3, 0, 1, 0)];
         add_lag(&mut lines);
         assert_eq!(lines.map(|l| l.status.partitions[0].lag), [Some(60), Some(0), Some(100)]);
+    }
+
+    #[test]
+    fn leaders_of_two_logs_are_told_from_a_change_of_the_leader() {
+        let leads = |node, generation| {
+            let mut line = line(node, 0, 1, 0);
+            (line.status.partitions[0].role, line.status.partitions[0].generation) =
+                ("leader".into(), generation);
+            line
+        };
+        assert_eq!(two_logs(&[leads(1, 8), leads(2, 7), line(3, 0, 1, 0)]), None);
+        assert_eq!(two_logs(&[leads(1, 8 + GENERATIONS_LEFT_OUT), leads(2, 9)]), Some((3, [2, 1])));
     }
 
     #[test]

@@ -10,7 +10,7 @@
 mod roll_call;
 
 use super::{Cluster, HowArgs, LOOK, ListArgs, Members, Nodes, Others, REQUEST, View, names, reach};
-use crate::commands::status::nodes_of;
+use crate::commands::status::{is_before_recovery, nodes_of};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use roll_call::RollCall;
@@ -504,8 +504,7 @@ fn ask(cluster: &Cluster<'_>, requests: &mut Vec<(u64, ClientRequest)>) -> Optio
     why
 }
 
-/// Nodes with replicas of a partition as it was before it went on without them. The two are
-/// [`GENERATIONS_LEFT_OUT`] apart, less the elections that those nodes have held since; no election leads half as far.
+/// Nodes with replicas of a partition as it was before it went on without them.
 fn left_behind(partition: u64, nodes: &[NodeStatus], lost: &Nodes) -> Nodes {
     let replicas = || {
         let of = |node: &'_ NodeStatus| {
@@ -515,7 +514,7 @@ fn left_behind(partition: u64, nodes: &[NodeStatus], lost: &Nodes) -> Nodes {
         nodes.iter().filter_map(of)
     };
     let leads = replicas().filter(|(_, leads, _)| *leads).map(|(_, _, generation)| generation).max();
-    let behind = |generation| leads.is_some_and(|leads| generation + GENERATIONS_LEFT_OUT / 2 <= leads);
+    let behind = |generation| leads.is_some_and(|leads| is_before_recovery(generation, leads));
     replicas().filter(|(node, _, at)| behind(*at) && !lost.contains(node)).map(|(node, ..)| node).collect()
 }
 
