@@ -140,6 +140,14 @@ pub(crate) fn read_all(
                     "the node sent an answer that does not belong to a read: check that it runs the same version",
                 ));
             }
+            Err(ClientError::Refused(error @ RequestError::NotLeader { .. }))
+                if let Target::Node(node) = reading.target =>
+            {
+                let partition = reading.partition;
+                return Err(Failure::failed(format!("node {node} cannot answer for partition {partition}: {error}")).advise(
+                    "it may have no replica: `tidelog member list` names the nodes that have one. Without --node the leader answers",
+                ));
+            }
             Err(e) => {
                 return Err(Failure::failed(format!(
                     "partition {} from index {from}: {e}",
