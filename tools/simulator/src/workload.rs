@@ -189,10 +189,10 @@ impl Workload {
         }
     }
 
-    /// A client says that the majority of a partition is lost, and which node is to go on.
-    pub(crate) fn recover(&mut self, partition: u64, node: u64, end: tidelog_types::Position) {
+    /// A client says that the majority of a partition is lost, and asks for a step of its recovery.
+    pub(crate) fn recover(&mut self, step: tidelog_net::ClientRequest) {
         if let Some((id, client)) = self.clients.iter_mut().next() {
-            client.recover(partition, node, end);
+            client.recover(step);
             self.world.wake(*id);
         }
     }

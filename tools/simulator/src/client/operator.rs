@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use tidelog_metadata::Command;
 use tidelog_net::ClientRequest;
 use tidelog_sim::Random;
-use tidelog_types::{Index, NodeId, PartitionId, Position};
+use tidelog_types::{Index, NodeId, PartitionId};
 
 impl Client {
     /// Asks a node to use what its program speaks.
@@ -43,9 +43,9 @@ impl Client {
         self.submit(request, Asked::Change);
     }
 
-    /// Has a node go on alone.
-    pub(crate) fn recover(&mut self, partition: u64, node: u64, end: Position) {
-        self.submit(ClientRequest::recover(PartitionId(partition), NodeId(node), end), Asked::Change);
+    /// Asks for a step of a recovery.
+    pub(crate) fn recover(&mut self, step: ClientRequest) {
+        self.submit(step, Asked::Change);
     }
 
     /// Asks for the next step towards another data directory of a member.

@@ -8,8 +8,10 @@
 use super::replaced::Patience;
 use super::{Run, SECOND};
 use crate::checkers::{Verdict, ensure};
-use tidelog_consensus::Replica;
-use tidelog_types::{NodeId, PartitionId};
+use std::collections::BTreeMap;
+use tidelog_consensus::{GENERATIONS_LEFT_OUT, Replica};
+use tidelog_net::ClientRequest;
+use tidelog_types::{Generation, NodeId, PartitionId};
 
 /// For so long a moment is waited for at which the node has everything.
 const MOMENT_MAX_NS: u64 = 2 * SECOND;
@@ -51,6 +53,7 @@ impl Run {
         }
 
         let limit = self.world.now() + WAIT_MAX_NS;
+        let mut promises = BTreeMap::new();
         loop {
             let alone = |partition: &u64| {
                 let replica = self.cluster.replica(kept, PartitionId(*partition));
@@ -64,10 +67,15 @@ impl Run {
             ensure(18, self.world.now() < limit, || {
                 format!("partition {partition} does not go on: {}", self.cluster.describe().join("; "))
             })?;
-            let end = self.cluster.replica(kept, PartitionId(partition)).map(|replica| replica.last());
-            if let Some(end) = end.filter(|_| !self.workload.changes_members()) {
-                let name = if partition == core { PartitionId::CORE.get() } else { partition };
-                self.workload.recover(name, kept, end);
+            let replica = self.cluster.replica(kept, PartitionId(partition));
+            if let Some(replica) = replica.filter(|_| !self.workload.changes_members()) {
+                let name = if partition == core { PartitionId::CORE } else { PartitionId(partition) };
+                let now = replica.generation();
+                let promise = *promises.entry(partition).or_insert(Generation(now.0 + GENERATIONS_LEFT_OUT));
+                self.workload.recover(match now < promise {
+                    true => ClientRequest::prepare_recovery(name, NodeId(kept), promise),
+                    false => ClientRequest::recover(name, NodeId(kept), replica.last()),
+                });
             }
             self.until(self.world.now() + PAUSE_NS, |_| false)?;
         }
