@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use tidelog::internal::transport::{Beat, PeerBody, PeerMessage};
 use tidelog_connection::{Gather, SEND_BYTES_MAX, SEND_PIECES_MAX};
 use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::memory::QUEUE_KEPT;
 
 /// Most urgent messages in one frame, though each names its replicas.
 const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
@@ -64,6 +65,8 @@ pub(crate) struct Lanes {
     bulk_bytes: usize,
     /// Of these, being sent.
     sending: usize,
+    /// Counts sends. The queues give memory back when it wraps.
+    sends: u8,
     bytes_max: usize,
     messages_max: usize,
 }
@@ -77,6 +80,7 @@ impl Lanes {
             bulk: VecDeque::new(),
             bulk_bytes: 0,
             sending: 0,
+            sends: 0,
             bytes_max,
             messages_max,
         }
@@ -186,6 +190,11 @@ impl Lanes {
     /// What was taken is with the kernel.
     pub(crate) fn sent(&mut self) {
         self.bulk_bytes -= std::mem::take(&mut self.sending);
+        self.sends = self.sends.wrapping_add(1);
+        if self.sends == 0 {
+            self.urgent.shrink_to(QUEUE_KEPT);
+            self.bulk.shrink_to(QUEUE_KEPT);
+        }
     }
 }
 

@@ -188,20 +188,27 @@ impl Idle {
     /// Most replicas that one turn looks at.
     const LOOKS_MAX: usize = 256;
 
-    /// A turn has visited these replicas. Calls `idle` for some that have become idle.
-    pub(crate) fn turn(&mut self, now: Monotonic, visited: &[PartitionId], idle: impl FnMut(PartitionId)) {
+    /// A turn has visited these replicas. Calls `idle` for some that have become idle. True if a period has ended.
+    pub(crate) fn turn(
+        &mut self,
+        now: Monotonic,
+        visited: &[PartitionId],
+        idle: impl FnMut(PartitionId),
+    ) -> bool {
         visited.iter().for_each(|id| self.used.insert(*id));
         if now < self.ends {
-            return;
+            return false;
         }
         let looked_at = self.before.drain(self.before.len().saturating_sub(Idle::LOOKS_MAX)..);
         looked_at
             .filter(|id| slot(*id).and_then(|at| self.used.marked.get(at)) != Some(&true))
             .for_each(idle);
-        if self.before.is_empty() {
+        let ended = self.before.is_empty();
+        if ended {
             self.before = self.used.take(core::mem::take(&mut self.before));
             self.ends = now.after(Idle::PERIOD);
         }
+        ended
     }
 }
 

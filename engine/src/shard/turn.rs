@@ -21,6 +21,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{Disk, Role};
 use tidelog_io::Io;
+use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId};
 use tidelog_wal::Wal;
 
@@ -451,10 +452,15 @@ impl Shard {
                 }
                 replicas.ticks.want(id, p.deadline());
             }
-            replicas.idle.turn(now, &touched, |id| {
+            let period_ended = replicas.idle.turn(now, &touched, |id| {
                 replicas.partitions.get_mut(id).into_iter().for_each(LocalReplica::shrink);
                 cx.wal.shrink(id);
             });
+            if period_ended {
+                replicas.messages.shrink_to(QUEUE_KEPT);
+                self.events.shrink_to(QUEUE_KEPT);
+                self.wal_events.shrink_to(QUEUE_KEPT);
+            }
             replicas.visited = touched;
             if led_otherwise {
                 self.spread.note_change(now, self.options.balance_after);

@@ -4,6 +4,9 @@
 use core::ops::{Deref, DerefMut};
 use std::collections::{BTreeMap, VecDeque};
 
+/// Places that a shard's queue keeps when it gives memory back. The elections of thousands of partitions make it far longer.
+pub const QUEUE_KEPT: usize = 256;
+
 /// A type with a constant that stands for every value of it that was never changed.
 pub trait Unused: Default + 'static {
     /// The same value as the default one.
