@@ -80,14 +80,15 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Transfer(args) = command;
     let client =
         Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
+    // Each with whether a node may know its leader.
     let mut partitions = match args.partition {
-        Some(partition) if !args.dry_run => vec![partition],
+        Some(partition) if !args.dry_run => vec![(partition, true)],
         _ => {
             let leaders = leaders(&client, &args)?;
             if args.dry_run {
                 return plan(&args, &leaders);
             }
-            leaders.into_keys().collect()
+            leaders.into_iter().map(|(partition, leader)| (partition, leader.is_some())).collect()
         }
     };
     partitions.reverse();
@@ -95,18 +96,25 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let (mut begun, mut done) = (BTreeMap::new(), Vec::new());
     let mut out = Printer::new();
     let mut all = true;
-    // Thousands of partitions do not each wait for a target that is down.
+    // Thousands of partitions do not each wait for a target that is down, or for a leader.
     let mut patient = true;
     let (mut refused, mut again_at) = (Vec::new(), clock::now());
     loop {
         if clock::now() >= again_at {
-            refused.drain(..).try_for_each(|partition| submit(&mut queue, partition, &args))?;
+            refused
+                .drain(..)
+                .try_for_each(|partition| submit(&mut queue, partition, args.to, args.timeout))?;
             again_at = clock::now().after(AGAIN_AFTER);
         }
         while begun.len() < AT_ONCE
-            && let Some(partition) = partitions.pop()
+            && let Some((partition, is_led)) = partitions.pop()
         {
-            submit(&mut queue, partition, &args)?;
+            submit(
+                &mut queue,
+                partition,
+                args.to,
+                if patient || is_led { args.timeout } else { AGAIN_AFTER },
+            )?;
             begun.insert(partition, clock::now());
         }
         if begun.is_empty() {
@@ -119,12 +127,10 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         for Completed { tag: partition, outcome, .. } in done.drain(..) {
             let Some(took) = begun.get(&partition).map(|since| clock::now().since(*since)) else { continue };
-            if may_pass(&outcome, &args) {
-                patient &= took < args.timeout;
-                if patient {
-                    refused.push(partition);
-                    continue;
-                }
+            patient &= took < args.timeout;
+            if patient && may_pass(&outcome, &args) {
+                refused.push(partition);
+                continue;
             }
             begun.remove(&partition);
             let line = Line::new(partition, outcome, u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
@@ -151,9 +157,8 @@ fn may_pass(outcome: &Result<Reply, ClientError>, args: &Args) -> bool {
     }
 }
 
-fn submit(queue: &mut RequestQueue, partition: u64, args: &Args) -> Result<(), Failure> {
-    let request =
-        ClientRequest::transfer_leadership(PartitionId(partition), args.to.map(NodeId)).within(args.timeout);
+fn submit(queue: &mut RequestQueue, partition: u64, to: Option<u64>, time: Duration) -> Result<(), Failure> {
+    let request = ClientRequest::transfer_leadership(PartitionId(partition), to.map(NodeId)).within(time);
     queue
         .request(partition, request)
         .map_err(|_| Failure::failed("more partitions are to move than a client asks for at a time"))
