@@ -147,7 +147,7 @@ const INDEX_BITS: u32 = 48;
 /// Tokens and versions are above this number from a generation on. When a core goes on without the end of its log, its
 /// generations leave out 65,536, and this number rises above all that it gave there.
 pub(crate) fn floor(generation: Generation) -> u64 {
-    (generation.0 >> 16) << INDEX_BITS
+    (generation.0 >> 16).min(u16::MAX.into()) << INDEX_BITS
 }
 
 /// The token of what the entry at this position grants. Tokens rise with the log.
