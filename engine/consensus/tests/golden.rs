@@ -55,7 +55,7 @@ fn restored() -> Restored {
     let at = Position::new(Index(6), Generation(3));
     let configuration = formed.changed(at, formed.voters(), &[NodeId(4)]);
     let change = Reconfiguration { replaces: Position::ZERO, map_version: 0, configuration, recovers: false };
-    restored.configuration(&entry(RecordKind::Configuration, 6, (3, 3)), &change.encode());
+    restored.configuration(NodeId(1), &entry(RecordKind::Configuration, 6, (3, 3)), &change.encode());
     restored.damaged(lost(4, 4));
     restored.suspect(lost(7, 8));
     restored

@@ -110,14 +110,10 @@ impl Script {
                     return Err(format!("the answer is: {answer}"));
                 }
             }
-            ["go-on-alone", node] => match self.world.go_on_alone(number(node)?) {
-                Some(Ok(_)) => {}
-                Some(Err(why)) => return Err(why.to_string()),
-                None => return Err("the node is down".into()),
-            },
-            ["go-on-alone", node, "refused"] => {
-                if !matches!(self.world.go_on_alone(number(node)?), Some(Err(_))) {
-                    return Err("it is not refused".into());
+            ["go-on-alone", node, "from", prepared, "keeps", kept, refused @ ..] => {
+                match (self.world.go_on_alone(number(node)?, number(prepared)?, &list(kept)?), refused) {
+                    (Some(Ok(_)), []) | (Some(Err(_)), ["refused"]) => {}
+                    (other, _) => return Err(format!("the answer is: {other:?}")),
                 }
             }
             ["forget", node] => {
@@ -553,6 +549,7 @@ transcripts! {
     quiet_ends
     quiet_partition
     read_index
+    recovery_keeps_learners
     refusals_before_a_confirmation
     removal_is_cut
     removed_replica_does_not_disrupt

@@ -200,13 +200,17 @@ pub enum Request {
         generation: Generation,
     },
     /// Have the node that is asked go on alone with a partition whose majority is lost for good, as an
-    /// operator says. The answer names the entry that makes it the only member; the partition is back when
+    /// operator says. The answer names the entry that makes it the only voter; the partition is back when
     /// that is committed.
     Recover {
         /// The partition.
         partition: PartitionId,
         /// The end of the node's log, as the operator has seen it ([`crate::PartitionStatus::last`]).
         end: Position,
+        /// The generation that all replicas have promised ([`Request::PrepareRecovery`]).
+        prepared: Generation,
+        /// Nodes that keep their replicas, as learners. Their logs must not be newer.
+        kept: Vec<NodeId>,
     },
     /// Have the node that is asked use the highest feature level that its program speaks, if every member of
     /// its partitions speaks it as well.

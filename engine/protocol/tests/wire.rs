@@ -273,10 +273,14 @@ fn request() -> impl Strategy<Value = Request> {
             partition: PartitionId(p),
             generation: Generation(generation),
         }),
-        any::<[u64; 3]>().prop_map(|[p, index, generation]| Request::Recover {
-            partition: PartitionId(p),
-            end: Position::new(Index(index), Generation(generation)),
-        }),
+        (any::<[u64; 4]>(), prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)).prop_map(
+            |([p, index, generation, prepared], kept)| Request::Recover {
+                prepared: Generation(prepared),
+                kept,
+                partition: PartitionId(p),
+                end: Position::new(Index(index), Generation(generation)),
+            }
+        ),
         (any::<u64>(), prop::option::of(1u64..))
             .prop_map(|(p, to)| Request::Transfer { partition: PartitionId(p), to: to.map(NodeId) }),
     ]

@@ -164,11 +164,18 @@ impl LocalReplica {
     }
 
     /// An operator says that the majority is lost for good, and that this replica is to go on.
-    pub(super) fn go_on_alone(&mut self, cx: &mut Context<'_>, origin: Origin, end: Position) {
+    pub(super) fn go_on_alone(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        end: Position,
+        prepared: Generation,
+        kept: &[NodeId],
+    ) {
         let node = self.replica.member().node;
-        match self.replica.go_on_alone(cx.clock, end, &mut cx.shared.effects) {
+        match self.replica.go_on_alone(cx.clock, end, prepared, kept, &mut cx.shared.effects) {
             Ok(position) => {
-                tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only member");
+                tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only voter");
                 cx.respond(origin, Ok(Reply::Reconfigured { position }));
                 self.settle(cx, Source::None);
             }

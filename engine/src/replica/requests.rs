@@ -137,7 +137,9 @@ impl LocalReplica {
             Request::Transfer { to, .. } => self.ask_transfer(cx, origin, to),
             Request::Forget { .. } => self.forget(cx, origin),
             Request::PrepareRecovery { generation, .. } => self.prepare_recovery(cx, origin, generation),
-            Request::Recover { end, .. } => self.go_on_alone(cx, origin, end),
+            Request::Recover { end, prepared, kept, .. } => {
+                self.go_on_alone(cx, origin, end, prepared, &kept)
+            }
             Request::Status { .. }
             | Request::Snapshot { .. }
             | Request::Drain { .. }

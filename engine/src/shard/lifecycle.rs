@@ -120,7 +120,8 @@ impl Shard {
         // A newcomer has no replica that a partition was formed with, also if it has a founder's id.
         let options = &self.options;
         let founded = founding.held_by(options.node, identity.feature_level);
-        let mut recovering = Recovering::new(founded.filter(|id| !identity.joined && options.is_here(*id)));
+        let mut recovering =
+            Recovering::new(options.node, founded.filter(|id| !identity.joined && options.is_here(*id)));
         let options = crate::shard::recovery::wal_options(&self.options, identity, &formed);
         let mut others = Vec::new();
         let opened = Wal::open_beside(io, options, &mut recovering, &mut others);

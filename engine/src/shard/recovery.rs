@@ -14,14 +14,16 @@ use tidelog_wal::{Lost, RecoveryReport, Replay};
 
 /// Gathers what recovery replays, per partition, for the replicas.
 pub(crate) struct Recovering {
+    node: NodeId,
     partitions: BTreeMap<PartitionId, Restored>,
     /// Replicas whose saved state is no replica's.
     faults: BTreeMap<PartitionId, LoadError>,
 }
 
 impl Recovering {
-    pub(crate) fn new(partitions: impl Iterator<Item = PartitionId>) -> Recovering {
+    pub(crate) fn new(node: NodeId, partitions: impl Iterator<Item = PartitionId>) -> Recovering {
         Recovering {
+            node,
             partitions: partitions.map(|p| (p, Restored::default())).collect(),
             faults: BTreeMap::new(),
         }
@@ -50,8 +52,9 @@ impl Recovering {
 
 impl Replay for Recovering {
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {
+        let node = self.node;
         match meta.kind {
-            RecordKind::Configuration => self.of(partition).configuration(meta, payload),
+            RecordKind::Configuration => self.of(partition).configuration(node, meta, payload),
             _ => self.of(partition).entry(meta),
         }
     }
@@ -254,7 +257,7 @@ mod tests {
     #[test]
     fn a_replica_that_left_keeps_its_number_without_the_record_of_its_beginning() {
         let (partition, added) = (PartitionId(3), Position::new(Index(378), Generation(8)));
-        let mut recovering = Recovering::new([partition].into_iter());
+        let mut recovering = Recovering::new(NodeId(1), [partition].into_iter());
         recovering.left(partition, added);
         assert_eq!(recovering.take(partition).unwrap().added(), added);
     }

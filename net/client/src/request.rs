@@ -191,8 +191,17 @@ impl ClientRequest {
 
     /// Has a node go on alone with a partition whose majority is lost for good. `end` is the end of that
     /// node's log. Entries that only the lost nodes had are lost with them.
-    pub fn recover(partition: PartitionId, node: NodeId, end: Position) -> ClientRequest {
-        ClientRequest::new(Request::Recover { partition, end }).at(Target::Node(node))
+    ///
+    /// `prepared` is the generation of [`ClientRequest::prepare_recovery`]. The members among `kept` keep their replicas, as
+    /// learners; their logs must not be newer than `end`.
+    pub fn recover(
+        partition: PartitionId,
+        node: NodeId,
+        end: Position,
+        prepared: Generation,
+        kept: Vec<NodeId>,
+    ) -> ClientRequest {
+        ClientRequest::new(Request::Recover { partition, end, prepared, kept }).at(Target::Node(node))
     }
 
     /// Has a node lead nothing that others can lead, or lets it lead again. It is not durable: a node that

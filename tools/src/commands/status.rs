@@ -11,12 +11,12 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::GENERATIONS_LEFT_OUT;
+use tidelog::internal::is_before_recovery;
 use tidelog::internal::request::{FollowerStatus, NodeStatus, PartitionStatus, Reply, SnapshotProgress};
 use tidelog::internal::space::about;
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, RequestQueue, Target};
-use tidelog_types::{PartitionId, filled};
+use tidelog_types::{Generation, PartitionId, filled};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog status --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
@@ -251,18 +251,12 @@ fn two_logs(lines: &[Line]) -> Option<(u64, [u64; 2])> {
             let one = (p.generation, line.status.node);
             let Some(other) = leaders.insert(p.partition, one) else { continue };
             let (old, new) = (one.min(other), one.max(other));
-            if is_before_recovery(old.0, new.0) {
+            if is_before_recovery(Generation(old.0), Generation(new.0)) {
                 return Some((p.partition, [old.1, new.1]));
             }
         }
     }
     None
-}
-
-/// Whether a recovery lies between two generations. It leaves [`GENERATIONS_LEFT_OUT`] out, less the elections that the
-/// replicas of before have held since; no election leads half as far.
-pub(super) fn is_before_recovery(generation: u64, later: u64) -> bool {
-    later.saturating_sub(generation) >= GENERATIONS_LEFT_OUT / 2
 }
 
 /// A warning if two nodes' clocks are surely further apart than replicated time forgives without a word.
@@ -494,7 +488,10 @@ mod tests {
             line
         };
         assert_eq!(two_logs(&[leads(1, 8), leads(2, 7), line(3, 0, 1, 0)]), None);
-        assert_eq!(two_logs(&[leads(1, 8 + GENERATIONS_LEFT_OUT), leads(2, 9)]), Some((3, [2, 1])));
+        assert_eq!(
+            two_logs(&[leads(1, 8 + tidelog::internal::GENERATIONS_LEFT_OUT), leads(2, 9)]),
+            Some((3, [2, 1]))
+        );
     }
 
     #[test]

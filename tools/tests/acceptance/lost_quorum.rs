@@ -280,6 +280,42 @@ fn a_newcomer_that_the_other_survivor_does_not_know_is_not_passed_over() {
     cluster.node(1).wait_logged(&["the replica is prepared for a recovery partition=0"]);
 }
 
+/// The other survivor's log was deleted and copied anew. If the chosen node was lost meanwhile, all records were. And a command
+/// that was given again left it without a vote.
+#[test]
+fn the_other_survivor_keeps_its_log() {
+    let extra = "replication = 5\n[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n";
+    let mut cluster = Cluster::start(&Shape { nodes: 5, extra, ..Shape::default() });
+    stop_balancing(&cluster);
+    let before = cluster.append_all("before\n", &[])[0];
+    (1..=5).for_each(|node| cluster.wait_confirmed(node, 0, before));
+    cluster.kill_all();
+    (1..=2).for_each(|node| cluster.begin(node));
+    (1..=2).for_each(|node| drop(wait_for("its replicas", || cluster.partition(node, 1))));
+    let apply = ["recover", "apply", "--lost", "3,4,5"];
+    cluster.done(&apply);
+    let members = || cluster.done(&["member", "list", "--partition", "0"]).remove(0);
+    assert_eq!(members()["voters"], json!([1, 2]));
+
+    // The state after an interruption.
+    let now = members()["configuration"].to_string();
+    cluster.done(&["partition", "reconfigure", "0", "--expect", &now, "--voters", "1", "--learners", "2"]);
+    cluster.wait_leader(0);
+    let plan = cluster.command(&["recover", "plan", "--partition", "0"]);
+    assert_eq!((plan.code, &plan.json()[0]["unpromoted"]), (1, &json!([2])), "{plan:?}");
+    cluster.done(&apply);
+    assert_eq!(members()["voters"], json!([1, 2]));
+    for node in 1..=2 {
+        let log = cluster.node(node).log();
+        assert!(!log.contains("has no replica on this node any more"), "{log}");
+    }
+
+    cluster.kill_all();
+    (1..=2).for_each(|node| cluster.begin(node));
+    cluster.append_all("after\n", &[]);
+    assert_eq!(payloads(&cluster, 0), ["before", "after"]);
+}
+
 /// A new session got the id of a lost one. Two clients were told the same index for their records.
 #[test]
 fn a_lost_session_is_not_taken_for_a_later_one() {

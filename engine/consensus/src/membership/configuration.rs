@@ -132,14 +132,22 @@ impl Configuration {
 
     /// The configuration of the entry `at` with which `node` goes on alone, because the
     /// majority is lost. It is a new member, so nothing that was meant for the one before reaches it.
-    pub fn recovered(&self, at: Position, node: NodeId) -> Configuration {
-        let newcomers = self.newcomer(node).into_iter().collect();
-        Configuration { added: vec![(node, at)], newcomers, ..Configuration::new(vec![node]) }
+    /// The other members among `kept` stay the replicas that they are, as learners.
+    pub fn recovered(&self, at: Position, node: NodeId, kept: &[NodeId]) -> Configuration {
+        let learners = self.members().into_iter().filter(|other| *other != node && kept.contains(other));
+        let mut next = Configuration { learners: learners.collect(), ..Configuration::new(vec![node]) };
+        for member in next.members() {
+            let added = if member == node { Some(at) } else { self.member(member).map(|kept| kept.added) };
+            next.added.extend(added.filter(|added| *added != Position::ZERO).map(|added| (member, added)));
+            next.newcomers.extend(self.newcomer(member));
+        }
+        next
     }
 
-    /// Whether there is a single member, which an entry has added.
+    /// Whether there is a single voter, which an entry has added.
     pub(crate) fn is_of_one(&self) -> bool {
-        self.members().len() == 1 && !self.is_joint() && self.added.len() == 1
+        !self.is_joint()
+            && matches!(self.voters[..], [one] if self.added.iter().any(|(node, _)| *node == one))
     }
 
     /// Whether `next` may come right after this one: every majority of either then has a voter in common with

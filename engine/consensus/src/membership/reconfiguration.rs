@@ -201,12 +201,20 @@ mod tests {
     #[test]
     fn a_recovery_leaves_one_new_member() {
         let at = Position::new(Index(12), Generation(70_000));
-        let configuration = sample().configuration.recovered(at, NodeId(3));
+        let configuration = sample().configuration.recovered(at, NodeId(3), &[]);
         let recovery = Reconfiguration { configuration, recovers: true, ..sample() };
         assert_eq!(recovery.encode()[0], 3);
         assert_eq!(Reconfiguration::decode(&recovery.encode()), Ok(recovery.clone()));
         let member = recovery.configuration.member(NodeId(3)).unwrap();
         assert_eq!((recovery.configuration.members(), member.added), (vec![NodeId(3)], at));
+        let before = sample().configuration;
+        let configuration = before.recovered(at, NodeId(3), &[&before.members()[..], &[NodeId(99)]].concat());
+        assert_eq!((configuration.voters(), configuration.members()), (&[NodeId(3)][..], before.members()));
+        assert!(
+            configuration.learners().iter().all(|node| configuration.member(*node) == before.member(*node))
+        );
+        let with_learners = Reconfiguration { configuration, recovers: true, ..sample() };
+        assert_eq!(Reconfiguration::decode(&with_learners.encode()), Ok(with_learners));
         let many = Reconfiguration { recovers: true, ..sample() };
         assert_eq!(Reconfiguration::decode(&many.encode()), Err(DecodeError::Contradiction("members")));
     }

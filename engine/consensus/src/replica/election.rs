@@ -108,7 +108,7 @@ impl Replica {
         }
         match &self.state {
             // The own disk has not even taken the promise: another one would only queue behind it.
-            State::Candidate { ticket, .. } | State::GoesOnAlone(ticket)
+            State::Candidate { ticket, .. } | State::GoesOnAlone(ticket, _)
                 if !self.tickets.is_durable(*ticket) =>
             {
                 return;

@@ -44,15 +44,20 @@ impl Step {
 /// How far a generation may rise in one election time-out by what peers say. An election raises it by one, so
 /// that a replica which was away for a million elections meets the others in one step. And no message can use
 /// the generations up: at this pace they last for longer than 2^42 election time-outs.
-pub(super) const GENERATION_STEP_MAX: u64 = 1 << 20;
+const GENERATION_STEP_MAX: u64 = 1 << 20;
 
 impl Replica {
     /// Whether so high a generation is more than elections can have made since the last step.
     pub(super) fn is_jump(&mut self, clock: Clock, generation: Generation) -> bool {
+        generation > self.generation_max(clock)
+    }
+
+    /// The highest generation that it takes now.
+    pub(super) fn generation_max(&mut self, clock: Clock) -> Generation {
         if clock.now.since(self.step.since) >= self.config.election_timeout {
             self.step = Step::new(self.generation, clock.now);
         }
-        generation.0 > self.step.from.0.saturating_add(GENERATION_STEP_MAX)
+        Generation(self.step.from.0.saturating_add(GENERATION_STEP_MAX))
     }
 
     /// A message of such a generation is not looked at. The generation rises as far as it may, so that

@@ -2,7 +2,8 @@
 //!
 //! Nothing can be committed without a majority, and nobody but an operator can know that a majority never
 //! comes back. The operator chooses the replica with the newest log. That replica writes a configuration of
-//! which it is the only member, under a higher generation, and leads by it.
+//! which it is the only voter, under a higher generation, and leads by it. The others that are left keep their logs as its
+//! learners, so no record has fewer copies than before.
 //!
 //! Acknowledged entries that only the lost replicas have are lost with them. If those replicas run again, three
 //! rules keep them apart:
@@ -10,13 +11,12 @@
 //! - The replica that goes on is a new member ([`crate::Member`]). Messages to the one before do not reach it,
 //!   so it neither votes for the others nor confirms their entries.
 //! - Its generation is [`GENERATIONS_LEFT_OUT`] higher, so no position of its log is one of theirs.
-//! - It tells them that they are no members ([`Replica::turn_away`]).
+//! - It tells them that they are no members ([`Replica::turn_away`]). So do its learners, which answer nothing else.
 //!
 //! The replica that goes on may be lost, too, before the others have heard from it. So all replicas that are left promise
 //! a higher generation first ([`Replica::prepare_recovery`]). A second recovery then begins above the first.
 
 use super::election::Votes;
-use super::generation_step::GENERATION_STEP_MAX;
 use super::{Replica, State};
 use crate::codec::NUMBER_MAX;
 use crate::effects::{Effects, Outgoing};
@@ -27,6 +27,12 @@ use tidelog_types::{Clock, Generation, Index, NodeId, Position, SessionId};
 
 /// So many generations stay unused: the lost replicas do not get there by elections of their own.
 pub const GENERATIONS_LEFT_OUT: u64 = SessionId::ERA_GENERATIONS;
+
+/// Whether a recovery lies between two generations. It leaves [`GENERATIONS_LEFT_OUT`] out, less the elections that the
+/// replicas of before have held since; no election leads half as far.
+pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
+    later.0.saturating_sub(generation.0) >= GENERATIONS_LEFT_OUT / 2
+}
 
 /// Why a replica does not go on alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -40,6 +46,9 @@ pub enum NoRecovery {
     /// Entries are damaged, or unknown.
     #[error("entries of its log are damaged: choose another replica")]
     Damaged,
+    /// The replica has another generation than the one that was prepared.
+    #[error("its generation is {0}, not the one that was prepared: another recovery may be under way")]
+    Unprepared(Generation),
     /// The node takes no part in the partition.
     #[error("this replica takes no part any more: it was removed, or it is an older state of itself")]
     Barred,
@@ -55,7 +64,7 @@ impl Replica {
     }
 
     /// Promises `generation`, because some replica is about to go on alone. Returns whether the promise is durable;
-    /// the caller asks again until it is. One call raises the generation by a bounded step.
+    /// the caller asks again until it is. The generation rises no faster than by the messages of peers.
     ///
     /// # Errors
     /// Says why not. Then nothing has changed.
@@ -65,16 +74,17 @@ impl Replica {
         generation: Generation,
         effects: &mut Effects,
     ) -> Result<bool, NoRecovery> {
-        self.may_recover(clock, generation)?;
-        if generation > self.generation {
-            let most = Generation(self.generation.0.saturating_add(GENERATION_STEP_MAX));
-            self.promise(clock, generation.min(most), None, effects);
+        let next = generation.min(self.generation_max(clock));
+        self.may_recover(clock, next)?;
+        if next > self.generation {
+            self.promise(clock, next, None, effects);
         }
         Ok(self.generation >= generation && self.tickets.is_durable(self.promised))
     }
 
     /// Goes on alone, because an operator knows that the majority is lost. `end` is the end of the log that
-    /// the operator has chosen this replica for. The entry returned makes it the only member; the
+    /// the operator has chosen this replica for, and `prepared` the generation that all have promised. The members among
+    /// `kept` stay, as learners; their logs must not be newer. The entry returned makes it the only voter; the
     /// partition is back when that is committed. A repeated call returns the same entry.
     ///
     /// # Errors
@@ -83,9 +93,11 @@ impl Replica {
         &mut self,
         clock: Clock,
         end: Position,
+        prepared: Generation,
+        kept: &[NodeId],
         effects: &mut Effects,
     ) -> Result<Position, NoRecovery> {
-        let generation = Generation(self.generation.0.saturating_add(GENERATIONS_LEFT_OUT));
+        let generation = Generation(prepared.0.saturating_add(GENERATIONS_LEFT_OUT));
         self.may_recover(clock, generation)?;
         if !self.damage.is_empty() || self.sessions.has_unknown() || self.configurations.is_uncertain() {
             return Err(NoRecovery::Damaged);
@@ -94,20 +106,23 @@ impl Replica {
         if last != end || self.beginning.is_some() {
             return Err(NoRecovery::Moved(last));
         }
-        if !matches!(self.state, State::GoesOnAlone(_)) {
+        if !matches!(self.state, State::GoesOnAlone(..)) || self.generation != generation {
+            if self.generation != prepared {
+                return Err(NoRecovery::Unprepared(self.generation));
+            }
             self.promise(clock, generation, Some(self.config.node), effects);
-            self.state = State::GoesOnAlone(self.promised);
+            self.state = State::GoesOnAlone(self.promised, kept.to_vec());
             self.await_leader(clock);
         }
         Ok(Position::new(last.index.next(), self.generation))
     }
 
-    /// The promise is durable: this replica is the only member from now on, and leads.
-    pub(super) fn lead_alone(&mut self, clock: Clock, effects: &mut Effects) {
+    /// The promise is durable: this replica is the only voter from now on, and leads.
+    pub(super) fn lead_alone(&mut self, clock: Clock, kept: &[NodeId], effects: &mut Effects) {
         let node = self.config.node;
         let at = Position::new(self.log.last().index.next(), self.generation);
-        let configuration = self.configuration().recovered(at, node);
-        // Nobody but this node counts from here on, and it speaks to nobody.
+        let configuration = self.configuration().recovered(at, node, kept);
+        // Nobody but this node counts from here on.
         self.membership = Membership::new(Member { node, added: at }, Arc::new(configuration.clone())).into();
         self.dismissals.clear();
         self.begin_leading(clock, &Votes::default(), effects);
@@ -137,6 +152,12 @@ impl Replica {
         let is_same =
             if self.log.remembered_generation(index).is_some() { given == here } else { given >= here };
         if is_same { given.in_log() } else { SessionId(u64::MAX) }
+    }
+
+    /// Whether a message comes from a replica that this log has gone on without. It must not learn the generation: with
+    /// others of its kind it could elect a leader above it.
+    pub(super) fn is_given_up(&self, from: Member, generation: Generation) -> bool {
+        is_before_recovery(generation, self.log.last().generation) && !self.configuration().names(from)
     }
 
     /// A message came from `from` to an earlier replica of this node. If that sender left the partition while

@@ -41,7 +41,7 @@ pub use checkpoint::LoadError;
 use dismissals::Dismissals;
 use generation_step::Step;
 pub use lease::PLEDGE_MAX;
-pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
+pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery, is_before_recovery};
 pub use marks::Marks;
 pub use memory::Common;
 pub use read_index::READS_MAX;
@@ -114,8 +114,8 @@ enum State {
         ticket: Ticket,
         deciding: Option<Box<Deciding>>,
     },
-    /// The majority is lost: leads alone once the ticket of its promise is durable.
-    GoesOnAlone(Ticket),
+    /// The majority is lost: leads alone once the ticket of its promise is durable. These nodes stay, as learners.
+    GoesOnAlone(Ticket, Vec<NodeId>),
     Leader(Box<Leader>),
 }
 
@@ -337,6 +337,9 @@ impl Replica {
         if self.removed || message.is_counted() && !self.membership.configuration().names(from) {
             return; // not even its generation is looked at
         }
+        if self.is_given_up(from, message.generation()) {
+            return self.turn_away(from, effects);
+        }
         if message.generation().0 > NUMBER_MAX {
             return self.note_malformed("its generation is one that no partition reaches");
         }
@@ -398,7 +401,9 @@ impl Replica {
             State::Candidate { ticket, .. } if self.tickets.is_durable(*ticket) => {
                 self.count_vote(clock, self.config.node, None, effects);
             }
-            State::GoesOnAlone(ticket) if self.tickets.is_durable(*ticket) => self.lead_alone(clock, effects),
+            State::GoesOnAlone(ticket, kept) if self.tickets.is_durable(*ticket) => {
+                self.lead_alone(clock, &kept.clone(), effects)
+            }
             State::Leader(_) => {
                 self.advance(clock, effects);
                 self.go_on_transferring(clock, effects);
@@ -482,7 +487,7 @@ impl Replica {
     pub fn role(&self) -> Role {
         match self.state {
             State::Follower => Role::Follower,
-            State::PreCandidate(_) | State::Candidate { .. } | State::GoesOnAlone(_) => Role::Candidate,
+            State::PreCandidate(_) | State::Candidate { .. } | State::GoesOnAlone(..) => Role::Candidate,
             State::Leader(_) => Role::Leader,
         }
     }
@@ -611,7 +616,7 @@ impl Replica {
                 self.leader = None;
                 self.await_leader(clock);
             }
-            State::PreCandidate(_) | State::Candidate { .. } | State::GoesOnAlone(_) => {}
+            State::PreCandidate(_) | State::Candidate { .. } | State::GoesOnAlone(..) => {}
         }
         effects.role_changed = true;
     }

@@ -247,9 +247,15 @@ impl Restored {
         self.next(entry, None);
     }
 
-    /// The next entry, which is a configuration, with its payload.
-    pub fn configuration(&mut self, entry: &EntryMeta, payload: &[u8]) {
-        self.next(entry, Reconfiguration::decode(payload).ok());
+    /// The next entry, which is a configuration, with its payload. `node` is the one whose log this is.
+    pub fn configuration(&mut self, node: NodeId, entry: &EntryMeta, payload: &[u8]) {
+        let content = Reconfiguration::decode(payload).ok();
+        let goes_on = content.as_ref().is_some_and(|next| next.recovers && next.configuration.is_voter(node));
+        self.next(entry, content);
+        if goes_on && self.fault.is_none() {
+            // It is a new member from this entry on, unless it was added later.
+            self.added = self.added.max(entry.position);
+        }
     }
 
     fn next(&mut self, entry: &EntryMeta, content: Option<Reconfiguration>) {
@@ -281,10 +287,6 @@ impl Restored {
                 self.log_size.push(entry);
                 self.stamp = self.stamp.max(entry.timestamp);
                 if let Some(content) = content {
-                    if content.recovers {
-                        // The member that went on alone. One that was added later is not meant.
-                        self.added = self.added.max(found);
-                    }
                     self.configurations.push(found, content.configuration);
                 }
                 self.raise();

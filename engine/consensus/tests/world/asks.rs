@@ -32,9 +32,17 @@ impl World {
     }
 
     /// An operator says that the majority is lost, and has the log of node `id` seen.
-    pub fn go_on_alone(&mut self, id: u64) -> Option<Result<Position, NoRecovery>> {
-        let end = self.node(id).replica.as_ref()?.last();
-        self.input(id, &[], |replica, clock, effects| replica.go_on_alone(clock, end, effects))
+    pub fn go_on_alone(
+        &mut self,
+        id: u64,
+        prepared: u64,
+        kept: &[u64],
+    ) -> Option<Result<Position, NoRecovery>> {
+        let (end, prepared) = (self.node(id).replica.as_ref()?.last(), tidelog_types::Generation(prepared));
+        let kept: Vec<NodeId> = kept.iter().copied().map(NodeId).collect();
+        self.input(id, &[], |replica, clock, effects| {
+            replica.go_on_alone(clock, end, prepared, &kept, effects)
+        })
     }
 
     /// An operator says that some replica is about to go on alone.

@@ -70,6 +70,7 @@ pub fn name(configuration: &Configuration) -> String {
 
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
+    node: u64,
     /// Everything ever durable, in order: what a restart reads.
     log_size: Vec<DiskOp>,
     /// Places in it (step, entry of the step) whose bytes are lost; and whether that is only suspected.
@@ -125,18 +126,26 @@ fn apply(log: &mut Vec<Stored>, op: &DiskOp) {
     }
 }
 
-/// The entry with which a replica goes on alone, if the step makes it.
-fn recovery(op: &DiskOp) -> Option<Position> {
+/// The entry with which the replica of this node goes on alone, if the step makes it.
+fn recovery(op: &DiskOp, node: u64) -> Option<Position> {
     let DiskOp::Append(entries) = op else { return None };
-    let recovers = |entry: &&Stored| entry.reconfiguration().is_some_and(|change| change.recovers);
+    let recovers = |entry: &&Stored| {
+        entry
+            .reconfiguration()
+            .is_some_and(|change| change.recovers && change.configuration.is_voter(NodeId(node)))
+    };
     entries.iter().find(recovers).map(|entry| entry.meta.position)
 }
 
 impl Disk {
+    pub fn of(node: u64) -> Disk {
+        Disk { node, ..Disk::default() }
+    }
+
     pub fn order(&mut self, ticket: Ticket, op: DiskOp) {
         assert!(self.pending.back().is_none_or(|(last, _)| *last < ticket) && ticket > self.reported);
         apply(&mut self.appended, &op);
-        if let Some(at) = recovery(&op).filter(|at| *at > self.added) {
+        if let Some(at) = recovery(&op, self.node).filter(|at| *at > self.added) {
             self.added_before = Some(core::mem::replace(&mut self.added, at));
         }
         self.pending.push_back((ticket, op));
@@ -154,7 +163,7 @@ impl Disk {
             forgets_marks: self.forgets_marks,
             added: added.unwrap_or(self.added),
             removed: added.is_none(),
-            ..Disk::default()
+            ..Disk::of(self.node)
         };
     }
 
@@ -189,7 +198,7 @@ impl Disk {
     pub fn make_durable(&mut self) -> bool {
         let Some((ticket, op)) = self.pending.pop_front() else { return false };
         apply(&mut self.durable, &op);
-        if recovery(&op).is_some() {
+        if recovery(&op, self.node).is_some() {
             self.added_before = None;
         }
         match &op {
@@ -318,7 +327,9 @@ impl Disk {
                     let range = DamagedRange { first: index, last: index, generation };
                     let changes = entry.meta.kind == RecordKind::Configuration;
                     match (self.rotten.contains(&(step, at)), self.suspect.contains(&(step, at))) {
-                        (false, _) if changes => restored.configuration(&entry.meta, &entry.change),
+                        (false, _) if changes => {
+                            restored.configuration(NodeId(self.node), &entry.meta, &entry.change)
+                        }
                         (false, _) => restored.entry(&entry.meta),
                         (true, false) => restored.damaged(range),
                         (true, true) => restored.suspect(range),
@@ -389,7 +400,9 @@ impl Disk {
         }
         for entry in &log[usize::try_from(covered.index.0).unwrap()..] {
             match entry.meta.kind {
-                RecordKind::Configuration => restored.configuration(&entry.meta, &entry.change),
+                RecordKind::Configuration => {
+                    restored.configuration(NodeId(self.node), &entry.meta, &entry.change)
+                }
                 _ => restored.entry(&entry.meta),
             }
         }

@@ -193,7 +193,7 @@ impl World {
         for id in 1..=voters + spares {
             let node = Node {
                 replica: None,
-                disk: Disk::default(),
+                disk: Disk::of(id),
                 held: Vec::new(),
                 saved: None,
                 waiters: Vec::new(),

@@ -141,12 +141,11 @@ impl FrameKind {
             | K::Drain
             | K::Forget
             | K::Routes
-            | K::PrepareRecovery
-            | K::Recover => (0, 0),
+            | K::PrepareRecovery => (0, 0),
             K::PatientRead => (0, PATIENCE_BYTES as u32),
             K::AppendRequest => (0, PAYLOAD_BYTES_MAX as u32),
             K::AppendIf => (0, (CONDITIONS_BYTES + PAYLOAD_BYTES_MAX) as u32),
-            K::Reconfigure | K::Admit | K::Raise => (0, TEXT_BYTES_MAX),
+            K::Reconfigure | K::Admit | K::Raise | K::Recover => (0, TEXT_BYTES_MAX),
             K::Query => (0, (PATIENCE_BYTES + RESULT_BYTES_MAX) as u32),
             K::Records => (0, APPEND_BYTES_MAX as u32),
             K::StatusAnswer => (STATUS_BYTES_MAX, 0),

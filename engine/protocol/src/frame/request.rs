@@ -52,8 +52,9 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         Request::PrepareRecovery { partition, generation } => {
             (FrameKind::PrepareRecovery, [number, partition.0, generation.0, 0, 0])
         }
-        Request::Recover { partition, end } => {
-            (FrameKind::Recover, [number, partition.0, end.index.0, end.generation.0, 0])
+        Request::Recover { partition, end, prepared, kept } => {
+            let crc = tidelog_types::checksum(&recovery(*prepared, kept));
+            (FrameKind::Recover, [number, partition.0, end.index.0, end.generation.0, u64::from(crc)])
         }
         Request::Raise { waiting } => {
             let crc = tidelog_types::checksum(&members(waiting, &[]));
@@ -88,6 +89,7 @@ pub fn request_payload(request: &Request) -> Bytes {
             [&encode_conditions(conditions)[..], payload].concat().into()
         }
         Request::Reconfigure { voters, learners, .. } => members(voters, learners).into(),
+        Request::Recover { prepared, kept, .. } => recovery(*prepared, kept).into(),
         Request::Raise { waiting } => members(waiting, &[]).into(),
         Request::Query { level, patience, query, .. } => {
             [&patience_bytes(*level, *patience)[..], query].concat().into()
@@ -229,6 +231,10 @@ fn members(voters: &[NodeId], learners: &[NodeId]) -> Vec<u8> {
     voters.iter().chain(learners).flat_map(|node| node.0.to_le_bytes()).collect()
 }
 
+fn recovery(prepared: Generation, kept: &[NodeId]) -> Vec<u8> {
+    [&prepared.0.to_le_bytes()[..], &members(kept, &[])].concat()
+}
+
 fn decode_members(payload: &[u8], voters: u64, crc: u64) -> Result<(Vec<NodeId>, Vec<NodeId>), WireError> {
     let (numbers, rest) = payload.as_chunks::<8>();
     let mut nodes: Vec<NodeId> = numbers.iter().map(|number| NodeId(u64::from_le_bytes(*number))).collect();
@@ -324,8 +330,10 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
         FrameKind::PrepareRecovery if [b, c] == [0; 2] => {
             Request::PrepareRecovery { partition, generation: Generation(a) }
         }
-        FrameKind::Recover if c == 0 => {
-            Request::Recover { partition, end: Position::new(Index(a), Generation(b)) }
+        FrameKind::Recover => {
+            let (first, kept) = decode_members(&payload, 1, c)?;
+            let prepared = Generation(first.first().map_or(0, |number| number.0));
+            Request::Recover { partition, end: Position::new(Index(a), Generation(b)), prepared, kept }
         }
         FrameKind::Reconfigure => {
             let (voters, learners) = decode_members(&payload, b, c)?;
@@ -347,7 +355,6 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
         | FrameKind::Forget
         | FrameKind::Routes
         | FrameKind::PrepareRecovery
-        | FrameKind::Recover
         | FrameKind::Query
         | FrameKind::Raise
         | FrameKind::Transfer

@@ -74,7 +74,7 @@ impl Run {
                 let promise = *promises.entry(partition).or_insert(Generation(now.0 + GENERATIONS_LEFT_OUT));
                 self.workload.recover(match now < promise {
                     true => ClientRequest::prepare_recovery(name, NodeId(kept), promise),
-                    false => ClientRequest::recover(name, NodeId(kept), replica.last()),
+                    false => ClientRequest::recover(name, NodeId(kept), replica.last(), now, Vec::new()),
                 });
             }
             self.until(self.world.now() + PAUSE_NS, |_| false)?;

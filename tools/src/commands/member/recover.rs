@@ -2,28 +2,24 @@
 //!
 //! Only an operator can know that nodes never come back. `plan` compares the replicas that are left, and names
 //! the entries that are kept and those that may be lost. `apply` has the replica with the newest log go on
-//! alone, and then gives the other ones that are left their places back. It can be given again at any time.
+//! alone, and then gives the other ones that are left their votes back ([`steps`]). It can be given again at any time.
 //!
 //! A replica may have been removed while its node was away, and name voters that have left long ago. So the
 //! members are those of the partition map, where that is newer than every log.
 
 mod roll_call;
+mod steps;
 
-use super::{Cluster, HowArgs, LOOK, ListArgs, Members, Nodes, Others, REQUEST, View, names, reach};
-use crate::commands::status::{is_before_recovery, nodes_of};
+use super::{Cluster, HowArgs, ListArgs, Nodes, names};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use roll_call::RollCall;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::io::Write;
-use std::time::Duration;
-use tidelog::internal::GENERATIONS_LEFT_OUT;
 use tidelog::internal::request::{NodeStatus, PartitionStatus};
-use tidelog_bench::clock;
-use tidelog_net::ClientRequest;
+use tidelog::internal::{GENERATIONS_LEFT_OUT, is_before_recovery};
 use tidelog_net::client::PartitionView;
-use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
+use tidelog_types::{Generation, NodeId};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
@@ -87,6 +83,11 @@ struct Found {
     partition: u64,
     outcome: Outcome,
     voters: Nodes,
+    #[serde(skip)]
+    learners: Nodes,
+    /// Learners that answer, of a partition that has gone on with one voter: its recovery is not finished.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    unpromoted: Nodes,
     /// Voters that do not answer, have no replica, or are barred.
     missing: Nodes,
     /// The same of learners. A learner that was away while the partition went on without its leader does not follow again by
@@ -161,6 +162,8 @@ impl Found {
                 voters,
                 missing,
                 missing_learners: Nodes::new(),
+                learners: Nodes::new(),
+                unpromoted: Nodes::new(),
                 silent: Nodes::new(),
                 node,
                 kept_to,
@@ -206,9 +209,15 @@ impl Found {
         };
         let chosen = leader.or(whole);
         let voters: Nodes = members.voters.iter().chain(&members.outgoing).copied().collect();
+        let is_core = nodes.iter().any(|node| node.core_partition == Some(partition));
+        let is_alone =
+            leader.is_some() && voters.len() == 1 && members.generation > GENERATIONS_LEFT_OUT && !is_core;
+        let answers = |learner: &&u64| nodes.iter().any(|node| node.node == **learner);
         Found {
             partition,
             outcome,
+            learners: members.learners.iter().copied().collect(),
+            unpromoted: members.learners.iter().filter(|node| is_alone && answers(node)).copied().collect(),
             missing: voters.iter().filter(|node| !there(node)).copied().collect(),
             missing_learners: members.learners.iter().filter(|node| !there(node)).copied().collect(),
             silent: Nodes::new(),
@@ -264,6 +273,11 @@ impl Found {
                 } else if !self.left_behind.is_empty() {
                     text += &format!(
                         "\n  the nodes {others} have replicas of before it went on without them: stop those that were given up as lost, and give `tidelog recover apply` again for the others"
+                    );
+                } else if !self.unpromoted.is_empty() {
+                    let learners = names(&self.unpromoted);
+                    text += &format!(
+                        "\n  it is the only voter: give `tidelog recover apply` again, to make the nodes {learners} voters"
                     );
                 }
                 text
@@ -338,7 +352,8 @@ fn plan(args: &ListArgs) -> Result<Exit, Failure> {
     let all = Found::survey(wanted, &call, &mapped);
     let (mut out, mut exit) = (Printer::new(), Exit::Done);
     for found in &all {
-        if found.outcome != Outcome::Works || !found.left_behind.is_empty() || found.also_led_by.is_some() {
+        let is_finished = found.left_behind.is_empty() && found.unpromoted.is_empty();
+        if found.outcome != Outcome::Works || !is_finished || found.also_led_by.is_some() {
             exit = Exit::Failed;
         }
         say(&mut out, &args.output, found)?;
@@ -394,114 +409,27 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let (mut partitions, mut others) = (Vec::new(), Vec::new());
     for found in &found {
         match found.outcome {
-            Outcome::Recoverable => partitions.push(found.partition),
-            Outcome::Works if left_behind(found.partition, nodes, &lost).is_empty() => {}
-            Outcome::Works => partitions.push(found.partition),
+            Outcome::Works
+                if left_behind(found.partition, nodes, &lost).is_empty() && found.unpromoted.is_empty() => {}
+            Outcome::Recoverable | Outcome::Works => partitions.push(found),
             Outcome::Waits | Outcome::Damaged | Outcome::Gone => others.push(found.partition),
         }
         if found.outcome != Outcome::Works {
             say(&mut out, &args.how.output, found)?;
         }
     }
-    if found.iter().all(|found| found.outcome == Outcome::Works) && args.how.output.output == Output::Text {
+    if partitions.is_empty() && others.is_empty() && args.how.output.output == Output::Text {
         out.line("every partition has a majority, and works")?;
         out.flush()?;
     }
     if !args.how.dry_run {
-        go_on(&cluster, args, &lost, nodes, &mapped, &partitions)?;
+        steps::go_on(&cluster, args, &lost, nodes, &mapped, &partitions)?;
     }
     match super::without(others.into_iter(), &[]) {
         none if none.is_empty() => Ok(Exit::Done),
         others => Err(Failure::failed(format!("this command does not recover {others}"))
             .advise("`tidelog recover plan` says why")),
     }
-}
-
-/// Has the chosen replicas go on, and gives the other ones that are left their places back.
-fn go_on(
-    cluster: &Cluster<'_>,
-    args: &ApplyArgs,
-    lost: &Nodes,
-    before: &[NodeStatus],
-    mapped: &Mapped,
-    partitions: &[u64],
-) -> Result<(), Failure> {
-    let nodes = || nodes_of(&cluster.client, &cluster.args.cluster);
-    // The choice stands: if a chosen node falls silent, another one must not go on beside it.
-    let chosen: BTreeMap<u64, Found> = partitions
-        .iter()
-        .map(|partition| (*partition, Found::look(*partition, before, mapped)))
-        .filter(|(_, found)| found.is_recoverable())
-        .collect();
-    let replicas = |partition: u64| {
-        let left = before.iter().filter(|node| !lost.contains(&node.node));
-        let chosen = chosen.contains_key(&partition);
-        left.filter(move |_| chosen).filter_map(move |node| {
-            Some((node.node, node.partitions.iter().find(|p| p.partition == partition)?))
-        })
-    };
-    let replicas_of = |partition: u64| -> Nodes { replicas(partition).map(|(node, _)| node).collect() };
-    let mut unprepared = Vec::new();
-    for partition in chosen.keys() {
-        let able = || replicas(*partition).filter(|(_, p)| !p.barred);
-        let generation =
-            Generation(able().map(|(_, p)| p.generation).max().unwrap_or(0) + GENERATIONS_LEFT_OUT);
-        unprepared.extend(able().map(|(node, _)| {
-            (node, ClientRequest::prepare_recovery(PartitionId(*partition), NodeId(node), generation))
-        }));
-    }
-    wait(args.how.timeout, || Ok(ask(cluster, &mut unprepared)))?;
-    wait(args.how.timeout, || {
-        let nodes = nodes()?;
-        let waiting: Vec<(u64, &Found)> = chosen
-            .values()
-            .filter(|found| Found::look(found.partition, &nodes, mapped).outcome != Outcome::Works)
-            .filter_map(|found| Some((found.node?, found)))
-            .collect();
-        let request = |(node, found): &(u64, &Found)| {
-            let end = Position::new(Index(found.kept_to), Generation(found.kept_to_generation));
-            (*node, ClientRequest::recover(PartitionId(found.partition), NodeId(*node), end))
-        };
-        let (left, why) = (waiting.len(), ask(cluster, &mut waiting.iter().map(request).collect()));
-        Ok((left > 0)
-            .then(|| why.unwrap_or_else(|| format!("{left} partitions have yet to make it durable"))))
-    })?;
-    // The others have replicas of the partitions as they were, or have ended them just now.
-    let first = nodes()?;
-    let others = |partition: u64| &replicas_of(partition) | &left_behind(partition, &first, lost);
-    let back: Vec<(u64, Nodes)> =
-        partitions.iter().map(|partition| (*partition, others(*partition))).collect();
-    wait(args.how.timeout, || {
-        let nodes = nodes()?;
-        let stale =
-            partitions.iter().flat_map(|p| left_behind(*p, &nodes, lost).into_iter().map(|n| (*p, n)));
-        let asked: Vec<_> = stale
-            .map(|(partition, node)| {
-                let request = ClientRequest::forget(PartitionId(partition), NodeId(node)).within(REQUEST);
-                (node, cluster.client.request(request))
-            })
-            .collect();
-        let kept =
-            asked.into_iter().filter_map(|(node, answer)| answer.wait().is_err().then_some(node)).last();
-        Ok(kept.map(|node| format!("node {node} has yet to learn that partitions went on without it")))
-    })?;
-    for (partition, back) in back.iter().filter(|(_, back)| !back.is_empty()) {
-        let wanted = |view: &View| Members { voters: &view.voters | back, learners: &view.learners - back };
-        reach(cluster, &args.how, &[*partition], Others::GoOn, wanted)?;
-    }
-    Ok(())
-}
-
-/// Sends requests to their nodes, and keeps those that failed. Returns why one of them did.
-fn ask(cluster: &Cluster<'_>, requests: &mut Vec<(u64, ClientRequest)>) -> Option<String> {
-    let send = |(_, request): &(u64, ClientRequest)| cluster.client.request(request.clone().within(REQUEST));
-    let mut answers = requests.iter().map(send).collect::<Vec<_>>().into_iter();
-    let mut why = None;
-    requests.retain(|(node, _)| {
-        let error = answers.next().and_then(|answer| answer.wait().err());
-        error.map(|error| why = Some(format!("node {node}: {error}"))).is_some()
-    });
-    why
 }
 
 /// Nodes with replicas of a partition as it was before it went on without them.
@@ -514,26 +442,9 @@ fn left_behind(partition: u64, nodes: &[NodeStatus], lost: &Nodes) -> Nodes {
         nodes.iter().filter_map(of)
     };
     let leads = replicas().filter(|(_, leads, _)| *leads).map(|(_, _, generation)| generation).max();
-    let behind = |generation| leads.is_some_and(|leads| is_before_recovery(generation, leads));
+    let behind =
+        |generation| leads.is_some_and(|leads| is_before_recovery(Generation(generation), Generation(leads)));
     replicas().filter(|(node, _, at)| behind(*at) && !lost.contains(node)).map(|(node, ..)| node).collect()
-}
-
-/// Looks until there is no reason left to wait.
-fn wait(time: Duration, mut look: impl FnMut() -> Result<Option<String>, Failure>) -> Result<(), Failure> {
-    let until = clock::now().after(time);
-    let mut told = String::new();
-    while let Some(why) = look()? {
-        if clock::now() >= until {
-            return Err(Failure::failed(why).advise("give the command again: it goes on from there"));
-        }
-        if told != why {
-            // A terminal that is gone is no reason to stop.
-            let _ = writeln!(std::io::stderr(), "waiting: {why}");
-            told = why;
-        }
-        std::thread::park_timeout(LOOK);
-    }
-    Ok(())
 }
 
 #[cfg(test)]
