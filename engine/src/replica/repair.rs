@@ -126,7 +126,7 @@ impl LocalReplica {
         };
         let place = &self.repairs.place;
         let what = if self.is_alone() {
-            "there is no other replica to fetch it from; restore the directory"
+            "there is no other replica to fetch it from; restart the node, and restore the directory if the damage stays"
         } else {
             "it is being fetched from the other replicas"
         };

@@ -479,3 +479,19 @@ fn a_fenced_log_does_not_wait_for_a_read_that_hangs() {
     rig.close();
     rig.open().unwrap();
 }
+
+/// One failed read of whole bytes was taken for damage, and a single voter took no appends any more (seed 143 of the simulator).
+#[test]
+fn a_read_that_fails_once_is_no_damage() {
+    let mut rig = Rig::new(6, whole());
+    rig.open().unwrap();
+    rig.entry(0, &[1; 100]).unwrap();
+    rig.drain();
+    rig.close();
+    rig.open().unwrap();
+    rig.close();
+    rig.open().unwrap();
+    rig.world.fail_next(NODE, DiskFault::ReadError);
+    assert!(rig.check_all());
+    assert_eq!(rig.world.fault_counts()["read error"], 1);
+}

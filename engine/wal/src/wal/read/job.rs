@@ -18,6 +18,8 @@ const PAGE: u64 = PAGE_BYTES as u64;
 pub(crate) const READS_MAX: usize = 64;
 /// Times that a read begins again because its entries were cut.
 pub(crate) const TRIES_MAX: u8 = 3;
+/// Times that a read is repeated when the device fails it.
+pub(crate) const REPEATS_MAX: u8 = 2;
 
 /// What the bytes that are being read are.
 #[derive(Debug, Default)]
@@ -62,6 +64,7 @@ pub(crate) struct ReadJob {
     pub(crate) wanted: Index,
     pub(crate) bytes_max: usize,
     pub(crate) tries: u8,
+    pub(crate) repeats: u8,
     /// Base of the segment read from.
     pub(crate) base: Lsn,
     /// What is read: whole pages.
@@ -91,6 +94,7 @@ impl ReadJob {
             wanted: last,
             bytes_max: bytes_max.min(BATCH_BYTES_MAX),
             tries: 0,
+            repeats: 0,
             base: Lsn(0),
             extent: Lsn(0),
             extent_bytes: 0,

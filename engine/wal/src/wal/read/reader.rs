@@ -22,7 +22,7 @@ use crate::wal::Wal;
 use crate::wal::log_core::LogCore;
 use crate::wal::operations::Pending;
 use crate::wal::read::extents::Extents;
-use crate::wal::read::job::{Purpose, READS_MAX, ReadJob, Stage, TRIES_MAX};
+use crate::wal::read::job::{Purpose, READS_MAX, REPEATS_MAX, ReadJob, Stage, TRIES_MAX};
 use crate::wal::read::tail_cache::{Gather, TailCache};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -449,6 +449,13 @@ impl Wal {
     }
 
     pub(crate) fn read_done(&mut self, io: &mut dyn Io, mut job: ReadJob, result: Result<Output, IoError>) {
+        // An error that passes is no damage. A single voter would take no appends after it.
+        let failed = result.as_ref().is_err_and(|e| e.kind == tidelog_io::IoErrorKind::Device);
+        if failed && matches!(job.stage, Stage::Entries) && job.repeats < REPEATS_MAX && !self.core.fenced {
+            self.release(&job);
+            job.repeats += 1;
+            return self.plan_read(io, job);
+        }
         if job.purpose == Purpose::Scrub && !job.is_looking_up() {
             self.release(&job);
             if let Some(job) = self.scrubber.read_done(&mut self.core, job, result) {
