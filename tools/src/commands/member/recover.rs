@@ -191,7 +191,7 @@ impl Found {
             [&p.voters, &p.outgoing, &p.learners].iter().any(|of| of.contains(node))
         };
         let is_apart =
-            |node, p| leader.is_some_and(|(first, of)| first != node && !has(of, node) && !has(p, first));
+            |node, p| leader.is_some_and(|(first, of)| first != node && !(has(of, node) && has(p, first)));
         let also =
             replicas.iter().find(|(node, p)| leads(p) && (left_behind.contains(node) || is_apart(node, p)));
         let there = |node: &u64| replicas.iter().any(|(there, _)| there == node);
@@ -264,7 +264,7 @@ impl Found {
                 let others = names(&self.left_behind);
                 if let Some(also) = self.also_led_by.filter(|also| !self.left_behind.contains(also)) {
                     text += &format!(
-                        "\n  node {also} leads it as well: each of the two went on alone, and two logs serve clients. Stop the one that was given up as lost in the later recovery, and remove its data directory"
+                        "\n  node {also} leads it as well: one of the two went on without the other, and two logs serve clients. Stop the nodes that were given up as lost in the last recovery, and remove their data directories"
                     );
                 } else if let Some(also) = self.also_led_by {
                     text += &format!(

@@ -54,7 +54,11 @@ fn two_nodes_that_each_went_on_alone_are_named() {
     };
     let found = found_among(&[alone(1), alone(2)]);
     assert_eq!((found.node, found.also_led_by), (Some(2), Some(1)));
-    assert!(found.text().contains("each of the two went on alone"), "{}", found.text());
+    assert!(found.text().contains("went on without the other"), "{}", found.text());
+    // The lost majority runs again, and has learned the generation through a node that had not got the recovery's entry.
+    let mut old = alone(3);
+    old.partitions[0].voters = vec![1, 2, 3, 4, 5];
+    assert_eq!(found_among(&[alone(2), old]).also_led_by, Some(2));
 }
 
 /// The newest log is the one of the highest generation, not the longest one; a damaged one cannot go on.
