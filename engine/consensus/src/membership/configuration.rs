@@ -132,7 +132,7 @@ impl Configuration {
 
     /// The configuration of the entry `at` with which `node` goes on alone, because the
     /// majority is lost. It is a new member, so nothing that was meant for the one before reaches it.
-    /// The other members among `kept` stay the replicas that they are, as learners.
+    /// The other members among `kept` become learners, and keep their replica numbers.
     pub fn recovered(&self, at: Position, node: NodeId, kept: &[NodeId]) -> Configuration {
         let learners = self.members().into_iter().filter(|other| *other != node && kept.contains(other));
         let mut next = Configuration { learners: learners.collect(), ..Configuration::new(vec![node]) };

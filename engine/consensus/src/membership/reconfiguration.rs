@@ -23,7 +23,7 @@ pub struct Reconfiguration {
     pub map_version: u64,
     /// The members from this entry on.
     pub configuration: Configuration,
-    /// The majority before is lost: an operator had the only member go on alone, without the
+    /// The majority before is lost: an operator had the only voter go on alone, without the
     /// others' consent. That member is another replica of its node from this entry on.
     pub recovers: bool,
 }

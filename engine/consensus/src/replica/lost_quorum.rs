@@ -2,8 +2,8 @@
 //!
 //! Nothing can be committed without a majority, and nobody but an operator can know that a majority never
 //! comes back. The operator chooses the replica with the newest log. That replica writes a configuration of
-//! which it is the only voter, under a higher generation, and leads by it. The others that are left keep their logs as its
-//! learners, so no record has fewer copies than before.
+//! which it is the only voter, under a higher generation, and leads by it. The other members that are left become its learners,
+//! and keep their logs unless these are newer.
 //!
 //! Acknowledged entries that only the lost replicas have are lost with them. If those replicas run again, three
 //! rules keep them apart:
@@ -11,7 +11,7 @@
 //! - The replica that goes on is a new member ([`crate::Member`]). Messages to the one before do not reach it,
 //!   so it neither votes for the others nor confirms their entries.
 //! - Its generation is [`GENERATIONS_LEFT_OUT`] higher, so no position of its log is one of theirs.
-//! - It tells them that they are no members ([`Replica::turn_away`]). So do its learners, which answer nothing else.
+//! - It tells them that they are no members ([`Replica::turn_away`]). A learner does the same once it has the entry.
 //!
 //! The replica that goes on may be lost, too, before the others have heard from it. So all replicas that are left promise
 //! a higher generation first ([`Replica::prepare_recovery`]). A second recovery then begins above the first.
@@ -28,8 +28,8 @@ use tidelog_types::{Clock, Generation, Index, NodeId, Position, SessionId};
 /// So many generations stay unused: the lost replicas do not get there by elections of their own.
 pub const GENERATIONS_LEFT_OUT: u64 = SessionId::ERA_GENERATIONS;
 
-/// Whether a recovery lies between two generations. It leaves [`GENERATIONS_LEFT_OUT`] out, less the elections that the
-/// replicas of before have held since; no election leads half as far.
+/// Whether a recovery lies between two generations. A recovery skips [`GENERATIONS_LEFT_OUT`] generations. The
+/// lost replicas may have held elections since, so half of that distance counts.
 pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
     later.0.saturating_sub(generation.0) >= GENERATIONS_LEFT_OUT / 2
 }
@@ -154,8 +154,8 @@ impl Replica {
         if is_same { given.in_log() } else { SessionId(u64::MAX) }
     }
 
-    /// Whether a message comes from a replica that this log has gone on without. It must not learn the generation: with
-    /// others of its kind it could elect a leader above it.
+    /// Whether a message comes from a replica that this log has gone on without. That replica must not learn the
+    /// generation: a lost majority could then elect a leader above it.
     pub(super) fn is_given_up(&self, from: Member, generation: Generation) -> bool {
         is_before_recovery(generation, self.log.last().generation) && !self.configuration().names(from)
     }

@@ -91,7 +91,7 @@ impl Log {
         run.map(|run| run.generation)
     }
 
-    /// The generation of the entry at `index`. Where that is forgotten, the lowest one that is known not to be below it.
+    /// The generation of the entry at `index`. If the log has forgotten it, the oldest generation that it remembers.
     pub(crate) fn generation_at_most(&self, index: Index) -> Generation {
         self.run_at_or_before(index).or(self.runs.first()).map_or(Generation::ZERO, |run| run.generation)
     }

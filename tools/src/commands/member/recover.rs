@@ -29,13 +29,14 @@ const PLAN_EXAMPLES: &str = "Example:
 
 Start every node that can still run first, and give the addresses of all nodes. \
 A partition needs this only if a majority of its voters is lost for good: nothing \
-changes until `tidelog recover apply`. Exit code 1 if a partition does not work.";
+changes until `tidelog recover apply`. Exit code 1 if a partition does not work, has two logs, or has an unfinished recovery.";
 const APPLY_EXAMPLES: &str = "Example:
   tidelog recover apply --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
 Give the addresses of all nodes: one that was away may not know the others. \
 Every node must answer or be named with --lost, also one that seems to have no replica of the partition. \
-The replica with the newest log goes on without the others. Records that only the lost nodes had are lost, also \
+The replica with the newest log goes on without the lost nodes, and the other replicas follow it. \
+Give the command again if it was interrupted. Records that only the lost nodes had are lost, also \
 acknowledged ones. Never start the lost nodes on their old data directories again: a majority of them would go on serving \
 clients by itself. New directories take their places (`tidelog member replace`, `tidelog member add`).";
 

@@ -1,4 +1,4 @@
-//! The steps of `recover apply`. Each leaves what it has done in the logs, so a repeated command finds what is left to do.
+//! The steps of `recover apply`. The logs record each step, so a repeated command goes on from there.
 //!
 //! 1. All replicas that are left promise a higher generation.
 //! 2. The chosen one goes on. Members whose logs are not newer keep them, as its learners.
