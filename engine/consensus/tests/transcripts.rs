@@ -100,12 +100,13 @@ impl Script {
                 let (voters, learners) = (list(voters)?, list(learners)?);
                 self.changed = self.world.change(number(node)?, Some(Index(number(id)?)), &voters, &learners);
             }
-            ["prepare-recovery", node, generation, expected] => {
-                let answer = match self.world.prepare_recovery(number(node)?, number(generation)?) {
-                    Some(Ok(true)) => "done",
-                    Some(Ok(false)) => "busy",
-                    _ => "refused",
-                };
+            ["prepare-recovery", node, generation, "for", chosen, expected] => {
+                let answer =
+                    match self.world.prepare_recovery(number(node)?, number(generation)?, number(chosen)?) {
+                        Some(Ok(true)) => "done",
+                        Some(Ok(false)) => "busy",
+                        _ => "refused",
+                    };
                 if answer != *expected {
                     return Err(format!("the answer is: {answer}"));
                 }
@@ -538,6 +539,7 @@ transcripts! {
     log_start
     lost_base_is_asked_for
     lost_configuration_votes_and_waits
+    lost_majority_returns_early
     lost_messages
     lost_quorum
     low_water_order
@@ -549,6 +551,7 @@ transcripts! {
     quiet_ends
     quiet_partition
     read_index
+    recovery_is_abandoned
     recovery_keeps_learners
     refusals_before_a_confirmation
     removal_is_cut

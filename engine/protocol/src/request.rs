@@ -198,6 +198,8 @@ pub enum Request {
         partition: PartitionId,
         /// The generation.
         generation: Generation,
+        /// The node that is to go on. Every other one waits for it from now on, and does not answer the replicas of before.
+        chosen: NodeId,
     },
     /// Have the node that is asked go on alone with a partition whose majority is lost for good, as an
     /// operator says. The answer names the entry that makes it the only voter; the partition is back when

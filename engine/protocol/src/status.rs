@@ -254,6 +254,10 @@ pub struct PartitionStatus {
     /// follow it.
     #[serde(default)]
     pub contradicted: bool,
+    /// The replica has been prepared for another replica's recovery, and has no entry from after it yet. It does not stand for
+    /// election, and does not answer the replicas of before.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_recovery: bool,
     /// The replica neither votes nor confirms, because its node has lost what it had confirmed.
     #[serde(default)]
     pub barred: bool,

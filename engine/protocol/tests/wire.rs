@@ -269,7 +269,8 @@ fn request() -> impl Strategy<Value = Request> {
         prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)
             .prop_map(|waiting| Request::Raise { waiting }),
         any::<u64>().prop_map(|around| Request::Routes { around: PartitionId(around) }),
-        any::<[u64; 2]>().prop_map(|[p, generation]| Request::PrepareRecovery {
+        any::<[u64; 3]>().prop_map(|[p, generation, chosen]| Request::PrepareRecovery {
+            chosen: NodeId(chosen),
             partition: PartitionId(p),
             generation: Generation(generation),
         }),

@@ -144,11 +144,18 @@ impl LocalReplica {
         cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
     }
 
-    /// An operator says that the majority is lost for good, and that some replica is about to go on.
-    pub(super) fn prepare_recovery(&mut self, cx: &mut Context<'_>, origin: Origin, generation: Generation) {
-        let answer = match self.replica.prepare_recovery(cx.clock, generation, &mut cx.shared.effects) {
+    /// An operator says that the majority is lost for good, and that the replica of `chosen` is about to go on.
+    pub(super) fn prepare_recovery(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        generation: Generation,
+        chosen: NodeId,
+    ) {
+        let answer = match self.replica.prepare_recovery(cx.clock, generation, chosen, &mut cx.shared.effects)
+        {
             Ok(true) => {
-                tracing::info!(partition = %self.id, %generation, "the replica is prepared for a recovery");
+                tracing::info!(partition = %self.id, %generation, %chosen, "the replica is prepared for a recovery");
                 Ok(Reply::Prepared)
             }
             Ok(false) => Err(RequestError::busy(cx.retry_after)),

@@ -136,7 +136,9 @@ impl LocalReplica {
             }
             Request::Transfer { to, .. } => self.ask_transfer(cx, origin, to),
             Request::Forget { .. } => self.forget(cx, origin),
-            Request::PrepareRecovery { generation, .. } => self.prepare_recovery(cx, origin, generation),
+            Request::PrepareRecovery { generation, chosen, .. } => {
+                self.prepare_recovery(cx, origin, generation, chosen)
+            }
             Request::Recover { end, prepared, kept, .. } => {
                 self.go_on_alone(cx, origin, end, prepared, &kept)
             }

@@ -71,6 +71,7 @@ impl Shard {
                         damaged: replica.damaged_entries(),
                         lost: replica.lost_peers().map(|(node, _)| node.get()).collect(),
                         contradicted: replica.is_contradicted(),
+                        awaits_recovery: replica.awaits_recovery(),
                         barred: replica.is_barred(),
                         refused_messages: replica.malformed() + replica.jumps(),
                     })

@@ -184,9 +184,17 @@ impl ClientRequest {
     }
 
     /// Has a node promise a generation before [`ClientRequest::recover`]. Every replica that is left is to promise the
-    /// same one: 65,536 above the highest that any of them has. A later recovery then cannot be taken for this one.
-    pub fn prepare_recovery(partition: PartitionId, node: NodeId, generation: Generation) -> ClientRequest {
-        ClientRequest::new(Request::PrepareRecovery { partition, generation }).at(Target::Node(node))
+    /// same one: 131,072 above the highest that any of them has. A later recovery then cannot be taken for this one.
+    ///
+    /// `chosen` is the node that is to go on, and is asked first. The others wait for it from then on. A node stops waiting when it is
+    /// itself named as `chosen`, with a higher generation.
+    pub fn prepare_recovery(
+        partition: PartitionId,
+        node: NodeId,
+        generation: Generation,
+        chosen: NodeId,
+    ) -> ClientRequest {
+        ClientRequest::new(Request::PrepareRecovery { partition, generation, chosen }).at(Target::Node(node))
     }
 
     /// Has a node go on alone with a partition whose majority is lost for good. `end` is the end of that

@@ -455,6 +455,9 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
                 .into(),
         );
     }
+    if p.awaits_recovery {
+        notes.push("this replica waits for a recovery: see `tidelog recover plan`".into());
+    }
     if p.refused_messages > 0 {
         notes.push(format!("{} messages that no correct peer sends were refused", p.refused_messages));
     }

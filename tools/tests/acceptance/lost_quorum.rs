@@ -5,8 +5,8 @@ use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use serde_json::{Value, json};
 use std::time::Duration;
-use tidelog::{PartitionId, RequestError, Sequence, SessionKey, SessionRef};
-use tidelog_net::{Client, ClientError, ClientOptions};
+use tidelog::{Generation, NodeId, PartitionId, RequestError, Sequence, SessionKey, SessionRef};
+use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest};
 
 /// The core moves no partition from now on.
 fn stop_balancing(cluster: &Cluster) {
@@ -313,6 +313,37 @@ fn the_other_survivor_keeps_its_log() {
     cluster.kill_all();
     (1..=2).for_each(|node| cluster.begin(node));
     cluster.append_all("after\n", &[]);
+    assert_eq!(payloads(&cluster, 0), ["before", "after"]);
+}
+
+/// A survivor without the recovery's entry followed the lost majority, and carried generations from one log to the other.
+#[test]
+fn a_survivor_waits_for_the_recovery_until_it_is_released() {
+    let mut cluster = with_a_record_on_three_of(3);
+    cluster.kill_all();
+    cluster.begin(1);
+    let replica = |cluster: &Cluster| cluster.partition(1, 0);
+    let promise =
+        wait_for("its replica", || replica(&cluster))["generation"].as_u64().expect("a generation") + 131_072;
+    let client =
+        Client::connect(ClientOptions::new(vec![cluster.address(1)]).timeout(Duration::from_secs(40)))
+            .expect("a client");
+    let prepare = ClientRequest::prepare_recovery(PartitionId(0), NodeId(1), Generation(promise), NodeId(4));
+    client.request(prepare).wait().expect("a promise");
+    cluster.take(1).kill();
+
+    (1..=3).for_each(|node| cluster.begin(node));
+    let leader = cluster.wait_leader_among(0, &[2, 3]);
+    let after = cluster.append_all("after\n", &[])[0];
+    let generation = wait_for("the leader", || cluster.partition(leader, 0))["generation"].as_u64();
+    assert!(generation < Some(promise), "the others have not learned the promise: {generation:?}");
+    let waits = wait_for("its replica", || replica(&cluster));
+    assert!(waits["awaits_recovery"] == true && waits["last"].as_u64() < Some(after), "{waits}");
+    let plan = cluster.command(&["recover", "plan", "--partition", "0"]);
+    assert_eq!((plan.code, &plan.json()[0]["stranded"]), (1, &json!([1])), "{plan:?}");
+
+    cluster.done(&["recover", "apply", "--partition", "0"]);
+    cluster.wait_high_water(1, 0, after);
     assert_eq!(payloads(&cluster, 0), ["before", "after"]);
 }
 

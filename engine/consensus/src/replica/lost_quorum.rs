@@ -15,18 +15,24 @@
 //!
 //! The replica that goes on may be lost, too, before the others have heard from it. So all replicas that are left promise
 //! a higher generation first ([`Replica::prepare_recovery`]). A second recovery then begins above the first.
+//!
+//! With that promise the other replicas begin to wait for the recovery ([`Replica::awaits_recovery`]). A replica that waits does not
+//! stand, and does not answer replicas of before. So the lost majority can neither lead it nor learn a generation from it.
 
 use super::election::Votes;
 use super::{Replica, State};
 use crate::codec::NUMBER_MAX;
 use crate::effects::{Effects, Outgoing};
 use crate::membership::{Member, Membership, Reconfiguration};
-use crate::message::Free;
+use crate::message::{Free, Message};
 use std::sync::Arc;
 use tidelog_types::{Clock, Generation, Index, NodeId, Position, SessionId};
 
 /// So many generations stay unused: the lost replicas do not get there by elections of their own.
 pub const GENERATIONS_LEFT_OUT: u64 = SessionId::ERA_GENERATIONS;
+
+/// The vote of a replica that waits for a recovery. As a vote it is durable with the promise.
+pub(super) const NOBODY: NodeId = NodeId(u64::MAX);
 
 /// Whether a recovery lies between two generations. A recovery skips [`GENERATIONS_LEFT_OUT`] generations. The
 /// lost replicas may have held elections since, so half of that distance counts.
@@ -63,8 +69,11 @@ impl Replica {
         }
     }
 
-    /// Promises `generation`, because some replica is about to go on alone. Returns whether the promise is durable;
+    /// Promises `generation`, because the replica of `chosen` is about to go on alone. Returns whether the promise is durable;
     /// the caller asks again until it is. The generation rises no faster than by the messages of peers.
+    ///
+    /// Every other replica waits for the recovery from now on. The chosen one does not, also if it did before: if the missing nodes
+    /// return before it has gone on, they learn the generation from it, and the partition works again.
     ///
     /// # Errors
     /// Says why not. Then nothing has changed.
@@ -72,14 +81,30 @@ impl Replica {
         &mut self,
         clock: Clock,
         generation: Generation,
+        chosen: NodeId,
         effects: &mut Effects,
     ) -> Result<bool, NoRecovery> {
         let next = generation.min(self.generation_max(clock));
         self.may_recover(clock, next)?;
-        if next > self.generation {
-            self.promise(clock, next, None, effects);
+        let vote = (chosen != self.config.node).then_some(NOBODY);
+        if next > self.generation || (next == self.generation && self.vote.is_none() && vote.is_some()) {
+            self.vote = None;
+            self.promise(clock, next, vote, effects);
         }
         Ok(self.generation >= generation && self.tickets.is_durable(self.promised))
+    }
+
+    /// Whether it has promised a generation for another replica's recovery, and its log has no entry from after that yet.
+    pub fn awaits_recovery(&self) -> bool {
+        self.vote == Some(NOBODY) && is_before_recovery(self.log.last().generation, self.generation)
+    }
+
+    /// Whether it waits for a recovery, and the message comes from before it. `Removed` names the generation of an entry, and
+    /// is not answered.
+    pub(super) fn ignores_for_recovery(&self, message: &Message) -> bool {
+        self.awaits_recovery()
+            && is_before_recovery(message.generation(), self.generation)
+            && !matches!(message, Message::Free(Free::Removed { .. }))
     }
 
     /// Goes on alone, because an operator knows that the majority is lost. `end` is the end of the log that

@@ -337,6 +337,9 @@ impl Replica {
         if self.removed || message.is_counted() && !self.membership.configuration().names(from) {
             return; // not even its generation is looked at
         }
+        if self.ignores_for_recovery(&message) {
+            return;
+        }
         if self.is_given_up(from, message.generation()) {
             return self.turn_away(from, effects);
         }
@@ -589,6 +592,8 @@ impl Replica {
 
     /// Adopts `generation` with `vote`, durably before anything that asserts it (invariants 1, 2, 9).
     fn promise(&mut self, clock: Clock, generation: Generation, vote: Option<NodeId>, effects: &mut Effects) {
+        // The wait for a recovery outlasts the promise with which it began.
+        let vote = vote.or(self.awaits_recovery().then_some(lost_quorum::NOBODY));
         if generation > self.generation {
             self.step_down(clock, effects);
             self.verified = Index::ZERO;

@@ -60,6 +60,9 @@ impl Replica {
         if self.log.last().index < self.sessions.told_to() {
             return false; // it lacks entries that it knows to be committed
         }
+        if self.awaits_recovery() {
+            return false;
+        }
         let at = self.configurations.newest_at();
         let before = || self.configurations.at(at.index.prev(), &self.formed);
         let was_voter =

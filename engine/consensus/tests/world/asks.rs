@@ -45,10 +45,17 @@ impl World {
         })
     }
 
-    /// An operator says that some replica is about to go on alone.
-    pub fn prepare_recovery(&mut self, id: u64, generation: u64) -> Option<Result<bool, NoRecovery>> {
-        let generation = tidelog_types::Generation(generation);
-        self.input(id, &[], |replica, clock, effects| replica.prepare_recovery(clock, generation, effects))
+    /// An operator says that the replica of `chosen` is about to go on alone.
+    pub fn prepare_recovery(
+        &mut self,
+        id: u64,
+        generation: u64,
+        chosen: u64,
+    ) -> Option<Result<bool, NoRecovery>> {
+        let (generation, chosen) = (tidelog_types::Generation(generation), NodeId(chosen));
+        self.input(id, &[], |replica, clock, effects| {
+            replica.prepare_recovery(clock, generation, chosen, effects)
+        })
     }
 
     /// An operator confirms that the partition does not have node `id`'s replica any more.

@@ -49,8 +49,8 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         Request::Snapshot { partition } => (FrameKind::Snapshot, [number, partition.0, 0, 0, 0]),
         Request::Routes { around } => (FrameKind::Routes, [number, around.0, 0, 0, 0]),
         Request::Forget { partition } => (FrameKind::Forget, [number, partition.0, 0, 0, 0]),
-        Request::PrepareRecovery { partition, generation } => {
-            (FrameKind::PrepareRecovery, [number, partition.0, generation.0, 0, 0])
+        Request::PrepareRecovery { partition, generation, chosen } => {
+            (FrameKind::PrepareRecovery, [number, partition.0, generation.0, chosen.0, 0])
         }
         Request::Recover { partition, end, prepared, kept } => {
             let crc = tidelog_types::checksum(&recovery(*prepared, kept));
@@ -327,8 +327,8 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
             }
             Request::Query { partition, level, patience, query }
         }
-        FrameKind::PrepareRecovery if [b, c] == [0; 2] => {
-            Request::PrepareRecovery { partition, generation: Generation(a) }
+        FrameKind::PrepareRecovery if c == 0 => {
+            Request::PrepareRecovery { partition, generation: Generation(a), chosen: NodeId(b) }
         }
         FrameKind::Recover => {
             let (first, kept) = decode_members(&payload, 1, c)?;

@@ -71,9 +71,10 @@ impl Run {
             if let Some(replica) = replica.filter(|_| !self.workload.changes_members()) {
                 let name = if partition == core { PartitionId::CORE } else { PartitionId(partition) };
                 let now = replica.generation();
-                let promise = *promises.entry(partition).or_insert(Generation(now.0 + GENERATIONS_LEFT_OUT));
+                let promise =
+                    *promises.entry(partition).or_insert(Generation(now.0 + 2 * GENERATIONS_LEFT_OUT));
                 self.workload.recover(match now < promise {
-                    true => ClientRequest::prepare_recovery(name, NodeId(kept), promise),
+                    true => ClientRequest::prepare_recovery(name, NodeId(kept), promise, NodeId(kept)),
                     false => ClientRequest::recover(name, NodeId(kept), replica.last(), now, Vec::new()),
                 });
             }

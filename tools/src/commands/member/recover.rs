@@ -52,8 +52,8 @@ pub(crate) enum Command {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ApplyArgs {
-    /// The nodes that never come back, by their ids
-    #[arg(long, value_name = "N,N", value_delimiter = ',', required = true, value_parser = clap::value_parser!(u64).range(1..))]
+    /// The nodes that never come back, by their ids; none if all nodes answer
+    #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     lost: Vec<u64>,
     /// The partition; all if absent
     #[arg(long, value_name = "P")]
@@ -63,7 +63,7 @@ pub(crate) struct ApplyArgs {
 }
 
 /// What can become of a partition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Outcome {
     /// It has a leader.
@@ -75,11 +75,12 @@ enum Outcome {
     /// Every replica that is left has damaged entries.
     Damaged,
     /// No replica answers.
+    #[default]
     Gone,
 }
 
 /// A partition, and what there is of it.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 struct Found {
     partition: u64,
     outcome: Outcome,
@@ -95,7 +96,7 @@ struct Found {
     /// itself.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     missing_learners: Nodes,
-    /// Of a recoverable partition: nodes that must answer or be named as lost before it goes on. Those that are no members
+    /// Of a partition that is recoverable or has stranded replicas: nodes that must answer or be named as lost before it goes on. Those that are no members
     /// are among them.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     silent: Nodes,
@@ -115,6 +116,12 @@ struct Found {
     /// other records.
     #[serde(skip_serializing_if = "Option::is_none")]
     also_led_by: Option<u64>,
+    /// Nodes that wait for a recovery of which no log has an entry, although a majority of the voters answers.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    stranded: Nodes,
+    /// Nodes that have other committed entries than their leader.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    contradicted: Nodes,
 }
 
 /// Of each partition, the newest members in any node's copy of the partition map. Empty without a consistent core.
@@ -153,27 +160,7 @@ impl Found {
         let leads = |p: &PartitionStatus| p.role == "leader" && settled(p);
         let leader = replicas.iter().filter(|(_, p)| leads(p)).max_by_key(|(_, p)| p.generation);
         let newest = leader.or_else(|| replicas.iter().max_by_key(|(_, p)| end(p)));
-        let Some((_, members)) = newest else {
-            let (voters, missing) = (Nodes::new(), Nodes::new());
-            let outcome = Outcome::Gone;
-            let (node, kept_to, kept_to_generation, committed_to) = (None, 0, 0, 0);
-            return Found {
-                partition,
-                outcome,
-                voters,
-                missing,
-                missing_learners: Nodes::new(),
-                learners: Nodes::new(),
-                unpromoted: Nodes::new(),
-                silent: Nodes::new(),
-                node,
-                kept_to,
-                kept_to_generation,
-                committed_to,
-                left_behind: Nodes::new(),
-                also_led_by: None,
-            };
-        };
+        let Some((_, members)) = newest else { return Found { partition, ..Found::default() } };
         let mut members = members.clone();
         let mut committed_to = replicas.iter().map(|(_, p)| p.high_water).max().unwrap_or(0);
         if let Some(view) = mapped.get(&partition).filter(|_| leader.is_none()) {
@@ -214,6 +201,13 @@ impl Found {
         let is_alone =
             leader.is_some() && voters.len() == 1 && members.generation > GENERATIONS_LEFT_OUT && !is_core;
         let answers = |learner: &&u64| nodes.iter().any(|node| node.node == **learner);
+        let those = |is: &dyn Fn(&PartitionStatus) -> bool| {
+            replicas.iter().filter(|(_, p)| is(p)).map(|(node, _)| *node).collect()
+        };
+        let newest_entry = Generation(replicas.iter().map(|(_, p)| p.last_generation).max().unwrap_or(0));
+        let waits_in_vain = |p: &PartitionStatus| {
+            p.awaits_recovery && is_before_recovery(newest_entry, Generation(p.generation))
+        };
         Found {
             partition,
             outcome,
@@ -228,6 +222,8 @@ impl Found {
             kept_to_generation: chosen.map_or(0, |(_, p)| p.last_generation),
             committed_to,
             also_led_by: also.map(|(node, _)| *node),
+            stranded: those(&|p| matches!(outcome, Outcome::Works | Outcome::Waits) && waits_in_vain(p)),
+            contradicted: those(&|p| p.contradicted),
             left_behind,
         }
     }
@@ -240,7 +236,7 @@ impl Found {
         let others =
             core.map_or_else(|| call.silent.clone(), |core| Found::look(core, nodes, mapped).absent());
         let mut all: Vec<Found> = partitions.map(|partition| Found::look(partition, nodes, mapped)).collect();
-        for found in all.iter_mut().filter(|found| found.is_recoverable()) {
+        for found in all.iter_mut().filter(|found| found.needs_all_nodes()) {
             found.silent = call.unheard(&(&found.absent() | &others));
         }
         all
@@ -250,12 +246,42 @@ impl Found {
         self.outcome == Outcome::Recoverable
     }
 
+    /// Whether what `apply` would do is safe only if every node answers or is lost.
+    fn needs_all_nodes(&self) -> bool {
+        self.is_recoverable() || !self.stranded.is_empty()
+    }
+
+    /// Whether nothing is left to do.
+    fn is_well(&self) -> bool {
+        let troubled = [&self.left_behind, &self.unpromoted, &self.stranded, &self.contradicted];
+        self.outcome == Outcome::Works
+            && self.also_led_by.is_none()
+            && troubled.iter().all(|nodes| nodes.is_empty())
+    }
+
     /// Members of which no replica answers.
     fn absent(&self) -> Nodes {
         &self.missing | &self.missing_learners
     }
 
     fn text(&self) -> String {
+        let mut text = self.outcome_text();
+        if !self.stranded.is_empty() {
+            text += &format!(
+                "\n  the nodes {} wait for a recovery that no node which answers has carried out. Start the node that was to go on. If no node is missing, or that one is lost for good, `tidelog recover apply` ends the wait",
+                names(&self.stranded)
+            );
+        }
+        if !self.contradicted.is_empty() {
+            text += &format!(
+                "\n  the nodes {} have other committed entries than their leader: there have been two logs. Stop the nodes that were given up as lost, and replace these",
+                names(&self.contradicted)
+            );
+        }
+        text
+    }
+
+    fn outcome_text(&self) -> String {
         let Found { partition, kept_to, committed_to, .. } = self;
         let (voters, missing) = (names(&self.voters), names(&self.missing));
         let node = self.node.unwrap_or(0);
@@ -353,13 +379,12 @@ fn plan(args: &ListArgs) -> Result<Exit, Failure> {
     let all = Found::survey(wanted, &call, &mapped);
     let (mut out, mut exit) = (Printer::new(), Exit::Done);
     for found in &all {
-        let is_finished = found.left_behind.is_empty() && found.unpromoted.is_empty();
-        if found.outcome != Outcome::Works || !is_finished || found.also_led_by.is_some() {
+        if !found.is_well() {
             exit = Exit::Failed;
         }
         say(&mut out, &args.output, found)?;
     }
-    if all.iter().any(Found::is_recoverable) {
+    if all.iter().any(Found::needs_all_nodes) {
         call.is_complete()?;
     }
     Ok(exit)
@@ -383,7 +408,7 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let mapped = mapped(&cluster, nodes)?;
     let found = Found::survey(wanted, &call, &mapped);
     // Nothing changes before all of it is known to be meant.
-    if found.iter().any(Found::is_recoverable) {
+    if found.iter().any(Found::needs_all_nodes) {
         call.is_complete()?;
     }
     if let Some(split) =
@@ -407,23 +432,32 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         ));
     }
     let mut out = Printer::new();
-    let (mut partitions, mut others) = (Vec::new(), Vec::new());
+    let (mut partitions, mut stranded, mut others) = (Vec::new(), Vec::new(), Vec::new());
     for found in &found {
         match found.outcome {
+            _ if !found.contradicted.is_empty() && found.outcome == Outcome::Works => {
+                others.push(found.partition)
+            }
+            _ if !found.stranded.is_empty() => stranded.push(found),
             Outcome::Works
                 if left_behind(found.partition, nodes, &lost).is_empty() && found.unpromoted.is_empty() => {}
             Outcome::Recoverable | Outcome::Works => partitions.push(found),
             Outcome::Waits | Outcome::Damaged | Outcome::Gone => others.push(found.partition),
         }
-        if found.outcome != Outcome::Works {
+        if found.outcome != Outcome::Works || !found.stranded.is_empty() || !found.contradicted.is_empty() {
             say(&mut out, &args.how.output, found)?;
         }
     }
-    if partitions.is_empty() && others.is_empty() && args.how.output.output == Output::Text {
+    if partitions.is_empty()
+        && stranded.is_empty()
+        && others.is_empty()
+        && args.how.output.output == Output::Text
+    {
         out.line("every partition has a majority, and works")?;
         out.flush()?;
     }
     if !args.how.dry_run {
+        steps::release(&cluster, args, nodes, &stranded)?;
         steps::go_on(&cluster, args, &lost, nodes, &mapped, &partitions)?;
     }
     match super::without(others.into_iter(), &[]) {

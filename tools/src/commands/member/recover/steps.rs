@@ -1,6 +1,6 @@
 //! The steps of `recover apply`. The logs record each step, so a repeated command goes on from there.
 //!
-//! 1. All replicas that are left promise a higher generation.
+//! 1. All replicas that are left promise a higher generation, the chosen one first. The others wait for it from then on.
 //! 2. The chosen one goes on. Members whose logs are not newer keep them, as its learners.
 //! 3. The other nodes with a replica become learners, too, and begin anew.
 //! 4. The learners become voters. The consistent core chooses its voters itself.
@@ -44,16 +44,20 @@ impl Chosen {
             partition,
             node,
             end: Position::new(Index(found.kept_to), Generation(found.kept_to_generation)),
-            promise: Generation(highest + GENERATIONS_LEFT_OUT),
+            // An earlier recovery that none of them has heard of is one such step above them.
+            promise: Generation(highest + 2 * GENERATIONS_LEFT_OUT),
             replicas: replicas.iter().map(|(node, _)| *node).collect(),
             kept: replicas.iter().filter(|(_, p)| fits(p)).map(|(node, _)| NodeId(*node)).collect(),
         })
     }
 
-    fn prepare(&self) -> impl Iterator<Item = (u64, ClientRequest)> {
-        let request =
-            |node| ClientRequest::prepare_recovery(PartitionId(self.partition), NodeId(node), self.promise);
-        self.replicas.iter().map(move |node| (*node, request(*node)))
+    fn prepare(&self, node: u64) -> (u64, ClientRequest) {
+        let (partition, chosen) = (PartitionId(self.partition), NodeId(self.node));
+        (node, ClientRequest::prepare_recovery(partition, NodeId(node), self.promise, chosen))
+    }
+
+    fn prepare_others(&self) -> impl Iterator<Item = (u64, ClientRequest)> {
+        self.replicas.iter().filter(|node| **node != self.node).map(|node| self.prepare(*node))
     }
 
     fn recover(&self) -> (u64, ClientRequest) {
@@ -73,8 +77,10 @@ pub(super) fn go_on(
 ) -> Result<(), Failure> {
     let nodes = || nodes_of(&cluster.client, &cluster.args.cluster);
     let chosen: Vec<Chosen> = partitions.iter().filter_map(|found| Chosen::of(found, before, lost)).collect();
-    let mut unprepared = chosen.iter().flat_map(Chosen::prepare).collect();
-    wait(args.how.timeout, || Ok(ask(cluster, &mut unprepared)))?;
+    let first = chosen.iter().map(|chosen| chosen.prepare(chosen.node)).collect();
+    for mut unprepared in [first, chosen.iter().flat_map(Chosen::prepare_others).collect()] {
+        wait(args.how.timeout, || Ok(ask(cluster, &mut unprepared)))?;
+    }
     wait(args.how.timeout, || {
         let nodes = nodes()?;
         let waits =
@@ -119,6 +125,29 @@ pub(super) fn go_on(
         reach(cluster, &args.how, &[*partition], Others::GoOn, wanted)?;
     }
     Ok(())
+}
+
+/// Ends the wait of replicas for a recovery that has not taken place, and that their partition does not need any more.
+pub(super) fn release(
+    cluster: &Cluster<'_>,
+    args: &ApplyArgs,
+    nodes: &[NodeStatus],
+    found: &[&Found],
+) -> Result<(), Failure> {
+    let request = |found: &Found, status: &NodeStatus| {
+        let replica = status.partitions.iter().find(|p| p.partition == found.partition)?;
+        let (partition, node) = (PartitionId(found.partition), NodeId(status.node));
+        Some((
+            status.node,
+            ClientRequest::prepare_recovery(partition, node, Generation(replica.generation + 1), node),
+        ))
+    };
+    let mut requests = Vec::new();
+    for found in found {
+        let stranded = nodes.iter().filter(|status| found.stranded.contains(&status.node));
+        requests.extend(stranded.filter_map(|status| request(found, status)));
+    }
+    wait(args.how.timeout, || Ok(ask(cluster, &mut requests)))
 }
 
 /// Sends requests to their nodes, and keeps those that failed. Returns why one of them did.

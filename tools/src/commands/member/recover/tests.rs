@@ -94,3 +94,32 @@ fn the_newest_whole_log_goes_on() {
     assert!(found.text().contains("two logs serve clients"), "{}", found.text());
     assert_eq!(found_among(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
 }
+
+/// The node that was to go on may be one that does not answer, and may have gone on.
+#[test]
+fn a_replica_that_waits_in_vain_is_released_only_when_all_nodes_are_heard() {
+    let mut nodes = [1, 2, 3, 5].map(|id| node(id, "follower", (2, 90), 90, 0));
+    let waits = &mut nodes[3].partitions[0];
+    (waits.awaits_recovery, waits.generation) = (true, 2 + 2 * GENERATIONS_LEFT_OUT);
+    let found = found_among(&nodes);
+    assert_eq!((&found.stranded, &found.silent), (&Nodes::from([5]), &Nodes::from([4])));
+    assert!(found.text().contains("the nodes 5 wait for a recovery"), "{}", found.text());
+    // Node 4 has gone on, and was restarted a moment ago.
+    let mut all = nodes.to_vec();
+    all.push(node(4, "follower", (2 + 3 * GENERATIONS_LEFT_OUT, 91), 90, 0));
+    assert_eq!(found_among(&all).stranded, Nodes::new());
+}
+
+/// The plan said that all was well while only one of two logs had a leader.
+#[test]
+fn a_replica_that_contradicts_its_leader_is_named() {
+    let mut nodes = [node(1, "leader", (2, 90), 90, 0), node(2, "follower", (2, 90), 90, 0)];
+    assert!(found_among(&nodes).is_well());
+    nodes[1].partitions[0].contradicted = true;
+    let found = found_among(&nodes);
+    assert!(
+        !found.is_well() && found.text().contains("the nodes 2 have other committed entries"),
+        "{}",
+        found.text()
+    );
+}
