@@ -344,8 +344,8 @@ impl Shard {
 
     /// Takes the snapshots' next steps.
     pub(super) fn tick_snapshots(&mut self, io: &mut dyn Io) {
-        let Some(mut life) = self.life.take() else { return };
-        let Life { cluster, wal, reads, returning, shared, replicas, snapshots, disk, .. } = &mut life;
+        let Some(life) = &mut self.life else { return };
+        let Life { cluster, wal, reads, returning, shared, replicas, snapshots, disk, .. } = life;
         for id in std::mem::take(&mut replicas.due) {
             if !snapshots.has(id) {
                 snapshots.want(id);
@@ -369,7 +369,6 @@ impl Shard {
         snapshots.run(&mut cx, partitions, &mut |id| {
             touched.insert(id);
         });
-        self.life = Some(life);
     }
 
     /// Submits the batch, feeds the peers, flushes the sockets, publishes the marks.
