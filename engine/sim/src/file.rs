@@ -5,7 +5,7 @@
 //! each sector which of base and writes remains. A failed sync may make a write *doomed*: readers see it, no
 //! later sync saves it, and a power loss removes it.
 
-use crate::page::{Page, SECTORS, ZEROS};
+use crate::page::{Page, SECTORS};
 use crate::random::Random;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -280,13 +280,15 @@ impl File {
     /// What surely survives a power loss within a range, [`UNCERTAIN`] where it is open.
     pub(crate) fn durable(&self, offset: u64, len: usize) -> Vec<u8> {
         let end = offset.saturating_add(len as u64).min(self.durable_size);
-        let mut out = Vec::new();
+        let mut out = Vec::with_capacity(usize::try_from(end.saturating_sub(offset)).unwrap_or(0));
         let mut at = offset;
         while at < end {
             let within = (at % PAGE) as usize;
             let count = (PAGE_BYTES - within).min(usize::try_from(end - at).unwrap_or(usize::MAX));
-            let bytes = self.pages.get(&(at / PAGE)).map_or(ZEROS, Page::durable);
-            out.extend_from_slice(&bytes[within..within + count]);
+            match self.pages.get(&(at / PAGE)) {
+                None => out.resize(out.len() + count, 0),
+                Some(page) => page.append_durable(within..within + count, &mut out),
+            }
             at += count as u64;
         }
         out

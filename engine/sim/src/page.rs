@@ -12,7 +12,7 @@ pub const UNCERTAIN: u8 = 0xDB;
 /// Unsynced writes of one page that are told apart; of more, the oldest can no longer be what survives.
 const VERSIONS_MAX: usize = 8;
 
-pub(crate) static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 #[derive(Clone, Debug)]
 enum Content {
@@ -89,8 +89,16 @@ impl Page {
         *content.bytes()
     }
 
+    /// Appends what surely survives a power loss within `range`.
+    pub(crate) fn append_durable(&self, range: std::ops::Range<usize>, out: &mut Vec<u8>) {
+        match self.versions.is_empty() {
+            true => out.extend_from_slice(&self.base.bytes()[range]),
+            false => out.extend_from_slice(&self.durable()[range]),
+        }
+    }
+
     /// What surely survives a power loss; [`UNCERTAIN`] in sectors where that is open.
-    pub(crate) fn durable(&self) -> [u8; PAGE_BYTES] {
+    fn durable(&self) -> [u8; PAGE_BYTES] {
         let mut bytes = *self.base.bytes();
         for version in self.versions.iter().filter(|v| !v.doomed) {
             for sector in (0..SECTORS).filter(|s| version.mask & (1 << s) != 0) {
