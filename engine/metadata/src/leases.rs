@@ -372,3 +372,16 @@ impl Leases {
         self.leases.from(first).map(|(id, lease)| (number(id), lease))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The era overflowed its 16 bits, and tokens began again at 0.
+    #[test]
+    fn tokens_do_not_fall_behind_the_last_era() {
+        let floors =
+            [0, 1 << 16, (1 << 32) - 1, 1 << 32, u64::MAX].map(|generation| floor(Generation(generation)));
+        assert!(floors.is_sorted() && floors[0] < floors[1], "{floors:?}");
+    }
+}
