@@ -8,7 +8,7 @@ use tidelog_consensus::Common;
 use tidelog_io::Processor;
 use tidelog_types::memory::{Prefetch, Rare};
 
-const _: () = assert!(size_of::<LocalReplica>() <= 1408, "a part that few replicas use is to be `Rare`");
+const _: () = assert!(size_of::<LocalReplica>() <= 1216, "a part that few replicas use is to be `Rare`");
 
 impl LocalReplica {
     /// Prefetches the memory that an append touches: at depth 0 the replica itself, then as

@@ -13,6 +13,10 @@ pub trait Unused: Default + 'static {
     const UNUSED: &'static Self;
 }
 
+impl<T: 'static> Unused for Vec<T> {
+    const UNUSED: &'static Self = &Vec::new();
+}
+
 impl<T: 'static> Unused for VecDeque<T> {
     const UNUSED: &'static Self = &VecDeque::new();
 }
@@ -26,6 +30,9 @@ impl<K: 'static, V: 'static> Unused for BTreeMap<K, V> {
 pub struct Rare<T>(Option<Box<T>>);
 
 impl<T> Rare<T> {
+    /// An unused part, for constants.
+    pub const NONE: Rare<T> = Rare(None);
+
     /// The part, for changes that would leave an unused one as it is.
     pub fn used(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()

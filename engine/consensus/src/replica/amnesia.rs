@@ -15,6 +15,7 @@ use super::leader::Leader;
 use super::progress::Progress;
 use super::{Replica, State};
 use crate::effects::{Effects, Outgoing, Trouble};
+use crate::membership::PerNode;
 use crate::message::Free;
 use tidelog_types::{Generation, Index, NodeId, Position};
 
@@ -32,7 +33,8 @@ impl Replica {
 
     /// This leadership ends: committed entries that its followers confirmed they will have for ever.
     pub(super) fn remember_confirmed(&mut self, leader: &Leader) {
-        for (peer, confirmed) in self.confirmed.iter_mut() {
+        let none = || Box::new(PerNode::new(self.membership.members(), |_| Index::ZERO));
+        for (peer, confirmed) in self.confirmed.get_or_insert_with(none).iter_mut() {
             if let Some(progress) = leader.progress.get(peer.node).filter(|progress| progress.lost.is_none())
             {
                 *confirmed = progress.matched().min(self.high_water).max(*confirmed);

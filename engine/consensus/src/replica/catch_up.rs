@@ -138,13 +138,13 @@ impl Replica {
         effects: &mut Effects,
     ) {
         if !self.barred && generation >= self.generation && self.heed(clock, from.node, generation, effects) {
-            self.needs_snapshot = Some(from);
+            self.incidents.needs_snapshot = Some(from);
         }
     }
 
     /// Whether the leader has removed what this replica needs next, and a base does not do.
     pub fn needs_snapshot(&self) -> bool {
-        self.needs_snapshot.is_some()
+        self.incidents.needs_snapshot.is_some()
     }
 
     /// A snapshot that `from` had lies on this node's disk, whole and durable: the log is to begin behind it.
@@ -209,7 +209,7 @@ impl Replica {
         self.tickets.cut(Index::ZERO);
         self.ordered.low_water = None;
         self.follow_configuration(clock.now);
-        self.needs_snapshot = None;
+        self.need_no_snapshot();
         let ticket =
             self.order(LogOpKind::Base { start, keeps: false, snapshot, base: base.encode() }, effects);
         self.ordered.snapshot = snapshot.then_some((ticket, start));
@@ -269,7 +269,7 @@ impl Replica {
         self.stamp = self.stamp.max(base.told.stamp);
         self.follow_configuration(clock.now);
         let first = start.index.next();
-        self.needs_snapshot = None;
+        self.need_no_snapshot();
         let ticket =
             self.order(LogOpKind::Base { start, keeps: true, snapshot, base: base.encode() }, effects);
         if snapshot {

@@ -74,7 +74,7 @@ impl Replica {
             return;
         }
         let end = append.prev.index.plus(append.count).max(base.index);
-        self.needs_snapshot = None;
+        self.need_no_snapshot();
         self.verified = self.verified.max(end);
         self.commit(append.high_water.min(self.verified), effects);
         self.tell_former_members(effects);
@@ -223,8 +223,8 @@ impl Replica {
         index: Index,
         effects: &mut Effects,
     ) {
-        if self.contradicted != Some(generation) {
-            self.contradicted = Some(generation);
+        if self.incidents.contradicted != Some(generation) {
+            self.incidents.contradicted = Some(generation);
             let high_water = self.high_water;
             effects.trouble.push(Trouble::Contradicted { leader, generation, index, high_water });
         }
@@ -232,7 +232,7 @@ impl Replica {
 
     /// Whether the leader of this generation contradicts what is committed here.
     pub fn is_contradicted(&self) -> bool {
-        self.contradicted.is_some_and(|generation| generation >= self.generation)
+        self.incidents.contradicted.is_some_and(|generation| generation >= self.generation)
     }
 
     pub(super) fn cut(&mut self, clock: Clock, keep: Index, effects: &mut Effects) {

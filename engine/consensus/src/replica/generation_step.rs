@@ -12,6 +12,7 @@ use crate::codec::NUMBER_MAX;
 use crate::effects::{Effects, Trouble};
 use crate::membership::Member;
 use crate::message::{Free, Message};
+use tidelog_types::memory::Rare;
 use tidelog_types::{Clock, Generation, Monotonic, NodeId};
 
 /// Where generations stood when an election time-out began, and what members stated in it
@@ -20,12 +21,12 @@ use tidelog_types::{Clock, Generation, Monotonic, NodeId};
 pub(super) struct Step {
     from: Generation,
     since: Monotonic,
-    stated: Vec<(NodeId, Generation)>,
+    stated: Rare<Vec<(NodeId, Generation)>>,
 }
 
 impl Step {
     pub(super) fn new(from: Generation, since: Monotonic) -> Step {
-        Step { from, since, stated: Vec::new() }
+        Step { from, since, stated: Rare::NONE }
     }
 
     /// A member states that it is in this generation, or in a later one. Returns the highest one that two
@@ -69,7 +70,7 @@ impl Replica {
         message: &Message,
         effects: &mut Effects,
     ) {
-        self.jumps += 1;
+        self.incidents.jumps += 1;
         effects.trouble.push(Trouble::Jump { from: from.node, generation: message.generation() });
         // Those change nothing, whatever they ask or answer.
         let free = matches!(

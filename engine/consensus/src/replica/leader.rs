@@ -111,7 +111,8 @@ impl Replica {
         let last = self.log.last().index;
         let progress = PerNode::new(self.membership.members(), |peer| {
             let mut progress = Progress::new(last, clock.now, votes.witness(peer.node));
-            progress.floor = self.confirmed.get(peer.node).copied().unwrap_or(Index::ZERO);
+            progress.floor =
+                self.confirmed.as_ref().and_then(|of| of.get(peer.node)).copied().unwrap_or(Index::ZERO);
             progress
         });
         self.state = State::Leader(Box::new(Leader {

@@ -44,6 +44,7 @@ impl Replica {
         self.log_size.shrink();
         self.sessions.shrink();
         self.dismissals.shrink_if(|dismissals| dismissals.nodes().len() == 0);
+        self.reminds.shrink_if(Vec::is_empty);
         self.ordered.shrink_if(|ordered| ordered.marks() == (None, None));
         if let State::Leader(leader) = &mut self.state {
             leader.uncommitted.shrink_to_fit();

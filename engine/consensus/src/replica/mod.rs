@@ -21,6 +21,7 @@ mod follower;
 mod follower_reads;
 mod generation_step;
 mod hand_over;
+mod incidents;
 mod leader;
 mod lease;
 mod lost_quorum;
@@ -64,6 +65,7 @@ use catch_up::Beginning;
 use core::time::Duration;
 use election::Votes;
 use follower_reads::FollowerReads;
+use incidents::Incidents;
 use leader::Leader;
 use nack::Deciding;
 use retention::Ordered;
@@ -135,7 +137,7 @@ pub struct Replica {
     /// Nodes that say so, while too few do.
     dismissals: Rare<Dismissals>,
     /// Former members to be told that they are none ...
-    reminds: Vec<Member>,
+    reminds: Rare<Vec<Member>>,
     /// ... and the configuration whose former members this follower has told.
     reminded: Position,
 
@@ -162,8 +164,6 @@ pub struct Replica {
     beginning: Option<Box<Beginning>>,
     /// The partition has a state machine here, which needs every entry or a snapshot.
     applies: bool,
-    /// The leader has removed what comes next here, and a base does not do.
-    needs_snapshot: Option<Member>,
     /// At or above the stamp of every entry that was ever in this log.
     stamp: ReplicatedMs,
     /// `high_water <= log.last()`; never falls within a process life.
@@ -200,17 +200,11 @@ pub struct Replica {
     /// The last pause for which a new wait was begun ended here.
     excused: Option<Monotonic>,
     state: State,
-    malformed: u64,
-    /// Why the last message was none that a correct peer sends, until somebody asks.
-    accusation: Option<&'static str>,
+    incidents: Rare<Incidents>,
     /// Generations rise by no more than a bound ([`generation_step`]) above this in an election time-out.
     step: Step,
-    /// How many messages came in of generations that no election explains.
-    jumps: u64,
-    /// The generation of the leader that contradicted what is committed here, if one did.
-    contradicted: Option<Generation>,
     /// The last committed entry that each peer had confirmed to earlier leaderships of this process.
-    confirmed: PerNode<Index>,
+    confirmed: Option<Box<PerNode<Index>>>,
     /// This node lost entries that it had confirmed: see [`amnesia`].
     barred: bool,
     /// Reads that wait for the leader's word.
@@ -255,13 +249,13 @@ impl Replica {
         log_starts.commit(high_water);
         let silence = if generation > Generation::ZERO { config.election_timeout } else { Duration::ZERO };
         let mut replica = Replica {
-            confirmed: PerNode::new(membership.members(), |_| Index::ZERO),
+            confirmed: None,
             membership: Arc::new(membership),
             configurations,
             formed,
             removed,
             dismissals: Rare::default(),
-            reminds: Vec::new(),
+            reminds: Rare::default(),
             reminded: Position::ZERO,
             tickets: Tickets::new(log.last().index, generation, ticket),
             generation,
@@ -275,7 +269,6 @@ impl Replica {
             ordered: Rare::default(),
             beginning: None,
             applies: false,
-            needs_snapshot: None,
             damage: if damage.is_empty() { Rare::default() } else { damage.into() },
             stamp,
             high_water,
@@ -298,11 +291,8 @@ impl Replica {
             disk: Disk::default(),
             excused: None,
             state: State::Follower,
-            malformed: 0,
-            accusation: None,
+            incidents: Rare::default(),
             step: Step::new(generation, clock.now),
-            jumps: 0,
-            contradicted: None,
             barred: false,
             partition: config.partition,
             config: Arc::new(Settings::of(&config)),
@@ -546,27 +536,6 @@ impl Replica {
     /// How many sessions the log has opened.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
-    }
-
-    /// How many messages came in that no correct peer sends.
-    pub fn malformed(&self) -> u64 {
-        self.malformed
-    }
-
-    /// How many messages came in of generations that no election explains.
-    pub fn jumps(&self) -> u64 {
-        self.jumps
-    }
-
-    /// Counts a message that no correct peer sends.
-    fn note_malformed(&mut self, why: &'static str) {
-        self.malformed += 1;
-        self.accusation = Some(why);
-    }
-
-    /// Why the message just stepped is none that a correct peer sends; none if it may be.
-    pub fn take_accusation(&mut self) -> Option<&'static str> {
-        self.accusation.take()
     }
 
     /// Whether it is the only voter.

@@ -78,7 +78,9 @@ impl Replica {
             return;
         }
         self.membership = Membership::new(self.membership.own(), Arc::clone(newest)).into();
-        self.confirmed.follow(self.membership.members(), |_| Index::ZERO);
+        if let Some(confirmed) = &mut self.confirmed {
+            confirmed.follow(self.membership.members(), |_| Index::ZERO);
+        }
         let last = self.log.last().index;
         if let State::Leader(leader) = &mut self.state {
             leader.progress.follow(self.membership.members(), |_| Progress::new(last, now, None));
@@ -246,11 +248,16 @@ impl Replica {
         }
         if self.reminded != at && !self.is_leader() {
             self.reminded = at;
-            self.reminds = self.former_members();
+            *self.reminds = self.former_members();
         }
         // Some were noted under a configuration that was cut since: they may be members.
         let now = self.membership.configuration();
-        let reminds = self.reminds.drain(..).filter(|member| !now.names(*member));
+        let reminds = self
+            .reminds
+            .used()
+            .into_iter()
+            .flat_map(|all| all.drain(..))
+            .filter(|member| !now.names(*member));
         effects.send_now.extend(reminds.map(|to| Outgoing { to, message: Free::Removed { by: at } }));
     }
 

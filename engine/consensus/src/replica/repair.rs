@@ -127,7 +127,7 @@ impl Replica {
                 helpers.push(then);
             }
         }
-        if let Some(leader) = self.needs_snapshot {
+        if let Some(leader) = self.incidents.needs_snapshot {
             // This log may not have the configuration yet that names it.
             helpers.retain(|member| member.node != leader.node);
             helpers.push(leader);

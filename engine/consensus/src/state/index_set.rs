@@ -2,15 +2,16 @@
 
 use crate::codec::{DecodeError, Input, put};
 use tidelog_types::Index;
+use tidelog_types::memory::Rare;
 
 /// A set of indexes: ascending runs (first, last), disjoint and never adjacent.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct IndexSet {
-    runs: Vec<(Index, Index)>,
+    runs: Rare<Vec<(Index, Index)>>,
 }
 
 impl IndexSet {
-    pub(crate) const EMPTY: IndexSet = IndexSet { runs: Vec::new() };
+    pub(crate) const EMPTY: IndexSet = IndexSet { runs: Rare::NONE };
 
     pub(crate) fn is_empty(&self) -> bool {
         self.runs.is_empty()
@@ -24,7 +25,7 @@ impl IndexSet {
     /// Appends its bytes: the count of runs, then first and last index of each.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put(out, self.runs.len() as u64);
-        for (first, last) in &self.runs {
+        for (first, last) in self.runs.iter() {
             put(out, first.0);
             put(out, last.0);
         }
@@ -87,7 +88,9 @@ impl IndexSet {
         let touched = self.runs.get(from..to).unwrap_or_default();
         let before = touched.first().filter(|run| run.0 < first).map(|run| (run.0, first.prev()));
         let behind = touched.last().filter(|run| last < run.1).map(|run| (last.next(), run.1));
-        self.runs.splice(from..to.max(from), before.into_iter().chain(behind));
+        if let Some(runs) = self.runs.used() {
+            runs.splice(from..to.max(from), before.into_iter().chain(behind));
+        }
     }
 
     /// Removes everything above `keep`.
