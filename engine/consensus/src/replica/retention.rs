@@ -121,6 +121,7 @@ impl Replica {
         if end != self.snapshot || !self.sessions.recall(&meta.sessions, end.index, self.high_water) {
             return false;
         }
+        self.log.recall(&meta.runs);
         self.stamp = self.stamp.max(meta.stamp);
         self.log_starts.raise(meta.log_start);
         self.configurations.recall(&meta.configuration, end.index);

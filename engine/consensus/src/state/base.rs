@@ -158,7 +158,7 @@ impl Base {
 
 /// The parts of a replica's state that a base can say more of.
 pub(crate) struct Known<'a> {
-    pub(crate) log: &'a Log,
+    pub(crate) log: &'a mut Log,
     pub(crate) sessions: &'a mut Sessions,
     pub(crate) configurations: &'a mut Configurations,
     pub(crate) log_starts: &'a mut LogStarts,
@@ -190,6 +190,7 @@ impl Base {
                 log_starts.raise(told.log_start);
             }
         }
+        log.recall(&told.runs);
         configurations.recall(&self.configuration, start);
         log_starts.raise(self.log_start);
         true

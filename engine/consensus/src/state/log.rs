@@ -153,6 +153,17 @@ impl Log {
         self.runs.drain(..below.saturating_sub(RUNS_BELOW_MAX));
     }
 
+    /// Learns the generations from before the first one that it remembers. `told` are the runs of the same log, as a base or a
+    /// snapshot has them up to an entry at or behind this log's base.
+    pub(crate) fn recall(&mut self, told: &[Run]) {
+        let Some(&oldest) = self.runs.first() else { return };
+        let earlier = &told[..told.partition_point(|run| run.first <= oldest.first)];
+        if earlier.last().is_some_and(|run| run.generation == oldest.generation) {
+            self.runs.splice(..1, earlier.iter().copied());
+            self.begin_behind(self.base.index);
+        }
+    }
+
     /// Prefetches the memory that the next entry touches.
     pub(crate) fn prefetch<P: Prefetch>(&self) {
         self.runs.last().into_iter().for_each(P::part);
@@ -188,6 +199,18 @@ mod tests {
         assert_eq!(log.generation_at(Index::ZERO), Some(Generation::ZERO));
         assert_eq!(log.generation_at(Index(1)), None);
         assert_eq!(log.last_within(position(9, 9)), Some(Position::ZERO));
+    }
+
+    /// Seed 144. The record of a base was lost, and the leader answered a retry with generation 0.
+    #[test]
+    fn forgotten_generations_are_recalled() {
+        let whole = log(&[1, 1, 4, 4, 4, 6]);
+        let mut log = Log::at(position(4, 4), vec![Run { first: Index(4), generation: Generation(4) }]);
+        log.push(position(5, 4));
+        log.recall(&[Run { first: Index(1), generation: Generation(3) }]);
+        assert_eq!(log.remembered_generation(Index(2)), None, "those are of another log");
+        log.recall(&whole.runs_to(Index(6)));
+        assert_eq!((log.runs_to(Index(5)), log.last()), (whole.runs_to(Index(5)), position(5, 4)));
     }
 
     #[test]

@@ -108,10 +108,14 @@ impl World {
                 };
                 let committed = replica.marks().high_water >= position.index;
                 let (at, generation) = (position.index, position.generation);
+                let is_kept = at >= replica.marks().low_water;
                 let node = self.nodes.get_mut(&id).unwrap();
                 if committed {
-                    let entry = node.disk.entry(at).unwrap().clone();
-                    self.checker.acked(at, &entry);
+                    assert!(generation.0 > 0, "node {id} has forgotten the generation of entry {at}");
+                    if is_kept {
+                        let entry = node.disk.entry(at).unwrap().clone();
+                        self.checker.acked(at, &entry);
+                    }
                     self.outcomes.insert(name.into(), Outcome::Acked(at));
                 } else {
                     self.outcomes.insert(name.into(), Outcome::Waiting);
