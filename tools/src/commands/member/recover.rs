@@ -158,7 +158,10 @@ impl Found {
         // One that goes on alone leads once that is durable.
         let settled = |p: &PartitionStatus| p.voters.len() > 1 || p.high_water >= p.configuration;
         let leads = |p: &PartitionStatus| p.role == "leader" && settled(p);
-        let leader = replicas.iter().filter(|(_, p)| leads(p)).max_by_key(|(_, p)| p.generation);
+        // A leader of replicas from before a recovery is not the partition's, also while that has none.
+        let left_behind = left_behind(partition, nodes, &Nodes::new());
+        let leaders = replicas.iter().filter(|(node, p)| leads(p) && !left_behind.contains(node));
+        let leader = leaders.max_by_key(|(_, p)| p.generation);
         let newest = leader.or_else(|| replicas.iter().max_by_key(|(_, p)| end(p)));
         let Some((_, members)) = newest else { return Found { partition, ..Found::default() } };
         let mut members = members.clone();
@@ -174,14 +177,17 @@ impl Found {
             // A move may have gone further than the map says.
             members.learners.extend(view.order.iter().flat_map(|order| ids(&order.moved().0)));
         }
-        let left_behind = left_behind(partition, nodes, &Nodes::new());
         let has = |p: &PartitionStatus, node| {
             [&p.voters, &p.outgoing, &p.learners].iter().any(|of| of.contains(node))
         };
         let is_apart =
             |node, p| leader.is_some_and(|(first, of)| first != node && !(has(of, node) && has(p, first)));
-        let also =
-            replicas.iter().find(|(node, p)| leads(p) && (left_behind.contains(node) || is_apart(node, p)));
+        // A single voter leads again by itself, whoever has deposed it.
+        let may_lead =
+            |node: &u64, p: &PartitionStatus| leads(p) || p.voters == [*node] && p.outgoing.is_empty();
+        let also = replicas
+            .iter()
+            .find(|(node, p)| may_lead(node, p) && (left_behind.contains(node) || is_apart(node, p)));
         let there = |node: &u64| replicas.iter().any(|(there, _)| there == node);
         let majority =
             |half: &[u64]| half.is_empty() || 2 * half.iter().filter(|n| there(n)).count() > half.len();
@@ -266,9 +272,15 @@ impl Found {
 
     fn text(&self) -> String {
         let mut text = self.outcome_text();
+        if let Some(also) = self.also_led_by.filter(|_| self.outcome != Outcome::Works) {
+            text += &format!(
+                "\n  node {also} leads the voters {}, which were given up as lost, and serves clients with another log. Stop those nodes first",
+                names(&self.left_behind)
+            );
+        }
         if !self.stranded.is_empty() {
             text += &format!(
-                "\n  the nodes {} wait for a recovery that no node which answers has carried out. Start the node that was to go on. If no node is missing, or that one is lost for good, `tidelog recover apply` ends the wait",
+                "\n  the nodes {} wait for a recovery that no node which answers has carried out. Start the node that was to go on. Their logs name it (`chosen`). If it answers, or is lost for good, `tidelog recover apply` ends the wait: name all nodes that do not answer with --lost",
                 names(&self.stranded)
             );
         }
@@ -411,9 +423,7 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     if found.iter().any(Found::needs_all_nodes) {
         call.is_complete()?;
     }
-    if let Some(split) =
-        found.iter().find(|found| found.also_led_by.is_some_and(|also| !found.left_behind.contains(&also)))
-    {
+    if let Some(split) = found.iter().find(|found| found.also_led_by.is_some()) {
         return Err(Failure::failed(format!(
             "partition {} has two logs that serve clients",
             split.partition
@@ -444,7 +454,16 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
             Outcome::Recoverable | Outcome::Works => partitions.push(found),
             Outcome::Waits | Outcome::Damaged | Outcome::Gone => others.push(found.partition),
         }
-        if found.outcome != Outcome::Works || !found.stranded.is_empty() || !found.contradicted.is_empty() {
+        let is_text = args.how.output.output == Output::Text;
+        if is_text && stranded.last().is_some_and(|last| last.partition == found.partition) {
+            let (partition, nodes) = (found.partition, names(&found.stranded));
+            let stop = if args.how.dry_run { "would stop" } else { "stop" };
+            out.line(format!("partition {partition}: the nodes {nodes} {stop} waiting for a recovery"))?;
+            out.flush()?;
+        } else if found.outcome != Outcome::Works
+            || !found.stranded.is_empty()
+            || !found.contradicted.is_empty()
+        {
             say(&mut out, &args.how.output, found)?;
         }
     }
@@ -472,13 +491,13 @@ fn left_behind(partition: u64, nodes: &[NodeStatus], lost: &Nodes) -> Nodes {
     let replicas = || {
         let of = |node: &'_ NodeStatus| {
             let replica = node.partitions.iter().find(|p| p.partition == partition)?;
-            Some((node.node, replica.role == "leader", replica.generation))
+            let reached = if replica.role == "leader" { replica.generation } else { replica.last_generation };
+            Some((node.node, reached, replica.generation))
         };
         nodes.iter().filter_map(of)
     };
-    let leads = replicas().filter(|(_, leads, _)| *leads).map(|(_, _, generation)| generation).max();
-    let behind =
-        |generation| leads.is_some_and(|leads| is_before_recovery(Generation(generation), Generation(leads)));
+    let newest = Generation(replicas().map(|(_, reached, _)| reached).max().unwrap_or(0));
+    let behind = |generation| is_before_recovery(Generation(generation), newest);
     replicas().filter(|(node, _, at)| behind(*at) && !lost.contains(node)).map(|(node, ..)| node).collect()
 }
 

@@ -17,6 +17,11 @@ use tidelog_bench::clock;
 use tidelog_net::ClientRequest;
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
+/// A promise above any recovery that a replica of this generation has not heard of: that is one step above it at most.
+fn promise_above(generation: u64) -> Generation {
+    Generation(generation + 2 * GENERATIONS_LEFT_OUT)
+}
+
 /// A partition that is to go on. The choice stands: if its node falls silent, another one must not go on beside it.
 struct Chosen {
     partition: u64,
@@ -44,8 +49,7 @@ impl Chosen {
             partition,
             node,
             end: Position::new(Index(found.kept_to), Generation(found.kept_to_generation)),
-            // An earlier recovery that none of them has heard of is one such step above them.
-            promise: Generation(highest + 2 * GENERATIONS_LEFT_OUT),
+            promise: promise_above(highest),
             replicas: replicas.iter().map(|(node, _)| *node).collect(),
             kept: replicas.iter().filter(|(_, p)| fits(p)).map(|(node, _)| NodeId(*node)).collect(),
         })
@@ -127,7 +131,8 @@ pub(super) fn go_on(
     Ok(())
 }
 
-/// Ends the wait of replicas for a recovery that has not taken place, and that their partition does not need any more.
+/// Ends the wait of replicas for a recovery that has not taken place, and that their partition does not need any more. The
+/// partition's next generations are above that recovery, should a lost node have carried it out.
 pub(super) fn release(
     cluster: &Cluster<'_>,
     args: &ApplyArgs,
@@ -139,7 +144,7 @@ pub(super) fn release(
         let (partition, node) = (PartitionId(found.partition), NodeId(status.node));
         Some((
             status.node,
-            ClientRequest::prepare_recovery(partition, node, Generation(replica.generation + 1), node),
+            ClientRequest::prepare_recovery(partition, node, promise_above(replica.generation), node),
         ))
     };
     let mut requests = Vec::new();

@@ -4,7 +4,9 @@ use tidelog_types::filled;
 fn node(node: u64, role: &str, last: (u64, u64), high_water: u64, damaged: u64) -> NodeStatus {
     let (last_generation, last) = last;
     let (role, voters) = (role.into(), vec![1, 2, 3, 4, 5]);
-    let replica = filled!(PartitionStatus { role, last_generation, last, high_water, damaged, voters });
+    let generation = last_generation;
+    let replica =
+        filled!(PartitionStatus { role, generation, last_generation, last, high_water, damaged, voters });
     filled!(NodeStatus { node, partitions: vec![replica] })
 }
 
@@ -58,7 +60,11 @@ fn two_nodes_that_each_went_on_alone_are_named() {
     // The lost majority runs again, and has learned the generation through a node that had not got the recovery's entry.
     let mut old = alone(3);
     old.partitions[0].voters = vec![1, 2, 3, 4, 5];
-    assert_eq!(found_among(&[alone(2), old]).also_led_by, Some(2));
+    assert_eq!(found_among(&[alone(2), old.clone()]).also_led_by, Some(2));
+    // The two depose each other in turn.
+    let mut deposed = alone(2);
+    deposed.partitions[0].role = "follower".into();
+    assert_eq!(found_among(&[deposed, old]).also_led_by, Some(2));
 }
 
 /// The newest log is the one of the highest generation, not the longest one; a damaged one cannot go on.
@@ -122,4 +128,14 @@ fn a_replica_that_contradicts_its_leader_is_named() {
         "{}",
         found.text()
     );
+}
+
+/// The plan said that the partition works, and named the leader of the lost majority.
+#[test]
+fn the_lost_majority_does_not_stand_for_a_recovered_log_without_a_leader() {
+    let mut left = node(1, "follower", (2 + 3 * GENERATIONS_LEFT_OUT, 95), 95, 0);
+    left.partitions[0].voters = vec![1, 2];
+    let found = found_among(&[left, node(3, "follower", (3, 99), 99, 0), node(5, "leader", (3, 99), 99, 0)]);
+    assert_eq!((found.outcome, found.node, found.also_led_by), (Outcome::Recoverable, Some(1), Some(5)));
+    assert!(found.text().contains("node 5 leads the voters 3,5, which were given up"), "{}", found.text());
 }
