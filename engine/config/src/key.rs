@@ -142,7 +142,7 @@ impl Key {
             Kind::Time { min, max, .. } => {
                 format!("{} to {}", unit::duration_text(*min), unit::duration_text(*max))
             }
-            Kind::NodeId(_) => "1 or more".into(),
+            Kind::NodeId(_) => format!("1 to {}", NodeId::MAX),
             Kind::Shards(_) => format!("1 to {SHARDS_MAX}, or \"auto\""),
             Kind::Cores(_) => format!("numbers up to {CORE_MAX}, each once"),
             Kind::Name(_) => format!("1 to {NAME_BYTES_MAX} characters"),
@@ -240,7 +240,7 @@ impl Key {
                 (field.set)(config, number);
             }
             Kind::NodeId(field) => {
-                self.within(number, 1, u64::MAX)?;
+                self.within(number, 1, NodeId::MAX.0)?;
                 *(field.set)(config) = NodeId(number);
             }
             Kind::Shards(field) => {
@@ -388,6 +388,7 @@ fn founder(item: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Founde
     for (name, value) in table {
         let read = match (name.get_ref().as_ref(), value.get_ref()) {
             ("id", DeValue::Integer(n)) => match u64::from_str_radix(n.as_str(), n.radix()) {
+                Ok(n) if n > NodeId::MAX.0 => Err(format!("id must be at most {}", NodeId::MAX)),
                 Ok(n) if n > 0 => {
                     id = Some(NodeId(n));
                     Ok(())

@@ -539,6 +539,7 @@ transcripts! {
     log_start
     lost_base_is_asked_for
     lost_configuration_votes_and_waits
+    lost_majority_removes_a_survivor
     lost_majority_returns_early
     lost_messages
     lost_quorum

@@ -28,9 +28,17 @@ macro_rules! id {
 pub(crate) use id;
 
 id!(
-    /// A process of the cluster. Given by configuration, never 0.
+    /// A process of the cluster. Given by configuration, never 0, and at most [`NodeId::MAX`].
     NodeId(u64)
 );
+
+impl NodeId {
+    /// The highest id of a node. The next number is [`NodeId::NOBODY`], and a batch's footer cannot name the last one.
+    pub const MAX: NodeId = NodeId(u64::MAX - 2);
+    /// The vote of a replica that waits for a recovery. As a vote it is durable with the replica's promise.
+    pub const NOBODY: NodeId = NodeId(u64::MAX - 1);
+}
+
 id!(
     /// One core of a node: a thread, a ring, a WAL. Dense from 0.
     ShardId(u32)

@@ -153,7 +153,7 @@ impl PeerHello {
             true => process == 0 && formed.is_none() && joined == (incarnation.0 != 0),
             false => process != 0 && incarnation.0 != 0,
         };
-        if node.0 == 0 || !named {
+        if node.0 == 0 || node > NodeId::MAX || !named {
             return Err(WireError::Field("node id, incarnation or process"));
         }
         let hello = Hello {

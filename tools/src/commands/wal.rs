@@ -265,3 +265,11 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::KnownBase => "known_base",
     }
 }
+
+/// A replica's vote, in words.
+fn vote(node: u64) -> String {
+    match node == tidelog_types::NodeId::NOBODY.get() {
+        true => "vote for nobody (prepared for a recovery)".to_owned(),
+        false => format!("vote for node {node}"),
+    }
+}

@@ -331,6 +331,12 @@ fn a_survivor_waits_for_the_recovery_until_it_is_released() {
     let prepare = ClientRequest::prepare_recovery(PartitionId(0), NodeId(1), Generation(promise), NodeId(4));
     client.request(prepare).wait().expect("a promise");
     cluster.take(1).kill();
+    // The first number that stood for the wait did not fit a batch's footer.
+    let verified = tidelog(&["wal", "verify", cluster.place(1).data_name()]);
+    assert!(
+        verified.stdout.contains("vote for nobody") && !verified.stdout.contains("damaged"),
+        "{verified:?}"
+    );
 
     (1..=3).for_each(|node| cluster.begin(node));
     let leader = cluster.wait_leader_among(0, &[2, 3]);

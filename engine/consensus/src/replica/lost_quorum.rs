@@ -31,9 +31,6 @@ use tidelog_types::{Clock, Generation, Index, NodeId, Position, SessionId};
 /// So many generations stay unused: the lost replicas do not get there by elections of their own.
 pub const GENERATIONS_LEFT_OUT: u64 = SessionId::ERA_GENERATIONS;
 
-/// The vote of a replica that waits for a recovery. As a vote it is durable with the promise.
-pub(super) const NOBODY: NodeId = NodeId(u64::MAX);
-
 /// Whether a recovery lies between two generations. A recovery skips [`GENERATIONS_LEFT_OUT`] generations. The
 /// lost replicas may have held elections since, so half of that distance counts.
 pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
@@ -86,7 +83,7 @@ impl Replica {
     ) -> Result<bool, NoRecovery> {
         let next = generation.min(self.generation_max(clock));
         self.may_recover(clock, next)?;
-        let vote = (chosen != self.config.node).then_some(NOBODY);
+        let vote = (chosen != self.config.node).then_some(NodeId::NOBODY);
         if next > self.generation || (next == self.generation && self.vote.is_none() && vote.is_some()) {
             self.vote = None;
             self.promise(clock, next, vote, effects);
@@ -96,15 +93,14 @@ impl Replica {
 
     /// Whether it has promised a generation for another replica's recovery, and its log has no entry from after that yet.
     pub fn awaits_recovery(&self) -> bool {
-        self.vote == Some(NOBODY) && is_before_recovery(self.log.last().generation, self.generation)
+        self.vote == Some(NodeId::NOBODY) && is_before_recovery(self.log.last().generation, self.generation)
     }
 
-    /// Whether it waits for a recovery, and the message comes from before it. `Removed` names the generation of an entry, and
-    /// is not answered.
+    /// Whether a recovery is under way here, and a message comes from before it. An answer would tell the lost majority the
+    /// promise, and its word that this replica was removed would delete a log that the recovery needs.
     pub(super) fn ignores_for_recovery(&self, message: &Message) -> bool {
-        self.awaits_recovery()
+        (self.awaits_recovery() || matches!(self.state, State::GoesOnAlone(..)))
             && is_before_recovery(message.generation(), self.generation)
-            && !matches!(message, Message::Free(Free::Removed { .. }))
     }
 
     /// Goes on alone, because an operator knows that the majority is lost. `end` is the end of the log that

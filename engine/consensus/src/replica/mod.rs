@@ -562,7 +562,7 @@ impl Replica {
     /// Adopts `generation` with `vote`, durably before anything that asserts it (invariants 1, 2, 9).
     fn promise(&mut self, clock: Clock, generation: Generation, vote: Option<NodeId>, effects: &mut Effects) {
         // The wait for a recovery outlasts the promise with which it began.
-        let vote = vote.or(self.awaits_recovery().then_some(lost_quorum::NOBODY));
+        let vote = vote.or(self.awaits_recovery().then_some(NodeId::NOBODY));
         if generation > self.generation {
             self.step_down(clock, effects);
             self.verified = Index::ZERO;

@@ -185,7 +185,7 @@ impl std::fmt::Display for Control {
                 write!(f, "generation {promised_generation}, no vote")
             }
             Control::Promise { promised_generation, vote_for: Some(node) } => {
-                write!(f, "generation {promised_generation}, vote for node {node}")
+                write!(f, "generation {promised_generation}, {}", super::vote(*node))
             }
             Control::Cut { keeps_index, keeps_generation } => {
                 write!(f, "keeps up to index {keeps_index} of generation {keeps_generation}")

@@ -200,7 +200,7 @@ impl Verdict {
             } else {
                 format!("entries {}..={} (last of generation {})", p.first, p.last, p.generation)
             };
-            let vote = p.vote.map_or(String::new(), |node| format!(", vote for node {node}"));
+            let vote = p.vote.map_or(String::new(), |node| format!(", {}", super::vote(node)));
             lines.push(format!(
                 "  partition {}: {entries}, promised generation {}{vote}, high-water hint {}",
                 p.partition, p.promised, p.high_water
