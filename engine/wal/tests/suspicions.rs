@@ -61,19 +61,20 @@ fn a_moved_copy_does_not_say_where_a_log_ends() {
     }
 }
 
-/// (file, offset, length, entries copied, epoch) of every batch.
-fn batches(rig: &mut Rig) -> Vec<(String, u64, u64, u64, u64)> {
+/// (file, offset, length, entries copied, epoch, whether its footer is good) of every batch.
+fn batches(rig: &mut Rig) -> Vec<(String, u64, u64, u64, u64, bool)> {
     rig.io = None;
-    let mut found: Vec<(String, u64, u64, u64, u64)> = Vec::new();
+    let mut found: Vec<(String, u64, u64, u64, u64, bool)> = Vec::new();
     let _ =
         inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), Eyes::default(), &mut |item| match item {
-            inspect::Item::Batch { file, offset, header, .. } => {
+            inspect::Item::Batch { file, offset, header, footer } => {
                 found.push((
                     file.display().to_string(),
                     offset,
                     u64::from(header.total_len),
                     0,
                     header.epoch,
+                    footer.is_some(),
                 ));
             }
             inspect::Item::Record { header, .. } if header.kind == RecordKind::Moved => {
@@ -108,16 +109,16 @@ fn copies_at_the_end(stride: usize) -> (usize, usize) {
                 if list.len() < 3 {
                     continue;
                 }
-                let (file, offset, len, copies, epoch) = list[list.len() - which].clone();
+                let (file, offset, len, copies, epoch, _) = list[list.len() - which].clone();
                 if copies == 0 || list.last().unwrap().4 != epoch {
                     continue;
                 }
                 let what = format!("seed {seed}, operation {at}, last but {}", which - 1);
                 rig.world.make_unreadable(NODE, &file, offset, len);
                 // The last batch is not proven, and all that is left of it is unreadable: whether it was
-                // whole nothing tells.
+                // whole nothing tells. Nor does anything name the batch before it if the power cut tore its footer.
                 let Ok(_) = rig.open() else {
-                    assert_eq!(which, 1, "{what}: refused");
+                    assert!(which == 1 || !list.last().unwrap().5, "{what}: refused");
                     continue;
                 };
                 struck += 1;
