@@ -1,4 +1,4 @@
-//! What has gone wrong between a replica and its peers. Most replicas never have anything to note here.
+//! A replica notes faults between itself and its peers here. Most replicas never have one.
 
 use super::Replica;
 use crate::membership::Member;

@@ -36,7 +36,8 @@ const APPLY_EXAMPLES: &str = "Example:
 Give the addresses of all nodes: one that was away may not know the others. \
 Every node must answer or be named with --lost, also one that seems to have no replica of the partition. \
 The replica with the newest log goes on without the lost nodes, and the other replicas follow it. \
-Give the command again if it was interrupted. Records that only the lost nodes had are lost, also \
+Give the command again if it was interrupted. If the missing nodes have come back instead, the command ends the wait of \
+replicas that were prepared; it needs no --lost if all nodes answer. Records that only the lost nodes had are lost, also \
 acknowledged ones. Never start the lost nodes on their old data directories again: a majority of them would go on serving \
 clients by itself. New directories take their places (`tidelog member replace`, `tidelog member add`).";
 
@@ -158,7 +159,7 @@ impl Found {
         // One that goes on alone leads once that is durable.
         let settled = |p: &PartitionStatus| p.voters.len() > 1 || p.high_water >= p.configuration;
         let leads = |p: &PartitionStatus| p.role == "leader" && settled(p);
-        // A leader of replicas from before a recovery is not the partition's, also while that has none.
+        // A leader of replicas from before a recovery does not count, even if the recovered log has no leader.
         let left_behind = left_behind(partition, nodes, &Nodes::new());
         let leaders = replicas.iter().filter(|(node, p)| leads(p) && !left_behind.contains(node));
         let leader = leaders.max_by_key(|(_, p)| p.generation);
@@ -182,7 +183,7 @@ impl Found {
         };
         let is_apart =
             |node, p| leader.is_some_and(|(first, of)| first != node && !(has(of, node) && has(p, first)));
-        // A single voter leads again by itself, whoever has deposed it.
+        // A single voter that was deposed elects itself again.
         let may_lead =
             |node: &u64, p: &PartitionStatus| leads(p) || p.voters == [*node] && p.outgoing.is_empty();
         let also = replicas
@@ -252,7 +253,7 @@ impl Found {
         self.outcome == Outcome::Recoverable
     }
 
-    /// Whether what `apply` would do is safe only if every node answers or is lost.
+    /// Whether `apply` may change this partition only if every node answers or is lost.
     fn needs_all_nodes(&self) -> bool {
         self.is_recoverable() || !self.stranded.is_empty()
     }
@@ -280,7 +281,7 @@ impl Found {
         }
         if !self.stranded.is_empty() {
             text += &format!(
-                "\n  the nodes {} wait for a recovery that no node which answers has carried out. Start the node that was to go on. Their logs name it (`chosen`). If it answers, or is lost for good, `tidelog recover apply` ends the wait: name all nodes that do not answer with --lost",
+                "\n  the nodes {} wait for a recovery that no node which answers has carried out. Start the node that was to go on. Their stderr names it (`chosen`). If it answers, or is lost for good, `tidelog recover apply` ends the wait: name all nodes that do not answer with --lost",
                 names(&self.stranded)
             );
         }
@@ -454,16 +455,9 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
             Outcome::Recoverable | Outcome::Works => partitions.push(found),
             Outcome::Waits | Outcome::Damaged | Outcome::Gone => others.push(found.partition),
         }
-        let is_text = args.how.output.output == Output::Text;
-        if is_text && stranded.last().is_some_and(|last| last.partition == found.partition) {
-            let (partition, nodes) = (found.partition, names(&found.stranded));
-            let stop = if args.how.dry_run { "would stop" } else { "stop" };
-            out.line(format!("partition {partition}: the nodes {nodes} {stop} waiting for a recovery"))?;
-            out.flush()?;
-        } else if found.outcome != Outcome::Works
-            || !found.stranded.is_empty()
-            || !found.contradicted.is_empty()
-        {
+        let is_troubled =
+            found.outcome != Outcome::Works || !found.stranded.is_empty() || !found.contradicted.is_empty();
+        if is_troubled {
             say(&mut out, &args.how.output, found)?;
         }
     }
@@ -478,6 +472,12 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     if !args.how.dry_run {
         steps::release(&cluster, args, nodes, &stranded)?;
         steps::go_on(&cluster, args, &lost, nodes, &mapped, &partitions)?;
+    }
+    for found in stranded.iter().filter(|_| args.how.output.output == Output::Text) {
+        let (partition, nodes) = (found.partition, names(&found.stranded));
+        let stop = if args.how.dry_run { "would stop" } else { "have stopped" };
+        out.line(format!("partition {partition}: the nodes {nodes} {stop} waiting for a recovery"))?;
+        out.flush()?;
     }
     match super::without(others.into_iter(), &[]) {
         none if none.is_empty() => Ok(Exit::Done),

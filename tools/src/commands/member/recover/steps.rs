@@ -17,7 +17,8 @@ use tidelog_bench::clock;
 use tidelog_net::ClientRequest;
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
-/// A promise above any recovery that a replica of this generation has not heard of: that is one step above it at most.
+/// The next promise for a replica of this generation. A recovery that the replica has not heard of lies at most
+/// [`GENERATIONS_LEFT_OUT`] above its generation, and the promise lies as far above that.
 fn promise_above(generation: u64) -> Generation {
     Generation(generation + 2 * GENERATIONS_LEFT_OUT)
 }
