@@ -2,7 +2,7 @@
 //!
 //! The receiver shuts the door, then empties the queue. A sender puts its message into the queue, then looks at
 //! the door: if it is shut, the sender empties the queue itself. So no message stays there unanswered, whatever
-//! the order is. `tests/doors.rs` compiles this file against the atomics of a model checker.
+//! the order is. `tests/it/doors.rs` compiles this file against the atomics of a model checker.
 
 use super::atomic::{AtomicBool, Ordering, fence};
 

@@ -6,7 +6,7 @@
 //! from what was there count; a trial in which all or none of them arrive tears nothing and is drawn again.
 //! Of batches of a thousand sectors a tenth of the trials is made. ROW: the first row, from 0.
 
-#[path = "../tests/common/mod.rs"]
+#[path = "../tests/it/common/mod.rs"]
 mod common;
 
 use common::{DIR, NODE, Rig, whole};

@@ -6,11 +6,11 @@
 //! new leader cuts and which ones it spreads, when entries count as committed, leaders that lose their
 //! quorum, restarts, transfers of leadership, the removal of a voter through a joint configuration.
 //!
-//! **Not compared**: messages that are lost, doubled or overtaken within an event (`tests/random.rs` and
-//! `tests/model.rs` of the crate have those); timers: nodes stand when they are told to; everything that
+//! **Not compared**: messages that are lost, doubled or overtaken within an event (`tests/it/random.rs` and
+//! `tests/it/model.rs` of the crate have those); timers: nodes stand when they are told to; everything that
 //! raft-rs does not have: sessions, time stamps, log starts, damaged entries, stalled disks.
 
-#[path = "../../tests/world/mod.rs"]
+#[path = "../../tests/it/world/mod.rs"]
 mod world;
 
 use proptest::prelude::*;

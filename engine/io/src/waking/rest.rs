@@ -1,6 +1,6 @@
 //! Whether a poller sleeps, and whether it was woken: one word that it shares with those who wake it.
 //!
-//! `tests/wake_ups.rs` compiles this file against the atomics of a model checker.
+//! `tests/it/wake_ups.rs` compiles this file against the atomics of a model checker.
 
 use super::atomic::{AtomicU32, Ordering};
 

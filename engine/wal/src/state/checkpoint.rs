@@ -259,7 +259,7 @@ impl Fields<'_> {
 }
 
 #[cfg(test)]
-#[path = "../../tests/worked/mod.rs"]
+#[path = "../../tests/it/worked/mod.rs"]
 mod worked;
 
 #[cfg(test)]

@@ -1,0 +1,241 @@
+//! Seeded random runs of one to five replicas over a network that loses, doubles and reorders, disks that are
+//! slow, hang and forget, answers that come in a later leadership of the same node, crashes, pauses and wrong
+//! clocks; invariants 1 to 9, 12 and 14 after every event, and agreement with progress at the end.
+
+use crate::run::{Plan, Totals, run};
+
+fn campaign(voters: u64, seeds: core::ops::Range<u64>, events: u64, damage: bool) {
+    campaign_of(Plan { voters, spares: 0, events, damage, short: false, anywhere: false }, seeds);
+}
+
+/// So many times the seeds that a test runs by itself; 1 if the environment does not say.
+fn more_seeds() -> u64 {
+    std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1)
+}
+
+fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
+    let Plan { voters, spares, damage, short, .. } = plan;
+    // A seed that failed is run again by itself.
+    if let Some(seed) = std::env::var("TIDELOG_TEST_SEED").ok().and_then(|seed| seed.parse().ok()) {
+        return run(plan, seed, &mut Totals::default());
+    }
+    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * more_seeds();
+    let mut totals = Totals::default();
+    let count = seeds.end - seeds.start;
+    for seed in seeds {
+        run(plan, seed, &mut totals);
+    }
+    let Totals {
+        commits,
+        elections,
+        crashes,
+        cuts,
+        reads,
+        retries,
+        snapshots,
+        raised,
+        starts,
+        rotted,
+        suspects,
+        decided,
+        hangs,
+        handed_over,
+        transfers,
+        aborted,
+        busy,
+        late,
+        expired,
+        reused,
+        changes,
+        unchanged,
+        left,
+        joined,
+        joint,
+        begun,
+        recovered,
+        installed,
+        reads_elsewhere: _,
+    } = totals;
+    println!(
+        "{voters} voters, {count} seeds: {commits} commits, {elections} elections, {crashes} crashes, {cuts} cuts, {reads} reads, {retries} session requests, {snapshots} snapshots, {raised} low-water marks, {starts} log starts, {rotted} rotten entries, {suspects} suspect writes, {decided} decided by denials, {hangs} hung disks, {handed_over} vote requests after a hand-over, {transfers} planned transfers, {aborted} of them aborted, {busy} appends refused meanwhile, {late} late answers, {expired} sessions expired, {reused} sequences used by another, {changes} changes of the members and {unchanged} refused, {left} replicas left and {joined} joined, {joint} leaders in a joint configuration, {begun} logs began behind a base and {recovered} were made whole by one, {installed} snapshots of peers were installed"
+    );
+    // A campaign in which nothing happened proves nothing.
+    if short {
+        // Of two replicas none is left behind: each commits with the other.
+        let begins = voters < 3 || begun > count / 10;
+        assert!(begins && (!damage || recovered > count / 5), "{begun} {recovered}");
+        assert!(damage || installed > count / 10, "{installed}");
+        return assert!(commits > 30 * count && crashes > count && (spares == 0 || joined > count / 5));
+    }
+    assert!(
+        commits > 50 * count && elections > 2 * count && crashes > count && reads > count && retries > count
+    );
+    assert!(expired > count / 50 && reused > count / 10, "{expired} {reused}");
+    let shortened = snapshots > count && (spares > 0 || raised > count && starts > count / 4);
+    // With damage a leader is asked in vain more often, and few changes are under way
+    // when the next one is elected.
+    let least = if damage { count } else { 4 * count };
+    let changed = changes > least && left > least / 4 && joined > least / 4;
+    assert!(
+        // With damage there is mostly no leader at all.
+        spares == 0 || changed && (voters < 3 || joint > count / if damage { 100 } else { 10 }),
+        "{changes} {left} {joined} {joint}"
+    );
+    assert!(damage || shortened, "{snapshots} {raised} {starts}");
+    assert!(
+        // Damaged replicas are not asked to lead: with those there are few hand-overs.
+        hangs > count && late > count && (voters < 3 || damage || handed_over > count / 10),
+        "{hangs} {late} {handed_over}"
+    );
+    // A partition that begins with one voter has a single log for much of its time.
+    assert!(voters == 1 || cuts > count / 20, "only {cuts} cuts");
+    assert!(!damage || (rotted > 10 * count && suspects > count / 10 && (decided > 0 || spares > 0)));
+    assert!(
+        voters < 3 || (transfers > count / 2 && aborted > count / 10 && busy > count / 10),
+        "{transfers} {aborted} {busy}"
+    );
+}
+
+#[test]
+fn three_replicas() {
+    campaign(3, 0..300, 6_000, false);
+}
+
+#[test]
+fn three_replicas_with_damage() {
+    campaign(3, 1000..1300, 6_000, true);
+}
+
+#[test]
+fn four_replicas_with_damage() {
+    campaign(4, 1000..1080, 6_000, true);
+}
+
+#[test]
+fn five_replicas_with_damage() {
+    campaign(5, 1000..1100, 8_000, true);
+}
+
+#[test]
+fn four_replicas() {
+    campaign(4, 0..80, 6_000, false);
+}
+
+#[test]
+fn five_replicas() {
+    campaign(5, 0..150, 8_000, false);
+}
+
+/// Five nodes, three of which have a replica at first: members come, go and come again.
+#[test]
+fn members_change() {
+    campaign_of(
+        Plan { voters: 3, spares: 2, events: 8_000, damage: false, short: false, anywhere: false },
+        0..150,
+    );
+}
+
+#[test]
+fn members_change_with_damage() {
+    campaign_of(
+        Plan { voters: 3, spares: 3, events: 8_000, damage: true, short: false, anywhere: false },
+        1000..1200,
+    );
+}
+
+#[test]
+fn members_of_one_change() {
+    campaign_of(
+        Plan { voters: 1, spares: 3, events: 6_000, damage: false, short: false, anywhere: false },
+        2000..2060,
+    );
+}
+
+#[test]
+fn replicas_are_left_behind() {
+    campaign_of(
+        Plan { voters: 3, spares: 0, events: 6_000, damage: false, short: true, anywhere: false },
+        0..200,
+    );
+}
+
+/// 1711: a snapshot was marked behind a higher low-water mark that was on its way to the disk, and the log could not
+/// be read any more. 1912: a candidate installed a base before its requests for votes left.
+#[test]
+fn seeds_of_short_logs_that_failed() {
+    let plan = Plan { voters: 3, spares: 0, events: 6_000, damage: false, short: true, anywhere: false };
+    for seed in [1711, 1912] {
+        run(plan, seed, &mut Totals::default());
+    }
+}
+
+#[test]
+fn replicas_with_damage_are_left_behind() {
+    campaign_of(
+        Plan { voters: 3, spares: 0, events: 6_000, damage: true, short: true, anywhere: false },
+        1000..1200,
+    );
+}
+
+#[test]
+fn two_replicas_with_damage_are_left_behind() {
+    campaign_of(
+        Plan { voters: 2, spares: 0, events: 6_000, damage: true, short: true, anywhere: false },
+        1000..1100,
+    );
+}
+
+#[test]
+fn members_of_short_logs_change() {
+    campaign_of(
+        Plan { voters: 3, spares: 2, events: 8_000, damage: false, short: true, anywhere: false },
+        0..100,
+    );
+}
+
+#[test]
+fn members_of_short_logs_change_with_damage() {
+    campaign_of(
+        Plan { voters: 3, spares: 3, events: 8_000, damage: true, short: true, anywhere: false },
+        1000..1100,
+    );
+}
+
+/// Replicas that do not lead are asked for linearizable reads as well.
+#[test]
+fn reads_on_every_replica() {
+    for (voters, spares, damage) in [(3, 0, false), (5, 0, true), (3, 2, false)] {
+        let plan = Plan { voters, spares, events: 6_000, damage, short: false, anywhere: true };
+        let mut totals = Totals::default();
+        let count = 60 * more_seeds();
+        (0..count).for_each(|seed| run(plan, seed, &mut totals));
+        assert!(totals.reads_elsewhere > 5 * count, "{} reads served by followers", totals.reads_elsewhere);
+    }
+}
+
+#[test]
+fn one_replica() {
+    let mut totals = Totals::default();
+    for seed in 0..20 {
+        run(
+            Plan { voters: 1, spares: 0, events: 3_000, damage: false, short: false, anywhere: false },
+            seed,
+            &mut totals,
+        );
+    }
+    assert!(totals.commits > 1000 && totals.crashes > 10);
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    let trace = || {
+        let mut totals = Totals::default();
+        run(
+            Plan { voters: 3, spares: 0, events: 4_000, damage: true, short: false, anywhere: false },
+            77,
+            &mut totals,
+        );
+        (totals.commits, totals.elections, totals.crashes, totals.cuts, totals.reads, totals.retries)
+    };
+    assert_eq!(trace(), trace());
+}

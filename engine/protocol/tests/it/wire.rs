@@ -1,0 +1,452 @@
+//! The format of clients' frames: the documented example read by a decoder written from the document alone,
+//! round trips, and decoders on arbitrary bytes.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use std::time::Duration;
+use tidelog_protocol::frame::{
+    self as wire, FrameHeader, FrameKind, Refusal, RefusalCode, ServerHello, WireError,
+};
+use tidelog_protocol::{
+    BusyReason, Conditions, InvalidReason, Level, Patience, Reply, Request, RequestError, Response,
+    SessionScope, Token, TransferReason, UnavailableReason, Until,
+};
+use tidelog_types::limits::RESULT_BYTES_MAX;
+use tidelog_types::{
+    Expect, Fence, Generation, Index, NodeId, PartitionId, Position, Sequence, SessionId, SessionKey,
+    SessionRef,
+};
+
+/// CRC32C bit by bit.
+fn crc(bytes: &[u8]) -> u32 {
+    !bytes.iter().fold(!0u32, |mut crc, byte| {
+        crc ^= u32::from(*byte);
+        for _ in 0..8 {
+            crc = if crc & 1 == 1 { crc >> 1 ^ 0x82F6_3B78 } else { crc >> 1 };
+        }
+        crc
+    })
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
+}
+
+/// The bytes of the hex dumps under `heading` in the document.
+fn documented(heading: &str) -> Vec<u8> {
+    let doc = include_str!("../../../../docs/formats/wire.md");
+    let section = doc.split(heading).nth(1).expect("the heading is there");
+    let dump = section.split("```").nth(1).expect("a dump follows it");
+    dump.lines()
+        .filter(|l| !l.is_empty())
+        .flat_map(|l| l.split_once(' ').expect("an offset, then bytes").1.split_whitespace())
+        .map(|b| u8::from_str_radix(b, 16).expect("a byte in hex"))
+        .collect()
+}
+
+#[test]
+fn the_documented_append_request() {
+    let bytes = documented("A plain append of the three bytes");
+    assert_eq!(bytes.len(), 128);
+    assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
+    assert_eq!(&bytes[4..8], b"TIDW");
+    assert_eq!((bytes[8], bytes[9], &bytes[10..12]), (1, 32, &[0u8, 0][..]));
+    assert_eq!((u32_at(&bytes, 12), u32_at(&bytes, 16), u32_at(&bytes, 20)), (0, 0, 3));
+    let fields: Vec<u64> = (0..5).map(|i| u64_at(&bytes, 24 + 8 * i)).collect();
+    assert_eq!(fields, [7, 5, 0, 0, u64::from(crc(b"abc"))]);
+    assert_eq!(crc(b"abc"), 0x364b_3fb7);
+    assert_eq!(&bytes[64..67], b"abc");
+    assert!(bytes[67..].iter().all(|b| *b == 0));
+
+    // The same by the product's decoder.
+    let header = FrameHeader::decode(&bytes).unwrap().unwrap();
+    assert_eq!((header.kind, header.frame_bytes()), (FrameKind::AppendRequest, 128));
+    let call = wire::decode_request(&header, Bytes::from_static(b"abc")).unwrap();
+    assert_eq!(call.number, 7);
+    let Request::Append { partition: PartitionId(5), session: None, conditions: None, payload, payload_crc } =
+        call.request
+    else {
+        panic!("{call:?}")
+    };
+    assert_eq!((&payload[..], payload_crc), (&b"abc"[..], 0x364b_3fb7));
+    assert_eq!(wire::frame_length(&bytes), Some(128));
+    assert_eq!(header.encode(), bytes[..64]);
+}
+
+#[test]
+fn every_flipped_bit_of_a_header_is_noticed() {
+    let good = documented("A plain append of the three bytes");
+    for bit in 0..64 * 8 {
+        let mut bad = good.clone();
+        bad[bit / 8] ^= 1 << (bit % 8);
+        assert!(FrameHeader::decode(&bad).is_err(), "bit {bit}");
+    }
+    for len in 0..64 {
+        assert_eq!(FrameHeader::decode(&good[..len]), Ok(None));
+    }
+}
+
+/// A header as an attacker would make it: anything, with a right checksum.
+fn forged(kind: u8, meta_len: u32, payload_len: u32) -> [u8; 64] {
+    let mut header = [0u8; 64];
+    header[4..8].copy_from_slice(b"TIDW");
+    (header[8], header[9]) = (1, kind);
+    header[12..16].copy_from_slice(&meta_len.to_le_bytes());
+    header[20..24].copy_from_slice(&payload_len.to_le_bytes());
+    let sum = crc(&header[4..]);
+    header[..4].copy_from_slice(&sum.to_le_bytes());
+    header
+}
+
+#[test]
+fn lengths_over_the_limit_are_refused_by_the_header_alone() {
+    for kind in (0..=255).filter(|k| FrameKind::from_code(*k).is_some()) {
+        let (meta_max, payload_max) = FrameKind::from_code(kind).unwrap().limits();
+        assert!(matches!(FrameHeader::decode(&forged(kind, meta_max, payload_max)), Ok(Some(_))));
+        for (meta, payload) in
+            [(meta_max + 1, 0), (0, payload_max + 1), (u32::MAX, 0), (0, u32::MAX), (u32::MAX, u32::MAX)]
+        {
+            let refused = FrameHeader::decode(&forged(kind, meta, payload));
+            assert!(matches!(refused, Err(WireError::TooLong { .. })), "{kind} {meta} {payload}");
+        }
+    }
+    assert_eq!(FrameHeader::decode(&forged(99, 0, 0)), Err(WireError::Kind(99)));
+}
+
+prop_compose! {
+    fn position()(index in any::<u64>(), generation in any::<u64>()) -> Position {
+        Position::new(Index(index), Generation(generation))
+    }
+}
+
+fn refused() -> impl Strategy<Value = RequestError> {
+    use {InvalidReason as I, TransferReason as T, UnavailableReason as U};
+    let unavailable = [U::Other, U::NotFormed, U::Opening, U::Stopped, U::Unreadable, U::NoSnapshot, U::Late];
+    let invalid = [I::Other, I::NoStateMachine, I::UnknownNode, I::NotPermitted];
+    let transfer = [T::Other, T::NoVoter, T::Changing, T::Unsteady, T::Behind, T::Late, T::Overtaken];
+    let one = move |why: String, (u, i, t): (usize, usize, usize)| {
+        [
+            RequestError::Unavailable { reason: unavailable[u], why: why.clone() },
+            RequestError::Invalid { reason: invalid[i], why: why.clone() },
+            RequestError::NotTransferred { reason: transfer[t], why },
+        ]
+    };
+    ("\\PC{0,40}", (0..7usize, 0..4usize, 0..7usize), 0..3usize)
+        .prop_map(move |(why, of, which)| one(why, of)[which].clone())
+}
+
+fn error() -> impl Strategy<Value = RequestError> {
+    use RequestError as E;
+    prop_oneof![
+        (prop::option::of(1u64..), prop::option::of("[a-z0-9.:]{1,40}"))
+            .prop_map(|(hint, address)| E::NotLeader { hint: hint.map(NodeId), address }),
+        (any::<u32>(), prop_oneof![Just(BusyReason::Load), Just(BusyReason::DiskFull)])
+            .prop_map(|(us, reason)| E::Busy { retry_after: Duration::from_micros(us.into()), reason }),
+        any::<u64>().prop_map(|newest| E::TokenTooOld { newest }),
+        any::<u64>().prop_map(|limit| E::FencesFull { limit }),
+        position().prop_map(|end| E::Mismatch { end }),
+        any::<u64>().prop_map(|i| E::Truncated { first: Index(i) }),
+        Just(E::Unknown),
+        Just(E::SessionExpired),
+        any::<u64>().prop_map(|s| E::SequenceGap { expected: Sequence(s) }),
+        Just(E::SequenceTooOld),
+        any::<u64>().prop_map(|i| E::SequenceReused { index: Index(i) }),
+        any::<(bool, u64, u32)>().prop_map(|(connection, limit, ms)| E::SessionsFull {
+            scope: if connection { SessionScope::Connection } else { SessionScope::Partition },
+            limit,
+            retry_after: Duration::from_millis(u64::from(ms)),
+        }),
+        any::<(u64, u64)>().prop_map(|(bytes, limit)| E::TooLarge { bytes, limit }),
+        Just(E::Checksum),
+        any::<u64>().prop_map(|p| E::NoSuchPartition(PartitionId(p))),
+        any::<(u64, u64)>().prop_map(|(a, h)| E::Ahead { asked: Index(a), high_water: Index(h) }),
+        refused(),
+    ]
+}
+
+fn small_response() -> impl Strategy<Value = Response> {
+    prop_oneof![
+        (position(), prop::option::of(prop::collection::vec(any::<u8>(), 0..100)))
+            .prop_map(|(position, result)| Ok(Reply::Appended { position, result: result.map(Bytes::from) })),
+        (any::<u64>(), position())
+            .prop_map(|(s, position)| Ok(Reply::SessionOpened { session: SessionId(s), position })),
+        error().prop_map(Err),
+    ]
+}
+
+fn level() -> impl Strategy<Value = Level> {
+    prop_oneof![
+        Just(Level::Linearizable),
+        Just(Level::Lease),
+        Just(Level::Local),
+        any::<u32>().prop_map(|ms| Level::Stale(Duration::from_millis(ms.into()))),
+        any::<(u32, u64)>().prop_flat_map(|(cluster, partition)| {
+            position().prop_map(move |at| Level::Session(Token::new(cluster, PartitionId(partition), at)))
+        }),
+    ]
+}
+
+fn patience() -> impl Strategy<Value = Patience> {
+    let until = prop_oneof![
+        Just(Until::Fresh),
+        Just(Until::FirstRecord),
+        Just(Until::Applied),
+        Just(Until::Answered)
+    ];
+    prop_oneof![
+        Just(Patience::NONE),
+        (any::<u32>(), until)
+            .prop_map(|(ms, until)| Patience { time: Duration::from_millis(ms.into()), until })
+    ]
+}
+
+fn request() -> impl Strategy<Value = Request> {
+    let partition = any::<u64>().prop_map(PartitionId);
+    let session = prop::option::of((1u64.., 1u64..));
+    let expected = prop::option::of((any::<u64>(), prop::option::of(any::<u64>())));
+    let fence = prop::option::of((1u64.., 1u64..));
+    let conditions = (expected, fence).prop_map(|(expected, fence)| Conditions {
+        expected: expected.map(|(i, g)| Expect { index: Index(i), generation: g.map(Generation) }),
+        fence: fence.map(|(resource, token)| Fence { resource, token }),
+    });
+    let payload = prop::collection::vec(any::<u8>(), 0..200);
+    prop_oneof![
+        (partition.clone(), session, conditions, payload, any::<u32>()).prop_map(
+            |(partition, session, conditions, payload, payload_crc)| Request::Append {
+                partition,
+                session: session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) }),
+                conditions: (conditions != Conditions::default()).then_some(conditions),
+                payload: payload.into(),
+                payload_crc,
+            }
+        ),
+        (partition.clone(), any::<u128>())
+            .prop_map(|(partition, key)| Request::OpenSession { partition, key: SessionKey(key) }),
+        ((partition.clone(), any::<u64>()), prop::option::of(1u64..), any::<u32>(), level(), patience())
+            .prop_map(|((partition, from), to, bytes_max, level, patience)| Request::Read {
+                partition,
+                from: Index(from),
+                to: to.map(Index),
+                bytes_max,
+                level,
+                patience,
+            }),
+        (partition.clone(), level(), patience(), prop::collection::vec(any::<u8>(), 0..60)).prop_map(
+            |(partition, level, patience, query)| Request::Query {
+                partition,
+                level,
+                patience,
+                query: query.into()
+            }
+        ),
+        (partition, 1u32..=256).prop_map(|(first, partitions_max)| Request::Status { first, partitions_max }),
+        any::<u64>().prop_map(|p| Request::Snapshot { partition: PartitionId(p) }),
+        (
+            any::<[u64; 2]>(),
+            prop::collection::vec(any::<u64>(), 0..9),
+            prop::collection::vec(any::<u64>(), 0..9)
+        )
+            .prop_map(|([partition, expect], voters, learners)| Request::Reconfigure {
+                partition: PartitionId(partition),
+                expect: Index(expect),
+                voters: voters.into_iter().map(NodeId).collect(),
+                learners: learners.into_iter().map(NodeId).collect(),
+            }),
+        (any::<u64>(), 1u64.., any::<(std::net::IpAddr, u16)>(), any::<bool>()).prop_map(
+            |(partition, node, address, replace)| Request::Admit {
+                partition: PartitionId(partition),
+                node: NodeId(node),
+                address: address.into(),
+                replace,
+            }
+        ),
+        any::<bool>().prop_map(|drained| Request::Drain { drained }),
+        any::<u64>().prop_map(|p| Request::Forget { partition: PartitionId(p) }),
+        prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)
+            .prop_map(|waiting| Request::Raise { waiting }),
+        any::<u64>().prop_map(|around| Request::Routes { around: PartitionId(around) }),
+        any::<[u64; 3]>().prop_map(|[p, generation, chosen]| Request::PrepareRecovery {
+            chosen: NodeId(chosen),
+            partition: PartitionId(p),
+            generation: Generation(generation),
+        }),
+        (any::<[u64; 4]>(), prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)).prop_map(
+            |([p, index, generation, prepared], kept)| Request::Recover {
+                prepared: Generation(prepared),
+                kept,
+                partition: PartitionId(p),
+                end: Position::new(Index(index), Generation(generation)),
+            }
+        ),
+        (any::<u64>(), prop::option::of(1u64..))
+            .prop_map(|(p, to)| Request::Transfer { partition: PartitionId(p), to: to.map(NodeId) }),
+    ]
+}
+
+/// Header and metadata of the only frame in `bytes`.
+fn frame(bytes: &[u8]) -> (FrameHeader, &[u8]) {
+    let header = FrameHeader::decode(bytes).unwrap().unwrap();
+    assert_eq!(header.frame_bytes(), bytes.len());
+    header.check_meta(&bytes[64..64 + header.meta_padded()]).unwrap();
+    (header, &bytes[64..64 + header.meta_len as usize])
+}
+
+proptest! {
+    #[test]
+    fn server_hellos_round_trip(
+        words in any::<[u64; 3]>(), halves in any::<[u32; 3]>(), name in "\\PC{0,30}",
+        nodes in prop::collection::vec((any::<u64>(), "[a-z0-9.:]{0,40}"), 0..9),
+    ) {
+        let hello = ServerHello {
+            node: NodeId(words[0]),
+            cluster: (words[1] != 0).then_some(words[1] as u32),
+            partitions: words[2],
+            shard: halves[0],
+            shard_count: halves[1],
+            in_flight_max: halves[2],
+            cluster_name: name,
+            nodes: nodes.into_iter().map(|(n, a)| (NodeId(n), a)).collect(),
+            speaks: halves[2] ^ 1,
+            knows_leases: halves[1] & 1 == 1,
+            knows_routes: halves[1] & 2 == 2,
+        };
+        let mut out = Vec::new();
+        hello.put(&mut out);
+        let (header, meta) = frame(&out);
+        // Earlier versions end before the last number, or before the last two.
+        let before = ServerHello { knows_leases: false, knows_routes: false, ..hello.clone() };
+        prop_assert_eq!(ServerHello::decode(&header, &meta[..meta.len() - 4]), Ok(before.clone()));
+        let before = ServerHello { speaks: 0, ..before };
+        prop_assert_eq!(ServerHello::decode(&header, &meta[..meta.len() - 8]), Ok(before));
+        prop_assert_eq!(ServerHello::decode(&header, meta), Ok(hello));
+        for len in (0..meta.len()).filter(|len| ![4, 8].contains(&(meta.len() - len))) {
+            prop_assert!(ServerHello::decode(&header, &meta[..len]).is_err());
+        }
+    }
+
+    #[test]
+    fn requests_round_trip(number in any::<u64>(), request in request()) {
+        let (header, payload) = wire::encode_request(number, &request);
+        let encoded = header.encode();
+        let header = FrameHeader::decode(&encoded).unwrap().unwrap();
+        let call = wire::decode_request(&header, payload).unwrap();
+        prop_assert_eq!(call.number, number);
+        prop_assert_eq!(format!("{:?}", call.request), format!("{request:?}"));
+    }
+
+    #[test]
+    fn answers_round_trip(list in prop::collection::vec((any::<u64>(), small_response()), 0..20)) {
+        let mut meta = Vec::new();
+        for (number, response) in &list {
+            wire::encode_answer(&mut meta, *number, response);
+        }
+        let decoded: Vec<_> =
+            wire::answers(&meta).map(|a| a.map(|a| (a.number, a.response))).collect::<Result<_, _>>().unwrap();
+        prop_assert_eq!(&decoded, &list);
+        for len in 0..meta.len() {
+            let cut = wire::answers(&meta[..len]).take_while(Result::is_ok).count();
+            prop_assert!(cut <= list.len());
+        }
+    }
+
+    #[test]
+    fn decoders_take_any_bytes(
+        code in any::<u8>(), fields in any::<[u64; 5]>(), small in any::<[u8; 5]>(),
+        bytes in prop::collection::vec(any::<u8>(), 0..400),
+    ) {
+        // Half of the time small numbers, which get further.
+        let fields = if code & 1 == 0 { fields } else { small.map(u64::from) };
+        let _ = FrameHeader::decode(&bytes);
+        let _ = wire::frame_length(&bytes);
+        let _ = wire::answers(&bytes).count();
+        for kind in (0..=255).filter_map(FrameKind::from_code) {
+            let header = FrameHeader::new(kind, fields);
+            let _ = ServerHello::decode(&header, &bytes);
+            let _ = Refusal::decode(&header, &bytes);
+            let _ = wire::decode_client_hello(&header, &bytes);
+            let _ = wire::decode_status(&header, &bytes);
+            let _ = wire::decode_request(&header, Bytes::from(bytes.clone()));
+            let _ = wire::decode_records(&header, Bytes::from(bytes.clone()));
+        }
+    }
+}
+
+#[test]
+fn refusals_are_read_back_and_unknown_codes_too() {
+    for (code, shard, reason) in
+        [(RefusalCode::WrongShard, 3, "this is shard 3"), (RefusalCode::TooMany, 0, "")]
+    {
+        let header = FrameHeader::new(FrameKind::Refused, [code as u64, shard, 0, 0, 0]);
+        let refusal = Refusal { code: Some(code), shard, reason: reason.into() };
+        assert_eq!(Refusal::decode(&header, reason.as_bytes()), Ok(refusal));
+    }
+    let later = FrameHeader::new(FrameKind::Refused, [77, 0, 0, 0, 0]);
+    assert_eq!(Refusal::decode(&later, b"x").unwrap().code, None);
+}
+
+#[test]
+fn the_documented_answer_with_a_result() {
+    let bytes = documented("The answer to the append above, from a partition with a state machine");
+    assert_eq!(bytes.len(), 128);
+    let (header, meta) = frame(&bytes);
+    assert_eq!((header.kind, header.meta_len), (FrameKind::Answers, 40));
+    assert_eq!((u64_at(meta, 0), meta[8], u32_at(meta, 12)), (7, 4, 3));
+    assert_eq!((u64_at(meta, 16), u64_at(meta, 24), &meta[32..]), (41, 2, &b"old\0\0\0\0\0"[..]));
+    let position = Position::new(Index(41), Generation(2));
+    let reply = Reply::Appended { position, result: Some(Bytes::from_static(b"old")) };
+    let decoded: Vec<_> = wire::answers(meta).map(Result::unwrap).collect();
+    assert_eq!((decoded.len(), decoded[0].number, &decoded[0].response), (1, 7, &Ok(reply)));
+}
+
+#[test]
+fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
+    let position = Position::new(Index(1), Generation(1));
+    let encoded = |result: Option<Bytes>| {
+        let mut out = Vec::new();
+        wire::encode_answer(&mut out, 7, &Ok(Reply::Appended { position, result }));
+        out
+    };
+    let longest = Bytes::from(vec![9; RESULT_BYTES_MAX]);
+    for (result, bytes) in [(None, 32), (Some(Bytes::new()), 32), (Some(longest), wire::ANSWER_BYTES_MAX)] {
+        let answer = encoded(result.clone());
+        assert_eq!(answer.len(), bytes);
+        let decoded = wire::answers(&answer).next().unwrap().unwrap();
+        assert_eq!(decoded.response, Ok(Reply::Appended { position, result }));
+    }
+    // A longer one comes from no node.
+    let mut forged = encoded(Some(Bytes::from(vec![9; RESULT_BYTES_MAX])));
+    forged[12..16].copy_from_slice(&(RESULT_BYTES_MAX as u32 + 8).to_le_bytes());
+    forged.extend_from_slice(&[9; 8]);
+    assert!(wire::answers(&forged).next().unwrap().is_err());
+}
+
+/// The request of before, without a count, gets as much as one answer holds; so does one that asks for more.
+#[test]
+fn a_status_without_a_count_or_with_a_large_one_is_bounded() {
+    for (count, most) in [(0, 256), (1, 1), (256, 256), (257, 256), (u64::MAX, 256)] {
+        let header = FrameHeader::new(FrameKind::Status, [7, 1000, count, 0, 0]);
+        let call = wire::decode_request(&header, Bytes::new()).unwrap();
+        let Request::Status { first, partitions_max } = call.request else { panic!("{call:?}") };
+        assert_eq!((call.number, first, partitions_max), (7, PartitionId(1000), most));
+    }
+    let header = FrameHeader::new(FrameKind::Status, [7, 0, 0, 1, 0]);
+    assert!(wire::decode_request(&header, Bytes::new()).is_err());
+}
+
+/// Older nodes do not name a reason, and later ones may name others.
+#[test]
+fn a_reason_of_another_version_is_read_as_another() {
+    let refused = RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping");
+    let mut answer = Vec::new();
+    wire::encode_answer(&mut answer, 7, &Err(refused));
+    assert_eq!(u64_at(&answer, 16), 3);
+    for code in [0, 99] {
+        answer[16] = code;
+        let Err(read) = wire::answers(&answer).next().unwrap().unwrap().response else { panic!("an error") };
+        assert_eq!(read, RequestError::unavailable(UnavailableReason::Other, "the node is stopping"));
+    }
+}

@@ -1,0 +1,32 @@
+//! The end of a queue, in every order in which its receiver and its senders can run.
+
+/// What [`door`] is compiled against here.
+mod atomic {
+    pub(crate) use loom::sync::atomic::{AtomicBool, Ordering, fence};
+}
+#[path = "../../src/handle/door.rs"]
+mod door;
+
+use loom::sync::Arc;
+use loom::thread;
+
+/// The queue is a flag here, which orders nothing by itself, as a lock-free queue may do: its one message is seen,
+/// or not.
+#[test]
+fn a_message_is_seen_by_the_receiver_or_its_sender_sees_the_end() {
+    loom::model(|| {
+        let queue = Arc::new((door::Door::open(), atomic::AtomicBool::new(false)));
+        let sender = {
+            let queue = Arc::clone(&queue);
+            thread::spawn(move || {
+                queue.1.store(true, atomic::Ordering::Relaxed);
+                queue.0.is_shut_behind_it()
+            })
+        };
+        queue.0.shut();
+        let taken = queue.1.load(atomic::Ordering::Relaxed);
+        let given_back = sender.join().unwrap();
+        assert!(taken || given_back, "the message lies there, and nobody comes any more");
+        assert!(queue.0.is_shut());
+    });
+}

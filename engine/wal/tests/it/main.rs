@@ -1,0 +1,18 @@
+//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+
+mod common;
+mod cycles;
+mod damage;
+mod evidence;
+mod faults;
+mod golden;
+mod kernel;
+mod longlog;
+mod many;
+mod moves;
+mod points;
+mod reads;
+mod reclaim;
+mod scrub;
+mod suspicions;
+mod worked;

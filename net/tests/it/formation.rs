@@ -1,0 +1,88 @@
+//! The formation of a cluster over loopback, and the nodes that take part in it.
+
+use crate::loopback;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+use tempfile::TempDir;
+use tidelog::Engine;
+use tidelog::config::Config;
+use tidelog::internal::formation::Hello;
+use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello};
+use tidelog_types::{Incarnation, NodeId};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn open(node: u64, dir: &TempDir, addresses: &[SocketAddr]) -> Engine {
+    let mut config = Config::builder("test").profile("tiny").node(node, dir.path());
+    for (id, address) in (1..).zip(addresses) {
+        config = config.founder(id, *address);
+    }
+    tidelog_net::open(config.build().unwrap()).unwrap()
+}
+
+/// The next hello on a connection.
+fn hear(conn: &mut TcpStream) -> PeerHello {
+    loop {
+        let mut head = [0; 64];
+        conn.read_exact(&mut head).unwrap();
+        let header = FrameHeader::decode(&head).unwrap().unwrap();
+        let mut rest = vec![0; header.frame_bytes() - head.len()];
+        conn.read_exact(&mut rest).unwrap();
+        match header.kind {
+            FrameKind::Hello => {
+                return PeerHello::decode(&header, &rest[..header.meta_len as usize]).unwrap();
+            }
+            FrameKind::Keepalive => {}
+            kind => panic!("{kind:?}"),
+        }
+    }
+}
+
+/// A stranger used to take the place of a founder that was not up yet: the cluster was formed with it, and
+/// the founder refused for ever.
+#[test]
+fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
+    let addresses = [(); 3].map(|()| loopback::free_address());
+    let dirs: Vec<_> = (0..3).map(|_| TempDir::new().unwrap()).collect();
+    let first = open(1, &dirs[0], &addresses);
+
+    // It knows all that is fixed of the cluster: what node 1 says to whoever listens at node 2's address.
+    let known = {
+        let listener = TcpListener::bind(addresses[1]).unwrap();
+        hear(&mut listener.accept().unwrap().0).hello
+    };
+    let mut strangers = Vec::new();
+    for node in [2, 3] {
+        let mut conn = TcpStream::connect(addresses[0]).unwrap();
+        conn.set_read_timeout(Some(PATIENCE)).unwrap();
+        let hello =
+            Hello { node: NodeId(node), incarnation: Incarnation(666), process: 666, ..known.clone() };
+        let say = |conn: &mut TcpStream, to_process: u64| {
+            let mut bytes = Vec::new();
+            PeerHello {
+                hello: hello.clone(),
+                attempt: 1,
+                to_shard: 0,
+                to_process,
+                admitted: false,
+                introduces: false,
+            }
+            .put(&mut bytes);
+            conn.write_all(&bytes).unwrap();
+        };
+        say(&mut conn, 0);
+        let heard = hear(&mut conn);
+        assert!(heard.hello.formed.is_none());
+        say(&mut conn, heard.hello.process);
+        strangers.push(conn);
+    }
+
+    let others = [open(2, &dirs[1], &addresses), open(3, &dirs[2], &addresses)];
+    for node in others.iter().chain([&first]) {
+        node.wait_serving(|why| println!("{why}")).wait_timeout(PATIENCE).unwrap();
+        node.partition(b"k").wait_for_leader().wait_timeout(PATIENCE).unwrap();
+    }
+    drop(strangers);
+    others.iter().chain([&first]).for_each(|node| node.close().unwrap());
+}

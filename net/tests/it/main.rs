@@ -1,0 +1,19 @@
+//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+
+mod channels;
+mod clients;
+mod common;
+mod formation;
+mod hostile;
+mod impostors;
+mod loopback;
+mod newcomers;
+mod nodes;
+mod reads;
+mod real;
+mod real_node;
+mod shards;
+mod slow_nodes;
+mod snapshots;
+mod waiting;
+mod wire;

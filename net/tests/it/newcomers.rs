@@ -1,0 +1,231 @@
+//! Nodes that join later: how a leader finds one, whom the others hear, and what a stranger comes to know.
+
+use crate::common::*;
+use std::net::SocketAddr;
+use tidelog::internal::address_book::AddressBook;
+use tidelog::internal::formation::Hello;
+use tidelog::internal::transport::{Ends, PeerMessage, Transport};
+use tidelog_consensus::{Configuration, Newcomer};
+use tidelog_net::internal::NetOptions;
+use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello, Refusal, RefusalCode};
+use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, Position};
+
+const STRANGER: u64 = 9;
+/// The data directory of node 4.
+const DIRECTORY: Incarnation = directory(4);
+
+fn waiting() -> Hello {
+    Hello { joined: true, formed: None, ..hello(4) }
+}
+
+/// Three founders, and node 4, which waits to be admitted.
+fn cluster_with_waiting_node() -> Cluster {
+    let mut cluster = Cluster::of_three(1);
+    let nodes: Vec<_> = (1..=4).map(|n| (NodeId(n), cluster.address(n))).collect();
+    cluster.start_with(waiting(), NetOptions::new(NodeId(4), nodes, HEARTBEAT));
+    assert!(cluster.run_until(2 * SECOND, |c| (1..=3).all(|n| c.nodes[&n].up.len() == 2)));
+    cluster
+}
+
+/// The founders have configurations in which node 4 is a learner on these directories, one after the other.
+fn admit(cluster: &mut Cluster, directories: &[Incarnation]) {
+    let (voters, address) = ([NodeId(1), NodeId(2), NodeId(3)], cluster.address(4));
+    let mut configurations = vec![Configuration::new(voters.to_vec())];
+    for (index, directory) in (1..).zip(directories) {
+        let at = Position::new(Index(index), Generation(1));
+        let newcomer = Newcomer::new(NodeId(4), *directory, address);
+        configurations.push(configurations.last().unwrap().changed_with(
+            at,
+            &voters,
+            &[NodeId(4)],
+            &[newcomer],
+        ));
+    }
+    for id in 1..=3 {
+        let book = AddressBook::new((1..=3).map(|n| (NodeId(n), cluster.address(n))));
+        let book = book.followed([configurations.iter()].into_iter());
+        let node = cluster.node(id);
+        node.net.follow(&mut node.io, &book);
+        node.net.flush(&mut node.io);
+        let deadline = node.net.deadline();
+        cluster.world.sleep_until(id, deadline);
+    }
+}
+
+/// What node 1 finds at an address where it looks for a node.
+fn found(cluster: &mut Cluster, node: u64, address: SocketAddr) -> Result<Option<Incarnation>, String> {
+    let first = cluster.node(1);
+    first.sought.clear();
+    first.net.seek(&mut first.io, NodeId(node), address);
+    assert!(cluster.run_until(2 * SECOND, |c| !c.nodes[&1].sought.is_empty()));
+    let (about, found) = cluster.node(1).sought.remove(0);
+    assert_eq!(about, node);
+    found.map_err(|not_found| not_found.why)
+}
+
+#[test]
+fn a_node_that_waits_is_found_admitted_and_replaced() {
+    let mut cluster = cluster_with_waiting_node();
+    let (at_4, at_2) = (cluster.address(4), cluster.address(2));
+    assert_eq!(found(&mut cluster, 4, at_4), Ok(Some(DIRECTORY)));
+    assert_eq!(found(&mut cluster, 2, at_2), Ok(None), "a member does not say its directory");
+    assert!(found(&mut cluster, 5, at_4).unwrap_err().contains("node 4 answers there"));
+    let nobody = cluster.world.address(2, 9);
+    assert!(found(&mut cluster, 4, nobody).unwrap_err().contains("nobody answers there"));
+    assert!(
+        (1..=3).all(|n| cluster.nodes[&n].ups == 2 && cluster.nodes[&n].downs == 0),
+        "nobody else notices"
+    );
+    cluster.run(2 * SECOND);
+    assert!(cluster.nodes[&4].up.is_empty(), "nobody has admitted it");
+
+    admit(&mut cluster, &[DIRECTORY]);
+    assert!(cluster.run_until(5 * SECOND, |c| !c.nodes[&4].hellos.is_empty()));
+    cluster.form(4, &formed(&[1, 2, 3]));
+    assert!(cluster.run_until(5 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3)));
+
+    // It speaks for replicas that an entry has added, and for no founder's.
+    let added = Position::new(Index(1), Generation(1));
+    let ends = Ends { from: added, ..Ends::default() };
+    cluster.send(4, 1, PeerMessage { ends, ..heartbeat(7) });
+    assert!(cluster.run_until(SECOND, |c| c.nodes[&1].rounds() == [7]));
+    let downs = cluster.nodes[&1].downs;
+    cluster.send(4, 1, heartbeat(8));
+    assert!(cluster.run_until(SECOND, |c| c.nodes[&1].downs > downs));
+    assert_eq!(cluster.nodes[&1].rounds(), [7]);
+    assert!(cluster.run_until(10 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3)));
+
+    admit(&mut cluster, &[DIRECTORY, Incarnation(204)]);
+    assert!(cluster.run_until(SECOND, |c| c.nodes[&4].up.is_empty()));
+    cluster.run(5 * SECOND);
+    assert!(cluster.nodes[&4].up.is_empty() && (1..=3).all(|n| cluster.nodes[&n].up.len() == 2));
+}
+
+/// It waits for the formation of a new cluster, and would do so for ever.
+#[test]
+fn a_node_that_was_started_without_join_is_not_waited_for() {
+    let mut cluster = Cluster::of_three(1);
+    let nodes: Vec<_> = (1..=4).map(|n| (NodeId(n), cluster.address(n))).collect();
+    let unformed = Hello { formed: None, ..hello(4) };
+    cluster.start_with(unformed, NetOptions::new(NodeId(4), nodes, HEARTBEAT));
+    let at_4 = cluster.address(4);
+    let why = found(&mut cluster, 4, at_4).unwrap_err();
+    assert!(why.contains("node 4 was started without --join") && why.contains("serve --join"), "{why}");
+}
+
+/// A stranger says that it was admitted, or asks who somebody is.
+#[test]
+fn strangers_are_no_newcomers() {
+    let mut cluster = cluster_with_waiting_node();
+    admit(&mut cluster, &[Incarnation(304), Incarnation(305)]);
+    let joined = Hello { joined: true, process: 5, ..hello(4) };
+    let other_cluster = Hello {
+        formed: joined
+            .formed
+            .clone()
+            .map(|formed| tidelog::internal::formation::Formed { cluster: ClusterId(78), ..formed }),
+        ..joined.clone()
+    };
+    let replaced = Hello { incarnation: Incarnation(304), ..joined.clone() };
+    let asks = hello(4).introduction();
+    let cases = [
+        (other_cluster, Some(RefusalCode::Identity)),
+        (Hello { formed: None, ..joined }, Some(RefusalCode::NotAdmitted)),
+        (replaced, Some(RefusalCode::Replaced)),
+        (asks, None),
+    ];
+    cluster.stranger(STRANGER, cases.len() as u64);
+    for (n, (hello, code)) in (1..).zip(cases) {
+        let introduces = hello.process == 0;
+        let hello = PeerHello { hello, attempt: 1, to_shard: 0, to_process: 0, admitted: true, introduces };
+        let mut bytes = Vec::new();
+        hello.put(&mut bytes);
+        cluster.stranger_mut(STRANGER).say(n, &bytes);
+        assert!(cluster.run_until(2 * SECOND, |c| c.ended(STRANGER, n)), "connection {n}");
+        let said = &cluster.strangers[&STRANGER].conns[&n].1;
+        let (mut rest, mut refusal) = (&said[..], None);
+        while let Some(header) = FrameHeader::decode(rest).unwrap() {
+            let meta = &rest[64..64 + header.meta_len as usize];
+            if header.kind == FrameKind::Refused {
+                refusal = Refusal::decode(&header, meta).unwrap().code;
+            } else {
+                let hello = PeerHello::decode(&header, meta).unwrap().hello;
+                assert_eq!((hello.incarnation, hello.process, hello.formed), (Incarnation(0), 0, None));
+            }
+            rest = &rest[header.frame_bytes()..];
+        }
+        assert_eq!(refusal, code, "connection {n}");
+    }
+    assert!((1..=3).all(|n| cluster.nodes[&n].up.len() == 2 && cluster.nodes[&n].downs == 0));
+}
+
+/// A client can have a leader look for nodes anywhere, and as often as it likes.
+#[test]
+fn searches_are_bounded() {
+    let mut cluster = cluster_with_waiting_node();
+    let address = cluster.address(4);
+    let first = cluster.node(1);
+    for node in 10..40 {
+        first.net.seek(&mut first.io, NodeId(node), address);
+    }
+    assert!(cluster.run_until(5 * SECOND, |c| c.nodes[&1].sought.len() == 30));
+    let said = |part: &str| {
+        let sought = cluster.nodes[&1].sought.iter();
+        sought.filter(|(_, found)| found.as_ref().is_err_and(|e| e.why.contains(part))).count()
+    };
+    assert_eq!((said("too many"), said("node 4 answers there")), (14, 16));
+}
+
+/// The hellos that a stranger was told.
+fn told(cluster: &Cluster, n: u64) -> Vec<PeerHello> {
+    let mut rest = &cluster.strangers[&STRANGER].conns[&n].1[..];
+    let mut hellos = Vec::new();
+    while let Some(header) = FrameHeader::decode(rest).unwrap() {
+        if header.kind == FrameKind::Hello {
+            hellos.push(PeerHello::decode(&header, &rest[64..64 + header.meta_len as usize]).unwrap());
+        }
+        rest = &rest[header.frame_bytes()..];
+    }
+    hellos
+}
+
+/// A node that was suspended connects again before its old connection is known to be dead. Of a node that no
+/// configuration named yet, everything was forgotten with the old connection, and the answer named no process:
+/// "node id, incarnation or process out of bounds".
+#[test]
+fn a_node_that_is_known_by_its_connection_alone_may_replace_it() {
+    let mut cluster = Cluster::of_three(1);
+    cluster.stranger(STRANGER, 2);
+    let hello = Hello { joined: true, process: 5, ..hello(4) };
+    let mut processes = Vec::new();
+    for n in 1..=2 {
+        let hello = hello.clone();
+        let hello =
+            PeerHello { hello, attempt: n, to_shard: 0, to_process: 0, admitted: true, introduces: false };
+        let mut bytes = Vec::new();
+        hello.put(&mut bytes);
+        cluster.stranger_mut(STRANGER).say(n, &bytes);
+        cluster.run(SECOND / 5);
+        processes.extend(told(&cluster, n).iter().map(|hello| hello.hello.process));
+    }
+    assert!(!cluster.ended(STRANGER, 2), "the new connection stays");
+    assert!(processes.len() == 2 && processes[0] == processes[1], "{processes:?}");
+}
+
+/// A node that looks for another one at an address tells whoever listens there no more than its introduction, also when
+/// it has news for its peers meanwhile.
+#[test]
+fn a_search_tells_a_stranger_nothing() {
+    let mut cluster = cluster_with_waiting_node();
+    cluster.stranger(STRANGER, 0);
+    let address = cluster.world.address(STRANGER, PORT);
+    let n = cluster.stranger_mut(STRANGER).listen(address);
+    cluster.run(SECOND / 10);
+    let first = cluster.node(1);
+    first.net.seek(&mut first.io, NodeId(5), address);
+    cluster.run(SECOND / 10);
+    admit(&mut cluster, &[DIRECTORY]);
+    cluster.run(SECOND / 10);
+    let told = told(&cluster, n);
+    assert!(told.len() == 1 && told[0].introduces && told[0].hello.formed.is_none(), "{told:?}");
+}

@@ -1,0 +1,288 @@
+//! Reads at every level on every replica, over real connections.
+
+use crate::nodes::{Nodes, P};
+use crate::waiting::wait_for;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tidelog::Level as Own;
+use tidelog_client::{
+    ClientError, ClientRequest, From, InvalidReason, Level, Patience, Request, RequestError, Tailed, Target,
+    Token, Until,
+};
+use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
+
+#[test]
+fn every_replica_reflects_what_was_acknowledged_before() {
+    let nodes = Nodes::start(3);
+    let client = nodes.client();
+    for round in 0..40 {
+        let payload = format!("record {round}");
+        let at = client.append(P, payload.clone()).wait().unwrap();
+        for id in 1..=3 {
+            let read = client.read(P, at.index.., Level::Linearizable, Target::Node(NodeId(id))).wait();
+            assert_eq!(read.unwrap().records[0].payload, payload, "node {id}");
+            let applied = nodes.partition(id).read_barrier(Own::Linearizable).wait().unwrap();
+            assert!(applied >= at.index, "node {id}: {applied}");
+        }
+    }
+    // Whoever asks for the leader still finds it.
+    let read = client.read(P, Index(1).., Level::Linearizable, Target::Leader).wait().unwrap();
+    assert_eq!(read.records[0].payload, "record 0");
+    nodes.close();
+}
+
+#[test]
+fn a_follower_asks_the_next_leader_when_one_is_gone() {
+    let mut nodes = Nodes::start(3);
+    let client = nodes.client();
+    let at = client.append(P, "before").wait().unwrap();
+    let leader = nodes.leader();
+    let follower = leader % 3 + 1;
+    nodes.stop(leader);
+    // Asked while there is no leader, or while it changes.
+    let read = nodes.partition(follower).read(at.index.., Own::Linearizable).wait().unwrap();
+    assert_eq!(read.records[0].payload, "before");
+    // Two of three are gone: nobody can say how fresh the log is, and the read ends with its time.
+    nodes.stop(6 - leader - follower);
+    let read = ClientRequest::read(P, at.index.., Level::Linearizable).at(Target::Node(NodeId(follower)));
+    let late = client.request(read.within(Duration::from_millis(500))).wait().unwrap_err();
+    assert!(matches!(late, ClientError::Unavailable { .. }), "{late:?}");
+    let local = client.read(P, at.index.., Level::Local, Target::Node(NodeId(follower))).wait().unwrap();
+    assert_eq!(local.records[0].payload, "before");
+    let stale = Level::Stale(Duration::from_secs(3600));
+    let old = client.read(P, at.index.., stale, Target::Node(NodeId(follower))).wait().unwrap();
+    assert!(old.staleness.is_some_and(|staleness| staleness >= Duration::from_millis(400)), "{old:?}");
+    nodes.close();
+}
+
+#[test]
+fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
+    let nodes = Nodes::start(3);
+    let client = nodes.client();
+    let read = |level, id| client.request(ClientRequest::read(P, .., level).at(Target::Node(NodeId(id))));
+    for round in 0..40 {
+        let at = client.append(P, format!("{round}")).wait().unwrap();
+        let token = client.token(P, at.position).unwrap();
+        assert_eq!(nodes.partition(1).token(at.position), Some(token));
+        for id in 1..=3 {
+            let read = client.read(P, at.index.., Level::Session(token), Target::Node(NodeId(id))).wait();
+            assert_eq!(read.unwrap().records[0].index, at.index);
+        }
+        let wrong = [
+            Token { cluster: !token.cluster, ..token },
+            Token { partition: PartitionId(7), ..token },
+            Token { position: Position::new(at.index, Generation(77)), ..token },
+        ];
+        for token in wrong {
+            let refused = read(Level::Session(token), 1 + round % 3).wait().unwrap_err();
+            let of_token = |reason| matches!(reason, InvalidReason::Token);
+            assert!(
+                matches!(&refused, ClientError::Refused(RequestError::Invalid { reason, .. }) if of_token(*reason)),
+                "{refused:?}"
+            );
+        }
+    }
+    // One of a record that is not there: the error says how far the log is.
+    let at = client.append(P, "last").wait().unwrap();
+    let ahead = Position::new(Index(at.index.0 + 1000), at.generation);
+    let token = client.token(P, ahead).unwrap();
+    read(Level::Session(client.token(P, at.position).unwrap()), 2).wait().unwrap();
+    let mut request = ClientRequest::read(P, .., Level::Session(token)).at(Target::Node(NodeId(2)));
+    let Request::Read { patience, .. } = &mut request.request else { panic!("a read") };
+    patience.time = Duration::from_millis(300);
+    let late = client.request(request).wait().unwrap_err();
+    assert!(
+        matches!(late, ClientError::Refused(RequestError::Ahead { asked, high_water }) if asked == ahead.index && high_water >= at.index),
+        "{late:?}"
+    );
+    nodes.close();
+}
+
+#[test]
+fn a_bound_on_the_staleness_is_kept() {
+    let nodes = Nodes::start(3);
+    let client = nodes.client();
+    for round in 0..40 {
+        let at = client.append(P, format!("{round}")).wait().unwrap();
+        for id in 1..=3 {
+            // Acknowledged longer ago than nothing: the node has to ask.
+            let strict = client.read(P, at.index.., Level::Stale(Duration::ZERO), Target::Node(NodeId(id)));
+            assert_eq!(strict.wait().unwrap().records[0].index, at.index, "node {id}");
+            let most = Duration::from_secs(5);
+            let read = client.read(P, .., Level::Stale(most), Target::Node(NodeId(id))).wait().unwrap();
+            assert!(read.staleness.is_some_and(|staleness| staleness <= most), "{:?}", read.staleness);
+        }
+    }
+    nodes.close();
+}
+
+/// What a tail of a node gives until `last` has come.
+fn follow(
+    tail: impl Iterator<Item = Result<Tailed, impl std::fmt::Debug>>,
+    last: &str,
+) -> Vec<(u64, String)> {
+    let (mut got, mut caught_up) = (Vec::new(), 0);
+    for next in tail {
+        match next {
+            Ok(Tailed::Record(record)) => {
+                let payload = String::from_utf8(record.payload.to_vec()).unwrap();
+                let ends = payload == last;
+                got.push((record.index.get(), payload));
+                if ends {
+                    break;
+                }
+            }
+            Ok(_) => caught_up += 1,
+            // Nobody leads for a moment.
+            Err(error) => println!("{error:?}"),
+        }
+    }
+    assert!(caught_up <= 1, "it is said once");
+    got
+}
+
+#[test]
+fn tails_go_on_when_the_leader_changes() {
+    let mut nodes = Nodes::start(3);
+    let client = nodes.client();
+    let leader = nodes.leader();
+    let first = client.append(P, "first").wait().unwrap();
+    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let mut tails = Vec::new();
+    for target in [Target::Leader, Target::Node(NodeId(others[0])), Target::Node(NodeId(others[1]))] {
+        let tail = nodes.client().tail(P, From::First, target);
+        tails.push(std::thread::spawn(move || follow(tail.into_iter(), "last")));
+    }
+    let own = nodes.partition(others[0]).tail(From::Index(first.index));
+    tails.push(std::thread::spawn(move || follow(own.into_iter(), "last")));
+    let now = nodes.partition(others[1]).tail(From::Now).into_iter();
+    let now = std::thread::spawn(move || follow(now, "last"));
+
+    let mut acknowledged = vec![(first.index.get(), "first".to_owned())];
+    for round in 0..300 {
+        if round == 100 {
+            nodes.stop(leader);
+        }
+        let payload = format!("{round}");
+        if let Ok(at) = client.append(P, payload.clone()).wait() {
+            acknowledged.push((at.index.get(), payload));
+        }
+    }
+    let last = client.append(P, "last").wait().unwrap();
+    acknowledged.push((last.index.get(), "last".into()));
+    let log = tails.pop().unwrap().join().unwrap();
+    assert!(log.is_sorted_by(|one, next| one.0 < next.0), "in order, and none twice");
+    let there: BTreeSet<_> = log.iter().collect();
+    assert!(acknowledged.iter().all(|record| there.contains(record)), "{acknowledged:?}\n{log:?}");
+    for tail in tails {
+        assert_eq!(tail.join().unwrap(), log, "every tail sees the same log");
+    }
+    let later = now.join().unwrap();
+    assert!(log.ends_with(&later) && !later.is_empty(), "{later:?}");
+    nodes.close();
+}
+
+/// The read that waits for the next record is answered, although the replica is gone when its turn comes. So the tail
+/// goes on at another node.
+#[test]
+fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
+    let nodes = Nodes::start(3);
+    let client = nodes.client();
+    let leader = nodes.leader();
+    let first = client.append(P, "first").wait().unwrap();
+    let mut tail = client.tail(P, From::Index(first.index), Target::Leader).into_iter();
+    assert!(matches!(tail.next(), Some(Ok(Tailed::Record(_)))));
+    assert!(matches!(tail.next(), Some(Ok(Tailed::CaughtUp { .. }))));
+    let reader = std::thread::spawn(move || follow(tail, "last"));
+    let next = Request::Read {
+        partition: P,
+        from: Index(first.index.get() + 2), // the entry that removes the replica
+        to: None,
+        bytes_max: 1,
+        level: Level::Local,
+        patience: Patience { time: Duration::from_secs(20), until: Until::FirstRecord },
+    };
+    let next = ClientRequest::new(next).at(Target::Node(NodeId(leader))).within(Duration::from_secs(20));
+    let waits = client.request(next);
+    let others: Vec<NodeId> = (1..=3).filter(|id| *id != leader).map(NodeId).collect();
+    wait_for("both followers to be close", || {
+        match client.change_members(P, Index(0), others.clone(), Vec::new()).wait() {
+            Err(ClientError::Refused(RequestError::MembersUnchanged { again: true, .. })) => None,
+            changed => Some(changed.unwrap()),
+        }
+    });
+    // The outcome of an append that meets the end of the leadership is unknown.
+    while client.append(P, "last").wait().is_err() {}
+    let read = reader.join().unwrap();
+    assert!(matches!(&read[..], [(index, _)] if *index > first.index.get()), "{read:?}");
+    let answer = waits.wait();
+    assert!(matches!(answer, Ok(_) | Err(ClientError::Refused(_))), "the node did not answer: {answer:?}");
+    nodes.close();
+}
+
+#[test]
+fn a_thousand_tails_wait_for_one_record() {
+    let nodes = Nodes::start(1);
+    let partition = nodes.partition(1);
+    let at = partition.append("before").wait().unwrap();
+    let mut tails: Vec<_> =
+        (0..1000).map(|_| partition.tail(From::Index(at.index.next())).into_iter()).collect();
+    for tail in &mut tails {
+        assert!(matches!(tail.next(), Some(Ok(Tailed::CaughtUp { high_water })) if high_water == at.index));
+    }
+    // Each asks for its next record, and waits.
+    let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
+    let mut tails: Vec<_> = (0..1000).map(|_| partition.tail(From::Index(at.index.next()))).collect();
+    wait_for("all of them to wait", || {
+        for tail in &mut tails {
+            while tail.poll_next(&mut cx).is_ready() {}
+        }
+        let bounds = nodes.engine(1).status().wait().ok()?.bounds;
+        bounds.into_iter().find(|bound| bound.name == "parked_reads" && bound.used == 1000)
+    });
+    let next = partition.append("after").wait().unwrap();
+    let mut places = BTreeSet::new();
+    for tail in tails {
+        let Some(Ok(Tailed::Record(record))) =
+            tail.into_iter().find(|next| matches!(next, Ok(Tailed::Record(_))))
+        else {
+            panic!("it comes")
+        };
+        assert_eq!((record.index, &record.payload[..]), (next.index, &b"after"[..]));
+        places.insert(record.payload.as_ptr());
+    }
+    assert_eq!(places.len(), 1, "they share its bytes");
+    nodes.close();
+}
+
+#[test]
+fn a_tail_begins_at_a_time() {
+    let nodes = Nodes::start(1);
+    let partition = nodes.partition(1);
+    let times: Vec<_> = (0..200)
+        .map(|round| {
+            let at = partition.append(format!("{round}")).wait().unwrap();
+            let read = partition.read(at.index..=at.index, Own::Local).wait().unwrap();
+            (read.records[0].timestamp, at.index)
+        })
+        .collect();
+    for (time, _) in times.iter().step_by(7) {
+        let expected = times.iter().find(|(at, _)| at >= time).unwrap().1;
+        let first = partition.tail(From::Time(*time)).into_iter().next().unwrap().unwrap();
+        assert!(matches!(first, Tailed::Record(record) if record.index == expected), "{time}");
+    }
+    nodes.close();
+}
+
+/// The read spent all its time at the first node, and then said that an acknowledged record was not committed.
+#[test]
+fn a_read_by_token_leaves_a_node_that_is_cut_off() {
+    let mut nodes = Nodes::start(3);
+    nodes.stop(1);
+    let writer = nodes.client();
+    let at = writer.append(P, "without node 1").wait().unwrap();
+    let level = Level::Session(writer.token(P, at.position).unwrap());
+    let read = nodes.open_cut_off(1).read(P, at.index.., level, Target::Leader).wait().unwrap();
+    assert_eq!(read.records[0].payload, "without node 1");
+    nodes.close();
+}

@@ -1,0 +1,317 @@
+//! The format of peers' frames: documented examples read by a decoder written from the document alone, round
+//! trips, and decoders on arbitrary bytes. `tidelog-protocol` tests the frames of clients.
+
+use proptest::prelude::*;
+use std::time::Duration;
+use tidelog::internal::formation::{Formed, Hello, Member};
+use tidelog::internal::transport::{Beat, Ends, PeerBody, SnapshotMessage};
+use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
+use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello};
+use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, WallMs};
+
+/// CRC32C bit by bit.
+fn crc(bytes: &[u8]) -> u32 {
+    !bytes.iter().fold(!0u32, |mut crc, byte| {
+        crc ^= u32::from(*byte);
+        for _ in 0..8 {
+            crc = if crc & 1 == 1 { crc >> 1 ^ 0x82F6_3B78 } else { crc >> 1 };
+        }
+        crc
+    })
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
+}
+
+/// The bytes of the hex dumps under `heading` in the document.
+fn documented(heading: &str) -> Vec<u8> {
+    let doc = include_str!("../../../docs/formats/wire.md");
+    let section = doc.split(heading).nth(1).expect("the heading is there");
+    let dump = section.split("```").nth(1).expect("a dump follows it");
+    dump.lines()
+        .filter(|l| !l.is_empty())
+        .flat_map(|l| l.split_once(' ').expect("an offset, then bytes").1.split_whitespace())
+        .map(|b| u8::from_str_radix(b, 16).expect("a byte in hex"))
+        .collect()
+}
+
+#[test]
+fn the_documented_vote() {
+    let bytes = documented("The vote request");
+    assert_eq!(bytes.len(), 128);
+    assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
+    assert_eq!((bytes[8], bytes[9]), (1, 4));
+    assert_eq!((u32_at(&bytes, 12), u32_at(&bytes, 16), u32_at(&bytes, 20)), (64, crc(&bytes[64..]), 0));
+    assert_eq!((bytes[64], bytes[65]), (5, 0));
+    let words: Vec<u64> = (0..7).map(|i| u64_at(&bytes, 72 + 8 * i)).collect();
+    assert_eq!(words, [2, 9, 40, 8, 0, 0, 0], "partition, generation, last index and generation");
+
+    let header = FrameHeader::decode(&bytes).unwrap().unwrap();
+    header.check_meta(&bytes[64..]).unwrap();
+    let last = Position::new(Index(40), Generation(8));
+    let vote = Asserting::Vote { generation: Generation(9), last, handed_over: false };
+    let decoded: Vec<_> = wire::decode_messages(&bytes[64..]).collect::<Result<_, _>>().unwrap();
+    assert_eq!(
+        wire::encode_message(PartitionId(2), &PeerBody::Raft(Message::Asserting(vote.clone()))),
+        bytes[64..]
+    );
+    assert_eq!(header.encode(), bytes[..64]);
+    assert_eq!(decoded, [(PartitionId(2), Ends::default(), PeerBody::Raft(Message::Asserting(vote)))]);
+}
+
+#[test]
+fn the_documented_fetch() {
+    let bytes = documented("A node asks for the entries 12 to 15");
+    assert_eq!(bytes.len(), 128);
+    assert_eq!((bytes[9], bytes[64], bytes[65]), (4, 10, 0));
+    let words: Vec<u64> = (0..7).map(|i| u64_at(&bytes, 72 + 8 * i)).collect();
+    assert_eq!(words, [3, 6, 12, 15, 0, 0, 0], "partition, generation, first and last index");
+    let fetch = Repair::Fetch { generation: Generation(6), first: Index(12), last: Index(15) };
+    let decoded: Vec<_> = wire::decode_messages(&bytes[64..]).collect::<Result<_, _>>().unwrap();
+    assert_eq!(decoded, [(PartitionId(3), Ends::default(), PeerBody::Repair(fetch))]);
+    let header = FrameHeader::decode(&bytes).unwrap().unwrap();
+    header.check_meta(&bytes[64..]).unwrap();
+}
+
+prop_compose! {
+    fn position()(index in any::<u64>(), generation in any::<u64>()) -> Position {
+        Position::new(Index(index), Generation(generation))
+    }
+}
+
+fn message() -> impl Strategy<Value = PeerBody> {
+    let generation = any::<u64>().prop_map(Generation);
+    (0..23, generation, position(), any::<[u64; 4]>(), any::<bool>()).prop_map(
+        |(kind, generation, last, [a, b, c, round], granted)| {
+            PeerBody::Raft(match kind {
+                0 => Message::Free(Free::PreVote { generation, last }),
+                1 => Message::Free(Free::PreVoteReply { generation, granted }),
+                2 => Message::Free(Free::Append(Append {
+                    generation,
+                    prev: last,
+                    count: a,
+                    high_water: Index(b),
+                    round,
+                })),
+                3 => Message::Free(Free::Heartbeat { generation, high_water: Index(a), round }),
+                4 => Message::Asserting(Asserting::Vote { generation, last, handed_over: granted }),
+                5 => Message::Asserting(Asserting::VoteReply { generation, granted, wall: WallMs(c) }),
+                6 => Message::Asserting(Asserting::AppendReply { generation, matched: Index(a), round }),
+                7 => Message::Asserting(Asserting::AppendRefused {
+                    generation,
+                    prev: Index(a),
+                    hint: last,
+                    round,
+                    damaged: granted,
+                }),
+                8 => return PeerBody::Repair(Repair::Fetch { generation, first: Index(a), last: Index(b) }),
+                9 => return PeerBody::Repair(Repair::Fetched { generation, first: Index(a), count: b }),
+                12 => Message::Free(Free::Removed { by: Position::new(Index(a), generation) }),
+                11 => Message::Free(Free::HandOver { generation, transfer: a }),
+                13 => Message::Free(Free::HandOverRefused { generation, transfer: a }),
+                10 => {
+                    return PeerBody::Repair(Repair::Missing {
+                        generation,
+                        first: Index(a),
+                        damaged: granted,
+                        promised: last.generation,
+                    });
+                }
+                21 => Message::Free(Free::ReadIndex { life: a, number: b }),
+                22 => Message::Free(Free::ReadIndexReply { generation, life: a, number: b, index: Index(c) }),
+                14 => Message::Free(Free::Base { generation, round }),
+                15 => return PeerBody::Repair(Repair::FetchBase { removed: Index(a) }),
+                16 => return PeerBody::Repair(Repair::Base),
+                17 => {
+                    let fetch = SnapshotMessage::Fetch { covered: last, at: a, above: Index(b) };
+                    return PeerBody::Snapshot(fetch);
+                }
+                18 => {
+                    let piece = SnapshotMessage::Piece { covered: last, at: a, file_bytes: b };
+                    return PeerBody::Snapshot(piece);
+                }
+                19 => return PeerBody::Snapshot(SnapshotMessage::Lacking),
+                20 => return PeerBody::Command,
+                _ => Message::Asserting(Asserting::HeartbeatReply {
+                    generation,
+                    round,
+                    matched: Index(b),
+                    wall: WallMs(c),
+                    disk: Disk {
+                        oldest_ms: a,
+                        health: if granted { Health::Stalled } else { Health::Behind },
+                    },
+                }),
+            })
+        },
+    )
+}
+
+/// Mostly of replicas that the partition was formed with.
+fn ends() -> impl Strategy<Value = Ends> {
+    prop_oneof![
+        Just(Ends::default()),
+        any::<[u64; 5]>().prop_map(|[a, b, c, d, e]| Ends {
+            from: Position::new(Index(a), Generation(b)),
+            to: Position::new(Index(c), Generation(d)),
+            directory: Incarnation(if e % 2 == 0 || (c, d) == (0, 0) { 0 } else { e }),
+        }),
+    ]
+}
+
+fn peer_hello() -> impl Strategy<Value = PeerHello> {
+    let members = prop::option::of((1u64.., prop::collection::vec((1u64.., 1u64..), 1..9)));
+    ("\\PC{0,40}", any::<[u64; 4]>(), any::<[u32; 8]>(), members).prop_map(|(name, w, h, formed)| PeerHello {
+        hello: Hello {
+            cluster_name: name,
+            node: NodeId(w[0].max(1)),
+            incarnation: Incarnation(w[1].max(1)),
+            process: w[2].max(1),
+            shard: h[0] % (h[1] % 64 + 1),
+            shard_count: h[1] % 64 + 1,
+            // Ports are named once all shards listen.
+            ports: if h[1] % 64 == 0 || h[0] % 2 == 0 {
+                Vec::new()
+            } else {
+                (0..=h[1] % 64).map(|shard| (h[7] % 60_000 + shard) as u16).collect()
+            },
+            partitions: w[3],
+            replication: h[2],
+            key_hash: h[3],
+            payload_bytes_max: h[4],
+            feature_level: h[5] & 0xffff,
+            feature_level_used: h[5] >> 16,
+            heartbeat_ms: h[6],
+            barred: h[6] % 2 == 1,
+            joined: h[5] % 2 == 1,
+            openings: Vec::new(),
+            formed: formed.map(|(cluster, members)| Formed {
+                cluster: ClusterId(cluster),
+                members: members
+                    .into_iter()
+                    .map(|(n, i)| Member { node: NodeId(n), incarnation: Incarnation(i) })
+                    .collect(),
+            }),
+        },
+        attempt: w[3] ^ 5,
+        to_shard: h[7],
+        to_process: w[3] ^ 9,
+        admitted: h[5] % 3 == 1,
+        introduces: false,
+    })
+}
+
+/// Header and metadata of the only frame in `bytes`.
+fn frame(bytes: &[u8]) -> (FrameHeader, &[u8]) {
+    let header = FrameHeader::decode(bytes).unwrap().unwrap();
+    assert_eq!(header.frame_bytes(), bytes.len());
+    header.check_meta(&bytes[64..64 + header.meta_padded()]).unwrap();
+    (header, &bytes[64..64 + header.meta_len as usize])
+}
+
+proptest! {
+    #[test]
+    fn messages_round_trip(messages in prop::collection::vec((any::<u64>().prop_map(PartitionId), ends(), message()), 0..20)) {
+        let slots = |(p, ends, m): &(PartitionId, Ends, PeerBody)| {
+            let ends = wire::encode_ends(*p, *ends).into_iter().flatten();
+            ends.chain(wire::encode_message(*p, m)).collect::<Vec<u8>>()
+        };
+        let meta: Vec<u8> = messages.iter().flat_map(slots).collect();
+        let decoded: Vec<_> = wire::decode_messages(&meta).collect::<Result<_, _>>().unwrap();
+        for told @ (_, _, m) in &messages {
+            let alone = wire::decode_append(&slots(told));
+            let bulk = matches!(m, PeerBody::Raft(Message::Free(Free::Append(_) | Free::Base { .. })));
+            prop_assert_eq!(alone.is_ok(), bulk);
+            let alone = wire::decode_fetched(&slots(told));
+            let bulk = match m {
+                PeerBody::Repair(repair) => matches!(repair, Repair::Fetched { .. } | Repair::Base),
+                PeerBody::Snapshot(message) => matches!(message, SnapshotMessage::Piece { .. }),
+                PeerBody::Command => true,
+                PeerBody::Raft(_) => false,
+            };
+            prop_assert_eq!(alone.is_ok(), bulk);
+        }
+        prop_assert_eq!(decoded, messages);
+    }
+
+    #[test]
+    fn messages_with_anything_else_set_are_refused(m in message(), at in 0usize..64, bits in 1u8..) {
+        let slot = wire::encode_message(PartitionId(1), &m);
+        let mut other = slot;
+        other[at] ^= bits;
+        // Either it is another message, which encodes to these bytes, or it is refused.
+        for decoded in wire::decode_messages(&other).flatten() {
+            prop_assert_eq!(wire::encode_message(decoded.0, &decoded.2), other);
+        }
+    }
+
+    #[test]
+    fn hellos_round_trip(hello in peer_hello(), more in prop::collection::vec(any::<u8>(), 0..9)) {
+        let mut out = Vec::new();
+        hello.put(&mut out);
+        let (header, meta) = frame(&out);
+        prop_assert_eq!(PeerHello::decode(&header, meta), Ok(hello.clone()));
+        prop_assert_eq!(PeerHello::decode(&header, &[meta, &more].concat()), Ok(hello), "of a later version");
+        for len in 0..meta.len() {
+            prop_assert!(PeerHello::decode(&header, &meta[..len]).is_err());
+        }
+    }
+
+    #[test]
+    fn beats_round_trip(
+        (opening, number, answers, wall) in any::<(u64, u64, u64, u64)>(),
+        ended in prop::collection::vec(any::<(u64, u64)>(), 0..9),
+        marks in prop::collection::vec(any::<(u64, u64, u64)>(), 0..9),
+        (more, bytes) in (any::<bool>(), prop::collection::vec(any::<u8>(), 1..24)),
+        micros in 0u64..1 << 40,
+    ) {
+        let ended = ended.into_iter().map(|(p, g)| (PartitionId(p), Generation(g))).collect();
+        let marks = marks.into_iter().map(|(p, g, i)| (PartitionId(p), Generation(g), Index(i))).collect();
+        let disk = Disk { oldest_ms: wall, health: Health::Behind };
+        let beat = Beat { opening, number, answers, wall: WallMs(wall), disk, ended, marks, pledge: Duration::from_micros(micros) };
+        let header = FrameHeader::new(FrameKind::Beat, wire::beat_fields([1, 2], &beat));
+        let mut meta = wire::encode_beat(&beat);
+        if more {
+            meta.extend(bytes); // part of a mark
+            prop_assert!(wire::decode_beat(&header, &meta).is_err());
+        } else {
+            prop_assert_eq!(wire::decode_beat(&header, &meta), Ok(beat));
+        }
+    }
+
+    #[test]
+    fn an_introduction_names_a_directory_only_if_the_node_waits(said in peer_hello()) {
+        let hello = said.hello.introduction();
+        let waits = said.hello.joined && said.hello.formed.is_none();
+        prop_assert_eq!((hello.joined, hello.incarnation.0 != 0, &hello.formed), (waits, waits, &None));
+        let said = PeerHello { hello, introduces: true, ..said };
+        let mut out = Vec::new();
+        said.put(&mut out);
+        let (mut header, meta) = frame(&out);
+        prop_assert_eq!(PeerHello::decode(&header, meta), Ok(said));
+        header.fields[4] ^= 1; // a directory without that mark, or the mark without a directory
+        prop_assert!(PeerHello::decode(&header, meta).is_err());
+    }
+
+    #[test]
+    fn decoders_take_any_bytes(
+        code in any::<u8>(), fields in any::<[u64; 5]>(), small in any::<[u8; 5]>(),
+        bytes in prop::collection::vec(any::<u8>(), 0..400),
+    ) {
+        // Half of the time small numbers, which get further.
+        let fields = if code & 1 == 0 { fields } else { small.map(u64::from) };
+        let _ = wire::decode_messages(&bytes).count();
+        let _ = wire::decode_append(&bytes);
+        let _ = wire::decode_fetched(&bytes);
+        for kind in (0..=255).filter_map(FrameKind::from_code) {
+            let header = FrameHeader::new(kind, fields);
+            let _ = PeerHello::decode(&header, &bytes);
+            let _ = wire::decode_beat(&header, &bytes);
+        }
+    }
+}

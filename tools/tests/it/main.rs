@@ -1,0 +1,6 @@
+//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+
+mod architecture;
+mod cli;
+mod links;
+mod wal;
