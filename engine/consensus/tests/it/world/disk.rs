@@ -5,12 +5,23 @@ use tidelog_consensus::{Configuration, DamagedRange, Reconfiguration, Restored, 
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
 /// An entry with its bytes.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Eq, Debug)]
 pub struct Stored {
     pub meta: EntryMeta,
     pub payload: String,
     /// Of a configuration: its bytes.
     pub change: Vec<u8>,
+}
+
+/// The checker compares whole logs after each event. The derived comparison calls `memcmp` for empty fields too,
+/// and on some processors that call is very slow for a dangling pointer.
+impl PartialEq for Stored {
+    fn eq(&self, other: &Stored) -> bool {
+        let same = |a: &[u8], b: &[u8]| a.is_empty() && b.is_empty() || a == b;
+        self.meta == other.meta
+            && same(self.payload.as_bytes(), other.payload.as_bytes())
+            && same(&self.change, &other.change)
+    }
 }
 
 impl Stored {
