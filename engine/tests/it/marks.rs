@@ -2,12 +2,13 @@
 #![allow(clippy::disallowed_methods)] // real time, on a real disk: nothing here is replayed
 
 use std::future::{Future, IntoFuture};
-use std::path::PathBuf;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
+use std::time::{Duration, Instant};
 use tidelog::config::Config;
 use tidelog::{Engine, Partition, SessionKey};
 
@@ -40,14 +41,17 @@ fn answer<T>(log: &Partition, asked: impl IntoFuture<Output = T>) -> (T, Option<
     }
 }
 
-#[test]
-fn what_was_acknowledged_is_below_the_high_water_mark() {
-    let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("marks");
-    let _ = std::fs::remove_dir_all(&dir);
-    let mut config = Config::single(&dir);
+fn config(dir: &Path) -> Config {
+    let mut config = Config::single(dir);
     config.wal.segment_size = 16 << 20;
     config.wal.spare_segments = 1;
-    let engine = Engine::open(config).unwrap();
+    config
+}
+
+#[test]
+fn what_was_acknowledged_is_below_the_high_water_mark() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(config(dir.path())).unwrap();
     let log = engine.partition(b"key");
     let (session, _) = answer(&log, log.open_session(SessionKey(7)));
     assert!(log.marks().high_water.0 >= session.unwrap().0);
@@ -63,5 +67,23 @@ fn what_was_acknowledged_is_below_the_high_water_mark() {
     }
     assert!(told > 0, "nobody ever waited: that proves nothing");
     engine.close().unwrap();
-    std::fs::remove_dir_all(&dir).unwrap();
+}
+
+/// A shard that answers from memory in a closed loop never sleeps. On a busy host the kernel's worker that finishes
+/// a durable write then got no processor, and the write never ended.
+#[test]
+fn the_mark_rises_while_a_thread_asks_for_the_status_without_a_pause() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(config(dir.path())).unwrap();
+    let log = engine.partition(b"key");
+    let end = Instant::now() + Duration::from_secs(120);
+    let high_water = || engine.status().wait().unwrap().partitions[0].high_water;
+    for _ in 0..50 {
+        let before = high_water();
+        drop(log.append("record"));
+        while high_water() == before {
+            assert!(Instant::now() < end, "the write of entry {} does not end", before + 1);
+        }
+    }
+    engine.close().unwrap();
 }

@@ -1,5 +1,6 @@
 //! The result of a state machine reaches whoever appended the entry, and nobody else.
 
+use crate::turned::{self, Turned, Work};
 use std::io::{Cursor, Read};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -10,13 +11,16 @@ use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use tidelog::{
     Appended, Engine, Error, Index, Outcome, PartitionId, RequestError, Sequence, SessionKey, SessionRef,
 };
+use tidelog_sim::World;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 
 /// Returns the number of the entry, the sequence that it was appended under, and its payload.
 /// Some payloads are orders.
 #[derive(Clone, Default)]
 struct Echo {
+    /// Simulated time for each entry.
     each: Duration,
+    work: Work,
     /// The payloads taken in.
     taken: Arc<Mutex<Vec<Vec<u8>>>>,
     /// It is well again.
@@ -26,9 +30,7 @@ struct Echo {
 impl StateMachine for Echo {
     fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
         assert!(result.is_empty());
-        if !self.each.is_zero() {
-            std::thread::park_timeout(self.each);
-        }
+        self.work.spend(self.each);
         match entry.payload {
             b"empty" => {}
             b"longest" => result.resize(RESULT_BYTES_MAX, 7),
@@ -118,23 +120,28 @@ fn an_empty_result_is_one_and_a_long_one_is_not_sent() {
 
 #[test]
 fn a_retry_gets_the_result_until_its_entry_is_applied() {
-    let dir = TempDir::new().unwrap();
-    let engine = open(dir.path(), &Echo { each: Duration::from_millis(2), ..Echo::default() });
-    let log = engine.partition_by_id(PartitionId(0)).unwrap();
-    let session = log.open_session(SessionKey(7)).wait().unwrap();
+    let echo = Echo { each: Duration::from_millis(2), ..Echo::default() };
+    let own = echo.clone();
+    let machines = Box::new(move |_| Some(Box::new(own.clone()) as Box<dyn StateMachine>));
+    let mut node = Turned::open_working(World::new(1), turned::options(), machines, &echo.work);
+    let log = node.log();
+    let session = node.run(log.open_session(SessionKey(7))).unwrap();
     let append =
         |n: u64| log.append_once(SessionRef { session, sequence: Sequence(n) }, format!("record {n}"));
-    let firsts: Vec<_> = (1..=100).map(append).collect();
-    // Its entry is behind a hundred that take two milliseconds each.
-    let early = append(100).wait().unwrap();
-    assert_eq!(text(&early).unwrap(), "99 100 record 100");
+    let before = log.marks().high_water.get();
+    let firsts: Vec<_> = (1..=300).map(append).collect();
+    let uncommitted = append(300);
+    node.until(|_| (log.marks().high_water.get() == before + 300).then_some(()));
+    assert!(echo.taken.lock().unwrap().len() < 200, "the last entry is committed, and far from applied");
+    let committed = node.run(append(300)).unwrap();
+    assert_eq!(text(&committed).unwrap(), "299 300 record 300");
+    assert_eq!(text(&node.run(uncommitted).unwrap()), text(&committed));
     for (n, first) in (1..).zip(firsts) {
-        let (first, late) = (first.wait().unwrap(), append(n).wait().unwrap());
+        let (first, late) = (node.run(first).unwrap(), node.run(append(n)).unwrap());
         assert_eq!(text(&first), Some(format!("{} {n} record {n}", n - 1)));
         assert_eq!((late.position, late.result), (first.position, None), "applied before the retry came");
     }
-    assert_eq!(early.position, append(100).wait().unwrap().position);
-    engine.close().unwrap();
+    assert_eq!(committed.position, node.run(append(300)).unwrap().position);
 }
 
 /// Sequences begin at 1. A program that numbers from 0 is told so, and not that its record is in the log.

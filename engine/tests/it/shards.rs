@@ -77,8 +77,9 @@ fn what_several_threads_append_is_there_after_a_restart() {
     let listed: Vec<u64> = status.partitions.iter().map(|partition| partition.partition).collect();
     assert_eq!(listed, (0..PARTITIONS).collect::<Vec<_>>(), "of all shards, in order");
     assert_eq!(status.scrub.len(), SHARDS as usize);
-    assert!(engine.metrics().records >= appended);
     engine.close().unwrap();
+    // A shard publishes its counters at the end of a turn, which may be after its answers.
+    assert!(engine.metrics().records >= appended);
     for shard in 0..SHARDS {
         assert!(dir.path().join(format!("shard-{shard:04}")).is_dir());
     }

@@ -1,5 +1,8 @@
 //! A node in the simulated world that the test turns itself: its time passes only here.
-#![allow(dead_code, reason = "each test uses its part")]
+
+mod work;
+
+pub(crate) use work::Work;
 
 use std::future::Future;
 use std::pin::pin;
@@ -11,7 +14,9 @@ use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Node, Options, Turn};
 use tidelog::{MachineFactory, Partition, PartitionId, no_machines};
 use tidelog_io::{Io, Wait};
-use tidelog_sim::{SimIo, World};
+use tidelog_sim::World;
+use tidelog_types::Monotonic;
+use work::WorkingIo;
 
 pub(crate) const NODE: u64 = 1;
 pub(crate) const SEGMENT: u64 = 8192 + (10 << 20);
@@ -20,7 +25,7 @@ pub(crate) const SEGMENT: u64 = 8192 + (10 << 20);
 pub(crate) struct Turned {
     pub(crate) world: World,
     pub(crate) handles: Handles,
-    io: SimIo,
+    io: WorkingIo,
     node: Node,
     wait: Wait,
 }
@@ -36,14 +41,28 @@ impl Turned {
     }
 
     pub(crate) fn open_with(world: World, options: Options, machines: MachineFactory) -> Turned {
-        let mut turned = Turned::begin(world, options, machines);
+        Turned::open_working(world, options, machines, &Work::default())
+    }
+
+    /// The same with state machines that take time, and add it to `work`.
+    pub(crate) fn open_working(
+        world: World,
+        options: Options,
+        machines: MachineFactory,
+        work: &Work,
+    ) -> Turned {
+        let mut turned = Turned::begin_working(world, options, machines, work);
         turned.until(|node| node.shard().is_settled().then_some(()));
         turned
     }
 
     /// Opens it without waiting for anything.
     pub(crate) fn begin(world: World, options: Options, machines: MachineFactory) -> Turned {
-        let mut io = world.node(NODE);
+        Turned::begin_working(world, options, machines, &Work::default())
+    }
+
+    fn begin_working(world: World, options: Options, machines: MachineFactory, work: &Work) -> Turned {
+        let mut io = WorkingIo::new(world.node(NODE), work.clone());
         let (handing, commands) = commands(options.inbox_max, io.waker());
         let partitions = options.partitions;
         let node = Node::open(&mut io, options, Box::new(NoTransport), commands, machines).unwrap();
@@ -87,6 +106,11 @@ impl Turned {
     pub(crate) fn run<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         self.until(|_| ready(future.as_mut().poll(&mut Context::from_waker(Waker::noop()))))
+    }
+
+    /// The node's clock.
+    pub(crate) fn now(&self) -> Monotonic {
+        self.io.moment()
     }
 
     pub(crate) fn run_for(&mut self, time: Duration) {
