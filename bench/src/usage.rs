@@ -73,7 +73,8 @@ impl Reading {
         Usage {
             elapsed: self.at.since(before.at),
             process_cpu,
-            thread_cpu: self.thread_cpu.saturating_sub(before.thread_cpu),
+            // The two clocks are read one after the other, so the part could come out above the whole.
+            thread_cpu: self.thread_cpu.saturating_sub(before.thread_cpu).min(process_cpu),
             servers_cpu,
             other_cpu: machine_cpu.saturating_sub(process_cpu + servers_cpu),
             disk: self.disk.zip(before.disk).map(|(now, then)| DiskCounters {
