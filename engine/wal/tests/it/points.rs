@@ -6,11 +6,10 @@
 //! recovering again gives the same, every entry is found where the lookup says, and a reading of the whole
 //! log from its oldest segment agrees.
 //!
-//! All of them take minutes: the tests that are not ignored take every so-manieth. The rest:
-//! `cargo test -p tidelog-wal --test it points -- --ignored --nocapture`
+//! Each test runs one [`slice`] of its points. `.ci/long` runs the other slices.
 
 use crate::common::scripts::{busy, busy_options};
-use crate::common::{NODE, Rig, judge};
+use crate::common::{NODE, Rig, SLICES, judge, slice};
 use tidelog_sim::{Moment, WriteShape};
 
 const MOMENTS: [Moment; 3] = [Moment::Before, Moment::Inside, Moment::After];
@@ -84,27 +83,17 @@ fn struck(point: Point) -> Rig {
     rig
 }
 
-fn each_point(stride: usize) {
+#[test]
+fn a_slice_of_the_crash_points_of_a_long_log() {
     let points = points();
     let boundaries = points.last().unwrap().boundary + 1;
     let mut struck_points = 0;
-    for point in points.iter().step_by(stride) {
+    for point in points.iter().skip(slice()).step_by(SLICES) {
         judge(struck(*point), &format!("{point:?}"));
         struck_points += 1;
     }
     println!("{struck_points} of {} crash points at {boundaries} operations", points.len());
     assert!(struck_points > 500, "{struck_points} crash points");
-}
-
-#[test]
-fn a_slice_of_the_crash_points_of_a_long_log() {
-    each_point(43);
-}
-
-#[test]
-#[ignore = "minutes: the head of this file says how"]
-fn all_crash_points_of_a_long_log() {
-    each_point(1);
 }
 
 /// An opening that is crashed at `boundary`. Whether it got so far.
@@ -124,13 +113,14 @@ fn crash_opening(rig: &mut Rig, boundary: u64, moment: Moment) -> bool {
     crashed
 }
 
-/// The log is crashed at every `stride`-th of its operations, the opening behind it at each of its own in
-/// every way, and the opening behind that one once more: for each `pairs`-th crash of the log at every
-/// `thin`-th operation, otherwise at the same.
-fn openings(stride: usize, pairs: usize, thin: usize) {
+/// The log is crashed at each of its operations, and the opening behind it at each of its own. The next opening is
+/// crashed too: behind every second crash of the log at every fifth operation, otherwise at the same one.
+#[test]
+fn a_slice_of_the_openings_of_a_long_log() {
+    let (pairs, thin) = (2, 5);
     let boundaries = points().last().unwrap().boundary + 1;
     let (mut crashes, mut twice, mut longest) = (0u64, 0u64, 0);
-    for (nth, boundary) in (0..boundaries).enumerate().step_by(stride) {
+    for (nth, boundary) in (0..boundaries).enumerate().skip(slice()).step_by(SLICES) {
         let first = Point { seed: 1, boundary, moment: MOMENTS[nth % 3] };
         // What the opening does, by one that is let through.
         let (operations, shapes) = {
@@ -169,15 +159,4 @@ fn openings(stride: usize, pairs: usize, thin: usize) {
         "{crashes} openings crashed, {twice} of those behind them; the longest had {longest} operations"
     );
     assert!(crashes > 100 && twice > 100, "{crashes} and {twice} openings crashed");
-}
-
-#[test]
-fn a_slice_of_the_openings_of_a_long_log() {
-    openings(101, 2, 5);
-}
-
-#[test]
-#[ignore = "minutes: the head of this file says how"]
-fn all_openings_of_a_long_log_crashed_twice() {
-    openings(1, 31, 1);
 }

@@ -86,7 +86,9 @@ fn batches(rig: &mut Rig) -> Vec<(String, u64, u64, u64, u64, bool)> {
 
 /// Power cuts while copies are at the log's end, of which the last batch or the one before it goes bad: the
 /// log opens, and so does it in the next life, whether the older copies are still there or not.
-fn copies_at_the_end(stride: usize) -> (usize, usize) {
+#[test]
+fn a_slice_of_the_copies_at_the_logs_end_that_only_an_unproven_echo_names() {
+    let stride = 23;
     let (mut struck, mut gone) = (0, 0);
     for seed in 1..=14u64 {
         let (from, to) = {
@@ -95,7 +97,7 @@ fn copies_at_the_end(stride: usize) -> (usize, usize) {
             busy(&mut rig, seed);
             (from, rig.world.disk_ops(NODE))
         };
-        for at in (from + seed % stride as u64..to).step_by(stride) {
+        for at in (from + (seed + common::slice() as u64) % stride as u64..to).step_by(stride) {
             for which in [2usize, 1] {
                 let mut rig = prepared(seed);
                 rig.world.crash_at(NODE, at, Moment::After);
@@ -134,22 +136,8 @@ fn copies_at_the_end(stride: usize) -> (usize, usize) {
             }
         }
     }
-    (struck, gone)
-}
-
-#[test]
-fn copies_at_the_logs_end_that_only_an_unproven_echo_names() {
-    let (struck, gone) = copies_at_the_end(23);
     println!("{struck} logs, of {gone} the older copies were gone");
     assert!(struck > 5, "{struck}");
-}
-
-#[test]
-#[ignore = "minutes: every operation"]
-fn all_copies_at_the_logs_end_that_only_an_unproven_echo_names() {
-    let (struck, gone) = copies_at_the_end(1);
-    println!("{struck} logs, of {gone} the older copies were gone");
-    assert!(struck > 100, "{struck}");
 }
 
 /// A bad header hides all that lies behind it in its span. A read named one entry, which was fetched and

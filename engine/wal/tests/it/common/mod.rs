@@ -57,6 +57,15 @@ pub fn seeds(count: u64) -> std::ops::RangeInclusive<u64> {
     1..=count * rounds
 }
 
+/// A sweep over all crash points takes many minutes, so it is divided into this many slices. `.ci/long` has the same
+/// number.
+pub const SLICES: usize = 101;
+
+/// The slice that a sweep is to run: `TIDELOG_TEST_SLICE`, or the first one.
+pub fn slice() -> usize {
+    std::env::var("TIDELOG_TEST_SLICE").map_or(0, |n| n.parse::<usize>().expect("a number") % SLICES)
+}
+
 /// Says of which seed a life was that failed.
 pub struct Naming(pub u64);
 
