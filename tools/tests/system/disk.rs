@@ -1,11 +1,10 @@
 //! Real disks: one that is full, and one whose flushes are counted.
 //!
-//! Both want a file system of their own, which takes root and a loop device. Where that is not to be had, a
-//! test says that it was skipped, on stderr, past the test harness.
+//! Both need a file system of their own, and so root and a loop device.
 
 use crate::cluster::{Cluster, Shape};
 use crate::history::{judge, judge_all, read_local};
-use crate::rig::{done, skipped};
+use crate::rig::{NEEDS_ROOT, done};
 use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -63,19 +62,13 @@ fn flushes(path: &Path) -> Option<u64> {
 /// what was acknowledged stays.
 #[test]
 fn a_full_disk() {
-    match Disk::new(150 << 20) {
-        Ok(disk) => filled_and_freed(&disk),
-        Err(why) => skipped("a_full_disk", &why),
-    }
+    filled_and_freed(&Disk::new(150 << 20).expect(NEEDS_ROOT));
 }
 
 /// The same where no device lies below.
 #[test]
 fn a_full_tmpfs() {
-    match Disk::tmpfs(150 << 20) {
-        Ok(disk) => filled_and_freed(&disk),
-        Err(why) => skipped("a_full_tmpfs", &why),
-    }
+    filled_and_freed(&Disk::tmpfs(150 << 20).expect(NEEDS_ROOT));
 }
 
 fn filled_and_freed(disk: &Disk) {
@@ -140,35 +133,16 @@ fn filled_and_freed(disk: &Disk) {
 #[test]
 fn each_acknowledgement_costs_a_flush() {
     const RECORDS: u64 = 60;
-    // A device that nobody else writes to, if it can be had.
-    let disk = Disk::new(100 << 20);
-    let dir = TempDir::new().expect("a temporary directory");
-    let at = match &disk {
-        Ok(disk) => disk.at.as_path(),
-        Err(why) => {
-            skipped("the device of its own in each_acknowledgement_costs_a_flush", why);
-            dir.path()
-        }
-    };
-    let Some(0..) = flushes(at) else {
-        return skipped(
-            "each_acknowledgement_costs_a_flush",
-            "the device's flushes are not counted in /proc/diskstats",
-        );
-    };
+    // Nobody else writes to this device. A loop device has a volatile cache: the page cache of its file.
+    let disk = Disk::new(100 << 20).expect(NEEDS_ROOT);
+    let at = disk.at.as_path();
     let mut cluster = Cluster::prepare_in(at, &Shape { nodes: 1, ..Shape::default() });
     cluster.start_all();
     cluster.wait_leader(0);
     let lines: String = (0..RECORDS).map(|n| format!("{n}\n")).collect();
-    let before = flushes(at).expect("it counted before");
+    let before = flushes(at).expect("/proc/diskstats counts the flushes of a loop device");
     cluster.append_all(&lines, &["--in-flight", "1"]);
     let done = flushes(at).expect("it counted before") - before;
-    if done == 0 {
-        return skipped(
-            "each_acknowledgement_costs_a_flush",
-            "the device has no volatile cache, or writes through it",
-        );
-    }
     assert!(done >= RECORDS, "{done} flushes for {RECORDS} records, one at a time");
     cluster.stop();
 }

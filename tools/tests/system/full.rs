@@ -1,6 +1,4 @@
 //! Disks that are full, of nodes of a real cluster, on the real kernel's file systems.
-//!
-//! Where a file system of one's own is not to be had, a test says that it was skipped.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
@@ -8,7 +6,7 @@ use crate::command::{tidelog, tidelog_with};
 use crate::disk::Disk;
 use crate::history::{Told, judge, judge_all, last_acked, read_local_from};
 use crate::kernel::{sound, with_data_on};
-use crate::rig::{FileSystem, Rig, skipped};
+use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 use std::path::Path;
 use tidelog_metadata::Query;
 use tidelog_net::client::{Level, NodeId, PartitionId, Reply, Target};
@@ -71,10 +69,25 @@ pub(crate) fn until_refused(cluster: &Cluster, name: &str, told: &mut Vec<Told>)
     let refused = (0..200).find_map(|piece| {
         let outcomes = append(cluster, &format!("{name}:{piece}"), 4, 500_000);
         told.extend(outcomes.iter().map(|(told, _)| told.clone()));
-        outcomes.into_iter().find(|(told, _)| told.outcome == "refused")
+        // A slow host may let the time pass before the node is even asked.
+        outcomes.into_iter().find(|(told, why)| told.outcome == "refused" && why.contains("busy"))
     });
     let (_, why) = refused.expect("the disk gets full");
     assert!(why.contains("busy: the disk is full"), "{why}");
+}
+
+/// Appends `lines` to a full disk, and returns why the first one was refused.
+///
+/// The client repeats a busy append until its time is up. If an attempt is on its way just then, the outcome is
+/// *unknown*, which says nothing about the node. The command is then given again.
+pub(crate) fn refusal(cluster: &Cluster, lines: &str) -> String {
+    wait_for("a definite answer to an append", || {
+        let said = cluster.append(lines, &["--timeout", "1s"]);
+        let first = said.json().remove(0);
+        assert!(said.code == 1 && first["outcome"] != "acked", "{said:?}");
+        let why = first["error"].as_str().expect("a reason");
+        (first["outcome"] == "refused" && why.contains("busy")).then(|| why.to_owned())
+    })
 }
 
 /// A disk of 256 MiB filled and freed under load, ten times: each time appends are turned away with the
@@ -88,10 +101,7 @@ pub(crate) fn until_refused(cluster: &Cluster, name: &str, told: &mut Vec<Told>)
 fn a_disk_filled_and_freed_ten_times() {
     const BIG: &str = "[retention]\nbytes = \"0B\"\n";
     const LITTLE: &str = "[retention]\nbytes = \"16MiB\"\n";
-    let rig = match Rig::new(FileSystem::Ext4, 256 << 20) {
-        Ok(rig) => rig,
-        Err(why) => return skipped("a_disk_filled_and_freed_ten_times", &why),
-    };
+    let rig = Rig::new(FileSystem::Ext4, 256 << 20).expect(NEEDS_ROOT);
     let wal = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"4MiB\"\n";
     let extra = format!("{wal}{BIG}");
     let mut cluster = with_data_on(&rig, &Shape { nodes: 1, extra: &extra, ..Shape::default() });
@@ -164,13 +174,7 @@ fn judge_from(cluster: &Cluster, start: u64, told: &[Told]) {
 /// one emerges. Appends go on as soon as a quorum has space, by themselves.
 #[test]
 fn nodes_with_full_disks_vote() {
-    let mut disks = Vec::new();
-    for _ in 0..3 {
-        match Disk::new(170 << 20) {
-            Ok(disk) => disks.push(disk),
-            Err(why) => return skipped("nodes_with_full_disks_vote", &why),
-        }
-    }
+    let disks = [(); 3].map(|()| Disk::new(170 << 20).expect(NEEDS_ROOT));
     let mut cluster = Cluster::prepare(&Shape::default());
     let filler = |node: u64| disks[usize::try_from(node).expect("small") - 1].at.join("filler");
     for (node, disk) in (1..).zip(&disks) {

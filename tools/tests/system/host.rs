@@ -57,9 +57,8 @@ fn a_limit_on_the_size_of_files() {
         Process::of(command, Stdio::piped())
     };
     let busy = |cluster: &Cluster, line: &str| {
-        let said = cluster.append(line, &["--timeout", "1s"]);
-        assert_eq!((said.code, &said.json()[0]["outcome"]), (1, &"refused".into()), "{said:?}");
-        assert!(said.json()[0]["error"].as_str().is_some_and(|e| e.contains("the disk is full")), "{said:?}");
+        let why = crate::full::refusal(cluster, line);
+        assert!(why.contains("the disk is full"), "{why}");
     };
     let mut node = limited(&cluster);
     node.wait_waiting(&["for lack of disk space", "ulimit -f"]);

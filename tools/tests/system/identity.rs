@@ -4,7 +4,7 @@ use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::tidelog;
 use crate::kernel::with_data_on;
 use crate::node::{Process, free_address};
-use crate::rig::{FileSystem, Rig, skipped};
+use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -185,10 +185,7 @@ fn is_refused_and_replaced(cluster: &mut Cluster, victim: u64, why: &str, last: 
 /// The image has the same inodes and times of birth, so the node's own checks pass.
 #[test]
 fn an_older_image_of_a_disk_is_found_out_by_the_others() {
-    let rig = match Rig::new(FileSystem::Ext4, 256 << 20) {
-        Ok(rig) => rig,
-        Err(why) => return skipped("an_older_image_of_a_disk_is_found_out_by_the_others", &why),
-    };
+    let rig = Rig::new(FileSystem::Ext4, 256 << 20).expect(NEEDS_ROOT);
     let mut cluster = with_data_on(&rig, &Shape::default());
     cluster.start_all();
     cluster.wait_leader(0);

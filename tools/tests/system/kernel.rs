@@ -5,7 +5,7 @@
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, Told, judge_all};
-use crate::rig::{FileSystem, Rig, skipped};
+use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 
 /// What is in flight when nobody is left to answer ends soon, and all at once.
 const LOAD: [&str; 4] = ["--in-flight", "1024", "--timeout", "2s"];
@@ -27,11 +27,8 @@ pub(crate) fn sound(cluster: &Cluster, node: u64) {
 }
 
 /// A node of one, killed under load again and again, and every other time with the power of its disk.
-fn killed_on(system: FileSystem, test: &str) {
-    let rig = match Rig::new(system, 400 << 20) {
-        Ok(rig) => rig,
-        Err(why) => return skipped(test, &why),
-    };
+fn killed_on(system: FileSystem) {
+    let rig = Rig::new(system, 400 << 20).expect(NEEDS_ROOT);
     let mut cluster = with_data_on(&rig, &Shape { nodes: 1, ..Shape::default() });
     cluster.start_all();
     cluster.wait_leader(0);
@@ -59,38 +56,23 @@ fn killed_on(system: FileSystem, test: &str) {
 
 #[test]
 fn killed_and_cut_off_on_ext4_with_a_journal() {
-    killed_on(FileSystem::Ext4, "killed_and_cut_off_on_ext4_with_a_journal");
+    killed_on(FileSystem::Ext4);
 }
 
 #[test]
 fn killed_and_cut_off_on_xfs() {
-    killed_on(FileSystem::Xfs, "killed_and_cut_off_on_xfs");
+    killed_on(FileSystem::Xfs);
 }
 
 /// The leader's disk dies under load: the leader says which file and why and acknowledges nothing more, the
 /// others take over, and with its disk back it has everything again.
 #[test]
 fn a_leader_whose_disk_dies() {
-    let rig = match Rig::new(FileSystem::Ext4, 256 << 20) {
-        Ok(rig) => rig,
-        Err(why) => return skipped("a_leader_whose_disk_dies", &why),
-    };
+    let rig = Rig::new(FileSystem::Ext4, 256 << 20).expect(NEEDS_ROOT);
     let mut cluster = with_data_on(&rig, &Shape::default());
     cluster.start_all();
-    let mut leader = cluster.wait_leader(0);
-    for _ in 0..20 {
-        if leader == 1 {
-            break;
-        }
-        cluster.take(leader).kill();
-        let others: Vec<u64> = cluster.running();
-        cluster.wait_leader_among(0, &others);
-        cluster.start_node(leader);
-        leader = cluster.wait_leader(0);
-    }
-    if leader != 1 {
-        return skipped("a_leader_whose_disk_dies", "node 1 was never elected");
-    }
+    cluster.wait_leader(0);
+    cluster.make_leader(1, 0);
     let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "10s"]);
     load.wait_acked(300);
     rig.kill().expect("the disk can be told to die");

@@ -2,8 +2,8 @@
 
 use crate::cluster::{Cluster, Shape};
 use crate::disk::Disk;
-use crate::full::{append, fill, log_bytes, until_refused};
-use crate::rig::skipped;
+use crate::full::{fill, log_bytes, refusal, until_refused};
+use crate::rig::NEEDS_ROOT;
 
 /// A start begins a new segment. The segment of a start that wrote little is given back by the next one.
 /// Otherwise a node that is restarted by its supervisor every few seconds would fill its disk without a single
@@ -30,12 +30,7 @@ fn restarts_alone_do_not_make_the_log_larger() {
 /// takes space that is reserved for it.
 #[test]
 fn a_node_that_is_started_on_a_full_disk_answers_linearizable_reads() {
-    let disk = match Disk::new(150 << 20) {
-        Ok(disk) => disk,
-        Err(why) => {
-            return skipped("a_node_that_is_started_on_a_full_disk_answers_linearizable_reads", &why);
-        }
-    };
+    let disk = Disk::new(150 << 20).expect(NEEDS_ROOT);
     let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
     cluster.move_data(1, disk.at.join("n1"));
     cluster.start_all();
@@ -51,8 +46,8 @@ fn a_node_that_is_started_on_a_full_disk_answers_linearizable_reads() {
         let said = cluster.tidelog("read", &[&level[..], &["--from", &from, "--to", &to]].concat());
         assert_eq!((said.code, said.stderr.as_str()), (0, ""), "start {round}");
         assert_eq!(said.json()[0]["index"], first, "{said:?}");
-        let outcomes = append(&cluster, &format!("start {round}"), 1, 500_000);
-        assert_eq!(outcomes[0].0.outcome, "refused", "the disk is still full: {outcomes:?}");
+        let why = refusal(&cluster, &"z".repeat(500_000));
+        assert!(why.contains("the disk is full"), "start {round}: {why}");
     }
     cluster.stop();
 }

@@ -6,13 +6,11 @@
 //! both are unmounted and mounted again, the inner device holds what was flushed to it, and what was written
 //! and never flushed is gone: a power cut.
 //!
-//! It takes root, loop devices, mkfs and perl, for one ioctl. Where they are not to be had, a test says that
-//! it was skipped. What is mounted is unmounted when the test ends, also by a panic; loop devices go with
-//! their mounts.
+//! The rig needs root, loop devices, mkfs, and perl for one ioctl. It unmounts its file systems when the test
+//! ends, also by a panic. Loop devices go with their mounts.
 
 use crate::clock::wait_for;
 use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
@@ -20,10 +18,9 @@ use tempfile::TempDir;
 /// `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH`.
 const SHUTDOWN: &str = r#"sysopen(my $at, $ARGV[0], 0) or die "open: $!"; my $how = pack("I", 2); ioctl($at, 0x8004587d, $how) or die "ioctl: $!""#;
 
-/// Says that a test was skipped, past the test harness.
-pub(crate) fn skipped(test: &str, why: &str) {
-    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {why}");
-}
+/// The message of a test that cannot make its disk. Such a test fails; it is never skipped.
+pub(crate) const NEEDS_ROOT: &str =
+    "this test needs root, loop devices, e2fsprogs, xfsprogs and perl: run .ci/system as root";
 
 /// What the data lie on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,12 +1,10 @@
 //! A disk that hangs and reports no error: the file system of a node is frozen under it.
-//!
-//! It takes root, loop devices and fsfreeze. Where they are not to be had, the test says that it was skipped.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::disk::Disk;
 use crate::history::{Load, judge_all};
-use crate::rig::{done, skipped};
+use crate::rig::{NEEDS_ROOT, done};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -35,12 +33,7 @@ fn number(status: Option<Value>, key: &str) -> u64 {
 /// it catches up and follows.
 #[test]
 fn a_leader_whose_disk_hangs() {
-    let test = "a_leader_whose_disk_hangs";
-    let disks: Result<Vec<Disk>, String> = (0..3).map(|_| Disk::new(200 << 20)).collect();
-    let disks = match disks {
-        Ok(disks) => disks,
-        Err(why) => return skipped(test, &why),
-    };
+    let disks = [(); 3].map(|()| Disk::new(200 << 20).expect(NEEDS_ROOT));
     let mut cluster = Cluster::prepare(&Shape::default());
     for (node, disk) in (1..).zip(&disks) {
         cluster.move_data(node, disk.at.join("data"));
@@ -52,10 +45,7 @@ fn a_leader_whose_disk_hangs() {
     let leader = cluster.wait_leader(0);
     let stalls = number(cluster.status(leader), "stalls");
     let at = &disks[usize::try_from(leader - 1).expect("a small number")].at;
-    let frozen = match Frozen::new(at) {
-        Ok(frozen) => frozen,
-        Err(why) => return skipped(test, &why),
-    };
+    let frozen = Frozen::new(at).expect(NEEDS_ROOT);
     cluster.node(leader).wait_logged(&["the disk has stalled", "the leadership is handed over to that node"]);
     let others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();
     let next = cluster.wait_leader_among(0, &others);
