@@ -87,7 +87,7 @@ async def main():
             f'{name}: longest gap during cut s {[round(x,2) for x in G]}; after heal {[round(x,2) for x in AFTER]}; generations gained {dg}',
             flush=True,
         )
-        await check(cl, h, name)
+        await require(cl, h, name)
         cl.close()
 
 

@@ -90,7 +90,7 @@ async def main():
     )
     stop = True
     await ld.finish()
-    await check(cl, h, 'hang ' + WHO)
+    await require(cl, h, 'hang ' + WHO)
     for i in range(3):
         print(
             '  ',

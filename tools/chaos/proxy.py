@@ -196,6 +196,7 @@ async def main():
         flush=True,
     )
     cl.close(False)
+    sys.exit(bool(dup or lost or wrong))
 
 
 asyncio.run(main())

@@ -45,7 +45,7 @@ async def main():
         print(f'  p{p} acks {len(a)} longest gaps {[round(x,2) for x in g[:4]]} time without gaps > 0.3 s: {av:.0%}')
     await asyncio.sleep(2)
     await ld.finish()
-    await check(cl, h, 'storm')
+    await require(cl, h, 'storm')
     cl.close()
 
 

@@ -557,6 +557,13 @@ async def check(cl, h, label=''):
     return bad, tot, reads
 
 
+async def require(cl, h, label=''):
+    """Checks the history, and ends the script with exit code 1 if it has a violation."""
+    bad, _, _ = await check(cl, h, label)
+    if bad:
+        sys.exit(1)
+
+
 def gaps(acks, t0, t1):
     """Longest time without an ack in [t0,t1], and first ack after t0."""
     a = [t for t in acks if t0 <= t <= t1]

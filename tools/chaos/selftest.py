@@ -1,4 +1,4 @@
-"""Does the checker see what it must? Tampers with a good history."""
+"""Falsifies a good history in five ways. Exit code 1 if the checker misses one. selftest.py PREFIX NET"""
 
 import sys
 from rig import *
@@ -6,14 +6,14 @@ import copy
 
 
 async def main():
-    cl = Cluster('ta', f'{ROOT}/data/self')
+    cl = Cluster(sys.argv[1], f'{ROOT}/data/self', net=sys.argv[2])
     cl.start_all()
     await cl.leader()
     h = History()
     ld = Load(cl, h, 3, 1, 2, 1, True, rate=40)
     await asyncio.sleep(4)
     await ld.finish()
-    await check(cl, h, 'untouched')
+    await require(cl, h, 'untouched')
 
     def t(label, f):
         g = History()
@@ -54,7 +54,8 @@ async def main():
 
     for l, g in (t('lost', lost), t('stale', stale), t('realtime', rt), t('future', future), t('twice', twice)):
         bad, _, _ = await check(cl, g, 'tampered: ' + l)
-        print('   SEEN' if bad else '   NOT SEEN', l)
+        if not bad:
+            sys.exit(f'the checker did not notice the fault "{l}"')
     cl.close(False)
 
 

@@ -59,7 +59,7 @@ async def main():
     await asyncio.sleep(4)
     print('all stopped 30 s: first ack after CONT', round(gaps(h.acks[0], t1, now())[1] or -1, 2), flush=True)
     await ld.finish()
-    await check(cl, h, 'stops')
+    await require(cl, h, 'stops')
     print('pinned refusals', h.noread)
     cl.close()
 
