@@ -31,8 +31,8 @@ pub(crate) struct Args {
     /// Run a range of seeds: A..B (without B), A..=B (with B), or N (the seeds 0 to N - 1)
     #[arg(long, value_name = "A..B", conflicts_with = "seed", value_parser = flag::seeds)]
     pub(crate) seeds: Option<Range<u64>>,
-    /// Run one seed after the other for this many minutes
-    #[arg(long, value_name = "M", conflicts_with_all = ["seed", "seeds"], value_parser = clap::value_parser!(u64).range(1..))]
+    /// Start no further seed after this many minutes. Without --seeds, the seeds begin at 0
+    #[arg(long, value_name = "M", conflicts_with = "seed", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) minutes: Option<u64>,
     /// Simulated time under faults for each seed, in seconds
     #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
