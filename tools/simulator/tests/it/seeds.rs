@@ -35,7 +35,7 @@ fn a_seed_is_the_same_run_in_another_process() {
     let here = run_seed(&options(23));
     let this = std::env::current_exe().expect("a test is a program");
     let output = std::process::Command::new(this)
-        .args(["--exact", "prints_a_trace_hash", "--ignored", "--nocapture"])
+        .args(["--exact", "seeds::prints_a_trace_hash", "--ignored", "--nocapture"])
         .output()
         .expect("it runs once more");
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
