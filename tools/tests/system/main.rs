@@ -1,14 +1,12 @@
-//! The program as its users meet it: real node processes, real directories, the real kernel.
+//! The second tier of the tests: nodes that are killed, damaged, copied and filled, on the real kernel.
 //!
-//! Every test runs processes of this very binary and judges what they print and how they end. Nothing in here
-//! sleeps for a guessed time: a test waits for what it needs, and gives up after a deadline that a busy
-//! machine keeps too.
+//! These tests need root and some minutes. `.ci/system` runs them; `cargo test` alone does not.
+
+#[path = "../processes/mod.rs"]
+mod processes;
 
 mod aim;
 mod behind;
-mod clock;
-mod cluster;
-mod command;
 mod commands;
 mod consistent_core;
 mod crash;
@@ -17,7 +15,6 @@ mod directory;
 mod disk;
 mod flips;
 mod full;
-mod history;
 mod host;
 mod hostile;
 mod identity;
@@ -28,9 +25,7 @@ mod logging;
 mod lost_quorum;
 mod members;
 mod newcomers;
-mod node;
 mod reads;
-mod replication;
 mod restarts;
 mod rig;
 mod shards;
@@ -38,3 +33,5 @@ mod silence;
 mod slow;
 mod stalled;
 mod transfer;
+
+use processes::{clock, cluster, command, history, node};
