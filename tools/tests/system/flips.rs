@@ -3,7 +3,7 @@
 //!
 //! Each kind of structure ([`Kind`]) is hit in a node that is down, and in one that runs. One byte is always
 //! healed: everything that an opening needs exists twice. What is refused is more than one, at the end of the
-//! test; the node gets its bytes back, as from a backup, and must then be whole. Both copies of one segment's
+//! last test; the node gets its bytes back, as from a backup, and must then be whole. Both copies of one segment's
 //! header may be hit one after the other: a bad one is written again.
 //!
 //! `TIDELOG_TEST_ROUNDS` asks for more rounds.
@@ -321,6 +321,15 @@ impl Aimed {
         assert_eq!(verdict.code, 0, "{what}: {verdict:?}");
     }
 
+    /// Stops the cluster. Every log must be sound.
+    fn end(mut self) {
+        self.cluster.stop();
+        for node in self.cluster.nodes() {
+            let verdict = tidelog(&["wal", "verify", self.cluster.place(node).data_name()]);
+            assert_eq!(verdict.code, 0, "node {node}: {verdict:?}");
+        }
+    }
+
     fn print(&self) {
         let mut text = String::new();
         for ((kind, how), outcomes) in &self.table {
@@ -330,45 +339,40 @@ impl Aimed {
     }
 }
 
-const KINDS: [Kind; 18] = [
-    Kind::IdentityFirst,
-    Kind::IdentitySecond,
-    Kind::SegmentHeader,
-    Kind::SegmentHeaderCopy,
-    Kind::BatchHeader,
-    Kind::RecordHeader,
-    Kind::Payload,
-    Kind::FooterOwn,
-    Kind::FooterEcho,
-    Kind::Promise,
-    Kind::NoOp,
-    Kind::HighWater,
-    Kind::Summary,
-    Kind::CheckpointChunk,
-    Kind::CheckpointEnd,
-    Kind::Opening,
-    Kind::LastOfALife,
-    Kind::Last,
-];
-
-#[test]
-fn a_flip_in_every_structure() {
+/// Hits each of these structures once in a stopped node and once in a running one.
+fn flip_each(kinds: &[Kind]) -> Aimed {
     let rounds = std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(1);
     let mut aimed = Aimed::new();
     aimed.history();
     for round in 0..rounds {
-        for (n, kind) in KINDS.into_iter().enumerate() {
-            aimed.stopped(kind, (round + n) % 2 == 0);
-            aimed.running(kind);
+        for (n, kind) in kinds.iter().enumerate() {
+            aimed.stopped(*kind, (round + n) % 2 == 0);
+            aimed.running(*kind);
             aimed.print();
         }
     }
+    aimed
+}
+
+#[test]
+fn a_flip_in_the_identity_and_in_headers() {
+    use Kind::*;
+    flip_each(&[IdentityFirst, IdentitySecond, SegmentHeader, SegmentHeaderCopy, BatchHeader, RecordHeader])
+        .end();
+}
+
+#[test]
+fn a_flip_in_records_and_footers() {
+    use Kind::*;
+    flip_each(&[Payload, FooterOwn, FooterEcho, Promise, NoOp, HighWater]).end();
+}
+
+#[test]
+fn a_flip_in_checkpoints_and_at_the_ends_of_lives() {
+    use Kind::*;
+    let mut aimed = flip_each(&[Summary, CheckpointChunk, CheckpointEnd, Opening, LastOfALife, Last]);
     let outcome = aimed.batch_and_all_that_tells_of_it();
     assert_eq!(outcome, Outcome::Refused, "it was durable, and nobody knows what it held");
     aimed.both_checkpoints();
-    aimed.cluster.stop();
-    for node in aimed.cluster.nodes() {
-        let verdict = tidelog(&["wal", "verify", aimed.cluster.place(node).data_name()]);
-        assert_eq!(verdict.code, 0, "node {node}: {verdict:?}");
-    }
+    aimed.end();
 }
