@@ -287,6 +287,25 @@ impl Node {
         }
     }
 
+    /// A write to these bytes begins. The pages leave the log of durable ranges: a reader of that log would find
+    /// the new bytes there, whole or torn, and take them for durable.
+    pub(crate) fn note_overwritten(&mut self, inode: Inode, offset: u64, bytes: u64) {
+        let Some(log) = &mut self.durable_log else { return };
+        let page = tidelog_types::limits::PAGE_BYTES as u64;
+        let (from, to) = (offset / page, (offset + bytes).div_ceil(page));
+        for (of, run) in std::mem::take(log) {
+            let end = run.first + run.count;
+            let left = match of == inode {
+                true => [run.first..end.min(from), run.first.max(to)..end],
+                false => [run.first..end, 0..0],
+            };
+            let left = left.into_iter().filter(|pages| !pages.is_empty());
+            log.extend(
+                left.map(|pages| (of, PageRun { first: pages.start, count: pages.end - pages.start })),
+            );
+        }
+    }
+
     /// Ends a life: everything that it waits for is cancelled.
     pub(crate) fn bury(&mut self, life: &Life) {
         let grave = self.graves.entry(life.number).or_default();

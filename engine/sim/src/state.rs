@@ -531,7 +531,11 @@ impl State {
 
     fn start_disk(&mut self, at: u64, id: u64, token: Token, subject: String, work: DiskWork) {
         let took = self.disk_time(id, &work);
-        let Some(life) = self.nodes.get_mut(&id).and_then(|node| node.life.as_mut()) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        if let DiskWork::Write { inode, offset, .. } = work {
+            node.note_overwritten(inode, offset, work.bytes());
+        }
+        let Some(life) = &mut node.life else { return };
         let number = work.changes_disk().then(|| {
             life.disk_ops += 1;
             life.disk_ops - 1

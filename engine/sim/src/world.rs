@@ -544,6 +544,7 @@ impl World {
     }
 
     /// The ranges that became durable since the last call, in order. Of a file that has no name, nothing.
+    /// Pages that a later write has begun to change are left out: they are reported when that write is durable.
     pub fn take_durable(&self, id: u64) -> Vec<DurableRange> {
         self.with_state(|s| {
             let node = s.node_mut(id);

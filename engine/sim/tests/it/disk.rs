@@ -365,6 +365,29 @@ fn what_becomes_durable_is_told_once() {
     assert_eq!(world.durable_range(1, "/data/f", PAGE, PAGE_BYTES).unwrap(), [2; PAGE_BYTES]);
 }
 
+/// An opening filled a segment with zeros, synced it, and lost power while it wrote a batch there. The checkers
+/// looked at the synced range only then, and took the torn batch for a durable one.
+#[test]
+fn a_torn_write_is_not_reported_with_the_range_that_was_durable_before_it() {
+    let world = World::new(1);
+    let mut io = world.node(1);
+    let (file, other) = (prepared(&mut io, "/data/f", 1), prepared(&mut io, "/data/g", 1));
+    world.watch_durable(1);
+    for file in [file, other] {
+        let data = pages(&io, 0, 6);
+        run(&mut io, Op::Write { file, offset: 0, data }).unwrap();
+        run(&mut io, Op::Sync { file }).unwrap();
+    }
+    let data = page(&io, 2);
+    run(&mut io, Op::WriteDurable { file, offset: 0, data }).unwrap();
+    let data = pages(&io, 3, 2);
+    io.submit(Token::engine(1), Op::WriteDurable { file, offset: 2 * PAGE, data });
+    world.crash(1);
+    let told = world.take_durable(1);
+    let told: Vec<_> = told.iter().map(|r| (r.path.as_str(), r.offset / PAGE, r.len / PAGE_BYTES)).collect();
+    assert_eq!(told, [("/data/f", 1, 1), ("/data/f", 4, 2), ("/data/g", 0, 6), ("/data/f", 0, 1)]);
+}
+
 #[test]
 fn rates_fire_and_are_counted() {
     let world = World::new(5);
