@@ -100,6 +100,11 @@ impl Process {
         loads.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1))
     }
 
+    /// Whether `message` quotes an error that the device gave to one of its shards.
+    pub(crate) fn explains(&self, message: &str) -> bool {
+        self.io.explains(message) || self.others.iter().any(|seat| seat.io.explains(message))
+    }
+
     /// What all shards say of their replicas.
     pub(crate) fn status(&self) -> Vec<PartitionStatus> {
         let mut all = self.node.status().partitions;

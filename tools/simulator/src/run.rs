@@ -82,7 +82,7 @@ struct Run {
     crashes: u64,
     /// Nodes that had a turn since this was emptied.
     turned: BTreeSet<u64>,
-    /// Faults are over: nothing explains a failure any more.
+    /// Faults are over: no operation fails any more.
     calm: bool,
     /// Nodes that stop stay down.
     closing: bool,
@@ -467,6 +467,11 @@ impl Run {
             let counts = self.world.fault_counts();
             DISK_TROUBLE.iter().filter_map(|name| counts.get(name)).sum()
         };
+        // No operation fails in the calm. But a node may learn of an earlier failure only then, and it ends only
+        // when its other operations have ended.
+        let process = self.cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
+        let failed_earlier =
+            matches!((&end, process), (End::Failed(why), Some(process)) if process.explains(why));
         self.cluster.bury(id);
         if end == End::Crashed {
             // The world tells it once more; that changes nothing.
@@ -475,7 +480,7 @@ impl Run {
             return Ok(());
         }
         if let End::Failed(why) = end {
-            ensure(17, trouble > 0 && !self.calm, || {
+            ensure(17, trouble > 0 && (!self.calm || failed_earlier), || {
                 format!("node {id} gave up, though nothing explains it: {why}")
             })?;
         }

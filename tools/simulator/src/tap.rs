@@ -15,7 +15,9 @@ use tidelog::internal::transport::{
     Beat, ClientRef, Event, PeerBody, PeerMessage, PeerShard, Queue, Transport,
 };
 use tidelog_consensus::{Asserting, Free, Message};
-use tidelog_io::{BufferPool, Completion, ConnId, FileId, Io, Op, Token, TokenClass, Wait, Waker};
+use tidelog_io::{
+    BufferPool, Completion, ConnId, FileId, Io, IoErrorKind, Op, Token, TokenClass, Wait, Waker,
+};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
 /// Operations in flight, and what became of batches.
@@ -28,6 +30,8 @@ pub(crate) struct TapIo {
     logs: BTreeSet<FileId>,
     /// A batch's write or sync failed since the last look.
     failed: Option<String>,
+    /// The errors of the device for operations other than reads.
+    device_errors: BTreeSet<String>,
     /// Bases of segments whose names were given up since the last look.
     released: Vec<u64>,
     out: Vec<Completion>,
@@ -37,6 +41,7 @@ pub(crate) struct TapIo {
 struct InFlight {
     bytes: u64,
     batch: bool,
+    reads: bool,
 }
 
 impl TapIo {
@@ -47,6 +52,7 @@ impl TapIo {
             bytes_in_flight: 0,
             logs: BTreeSet::new(),
             failed: None,
+            device_errors: BTreeSet::new(),
             released: Vec::new(),
             out: Vec::new(),
         }
@@ -77,6 +83,11 @@ impl TapIo {
         self.failed.take()
     }
 
+    /// Whether `message` quotes an error with which the device refused to change the disk.
+    pub(crate) fn explains(&self, message: &str) -> bool {
+        self.device_errors.iter().any(|error| message.contains(error))
+    }
+
     /// Segments that were given up since the last look, by their bases.
     pub(crate) fn take_released(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.released)
@@ -101,7 +112,8 @@ impl TapIo {
             _ => (0, false),
         };
         self.bytes_in_flight += bytes;
-        if let Some(old) = self.in_flight.insert(token, InFlight { bytes, batch }) {
+        let reads = matches!(op, Op::Read { .. });
+        if let Some(old) = self.in_flight.insert(token, InFlight { bytes, batch, reads }) {
             self.bytes_in_flight -= old.bytes;
         }
     }
@@ -118,10 +130,12 @@ impl Io for TapIo {
         for completion in &self.out {
             if let Some(op) = self.in_flight.remove(&completion.token) {
                 self.bytes_in_flight -= op.bytes;
-                if op.batch
-                    && let Err(error) = &completion.result
-                {
+                let Err(error) = &completion.result else { continue };
+                if op.batch {
                     self.failed.get_or_insert_with(|| error.to_string());
+                }
+                if !op.reads && matches!(error.kind, IoErrorKind::Device | IoErrorKind::ShortWrite) {
+                    self.device_errors.insert(error.to_string());
                 }
             }
         }

@@ -1,0 +1,41 @@
+//! Scripted runs about disks that fail or hang at a certain moment.
+
+use super::*;
+
+/// The third failure of a log came before the calm, and the node ended only in the calm. The checker took that for
+/// an end without a reason.
+#[test]
+fn a_node_may_end_in_the_calm_for_a_failure_that_came_before_it() {
+    let mut stage = Stage::new(3);
+    let (node, _) = followers(stage.leader());
+    let writes = |stage: &Stage| {
+        let process = stage.run.cluster.nodes[&node].process.as_ref().unwrap();
+        process.shard().wal().is_some_and(|wal| wal.stats().in_flight > 0)
+    };
+    for failures in 1..=3 {
+        stage.run_for(1_000);
+        assert!(stage.until(10_000, writes), "it writes a batch");
+        stage.run.world.fail_next(node, DiskFault::WriteError);
+        if failures == 3 {
+            stage.run.world.pause(node, Duration::from_secs(60));
+        }
+    }
+    stage.run_for(100);
+    assert_eq!(stage.run.world.fault_counts()["write error"], 3);
+    assert_eq!(stage.run.cluster.nodes[&node].boots, 1);
+    stage.run.settle_down().unwrap();
+    let again = |run: &mut Run| run.cluster.nodes[&node].boots == 2;
+    assert!(stage.run.until(stage.run.world.now() + SECOND, again).unwrap(), "it ends and is started again");
+    stage.end();
+}
+
+#[test]
+fn an_earlier_failure_does_not_explain_another_end_in_the_calm() {
+    let mut stage = Stage::new(3);
+    stage.run.world.fail_next(1, DiskFault::WriteError);
+    assert!(stage.until(30_000, |stage| stage.run.world.fault_counts()["write error"] == 1));
+    stage.run_for(1_000);
+    stage.run.settle_down().unwrap();
+    let verdict = stage.run.ended(1, End::Failed("sync /data/node: input/output error".into()));
+    assert_eq!(verdict.unwrap_err().invariant, 17);
+}
