@@ -56,7 +56,7 @@ pub(crate) struct Process {
     /// Shard 0 has stopped.
     stopped: bool,
     /// The program that it is part of, if that does anything with it.
-    embedder: Option<Embedder>,
+    pub(crate) embedder: Option<Embedder>,
     /// Turns in a row behind each of which the shard wanted the next one at once.
     pub(crate) hurried: u32,
 }
@@ -318,7 +318,7 @@ impl Cluster {
                         id,
                         boots,
                         partitions,
-                        machines,
+                        machines.then(|| journal.clone()),
                         handing.handles_with(
                             handings.into_iter().zip(others.iter().map(|seat| &seat.sibling)).collect(),
                             &engine,

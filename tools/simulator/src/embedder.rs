@@ -12,6 +12,7 @@ mod tails;
 
 use crate::checkers::{Appending, Checkers, Reading, Verdict, broken, ensure};
 use crate::cluster::Replicas;
+use crate::machine::Journal;
 use crate::payload::Ident;
 use machines::Machines;
 use permits::Permits;
@@ -95,12 +96,12 @@ impl std::ops::AddAssign for Embedded {
 }
 
 impl Embedder {
-    /// `machines`: whether the partitions have state machines.
+    /// `machines`: the journal of the partitions' state machines, if they have any.
     pub(crate) fn new(
         node: u64,
         boot: u64,
         partitions: u64,
-        machines: bool,
+        machines: Option<Journal>,
         handles: Handles,
         random: Random,
     ) -> Embedder {
@@ -129,6 +130,18 @@ impl Embedder {
     /// What came of it so far.
     pub(crate) fn done(&self) -> Embedded {
         Embedded { tailed: self.tails.records, ..self.done }
+    }
+
+    /// The handle of a partition, for a script that acts in the program's place.
+    #[cfg(test)]
+    pub(crate) fn partition(&self, id: PartitionId) -> Partition {
+        self.handles.partition_by_id(id).expect("the cluster has this partition")
+    }
+
+    /// Takes a partition's state machine off now, as it does by itself now and then.
+    #[cfg(test)]
+    pub(crate) fn detach(&mut self, id: PartitionId) {
+        self.machines.detach(&self.handles, id);
     }
 
     /// Whether it waits for nothing.

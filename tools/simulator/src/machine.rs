@@ -1,7 +1,8 @@
 //! The state machine of every simulated replica. It records the applied entries for the checkers, and keeps a
 //! hash over all of them. Its snapshots hold this hash. Its results follow from it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{Index, PartitionId};
@@ -35,19 +36,37 @@ pub(crate) fn result_of(hash: u32, out: &mut Vec<u8>) {
     out.extend(hash.to_le_bytes().into_iter().cycle().take(len));
 }
 
-/// What a process applied since it was last asked.
+/// The record of a process's state machines.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Journal(Arc<Mutex<Vec<Step>>>);
+pub(crate) struct Journal(Arc<Mutex<Noted>>);
+
+#[derive(Debug, Default)]
+struct Noted {
+    /// Applied since the last look.
+    steps: Vec<Step>,
+    /// State machines that the node has asked for, by partition.
+    made: BTreeMap<PartitionId, u64>,
+}
 
 impl Journal {
     /// Everything new.
     pub(crate) fn take(&self) -> Vec<Step> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.lock().steps)
+    }
+
+    /// How many state machines were made for a partition: one for each replica that began in this process.
+    pub(crate) fn made(&self, partition: PartitionId) -> u64 {
+        self.lock().made.get(&partition).copied().unwrap_or(0)
     }
 
     /// A state machine that reports here.
     pub(crate) fn machine(&self, partition: PartitionId) -> Box<dyn StateMachine> {
+        *self.lock().made.entry(partition).or_default() += 1;
         Box::new(Reporter { partition: partition.0, last: Index::ZERO, hash: 0, journal: self.clone() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Noted> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -70,7 +89,7 @@ impl StateMachine for Reporter {
         };
         self.hash = hashed(self.hash, step.payload_crc);
         result_of(self.hash, result);
-        self.journal.0.lock().unwrap_or_else(PoisonError::into_inner).push(step);
+        self.journal.lock().steps.push(step);
         Ok(())
     }
 
@@ -93,7 +112,7 @@ impl StateMachine for Reporter {
         }
         let (partition, index) = (self.partition, covered.0);
         let step = Step { partition, index, generation: 0, payload_crc: self.hash, restored: true };
-        self.journal.0.lock().unwrap_or_else(PoisonError::into_inner).push(step);
+        self.journal.lock().steps.push(step);
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! State machines that the embedding program takes off their partitions for a moment, and attaches again.
 
 use crate::checkers::{Verdict, ensure};
+use crate::machine::Journal;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
@@ -9,19 +10,20 @@ use std::time::Duration;
 use tidelog::internal::engine::Handles;
 use tidelog::{Detached, MachineRefusal, Moving};
 use tidelog_sim::Random;
-use tidelog_types::{Index, Monotonic, PartitionId};
+use tidelog_types::{Monotonic, PartitionId};
 
 /// Mean time between two of them, on one node.
 const INTERVAL_NS: u64 = 500_000_000;
 /// Longest time for which one is away.
 const AWAY_NS: u64 = 500_000_000;
 
-/// Where a partition's state machine is.
+/// Where a partition's state machine is. The numbers say how many the node had made for the partition before
+/// this one left ([`Journal::made`]).
 enum Place {
-    Leaving(Moving<Detached>),
-    /// Until then. With what the replica had applied.
-    Away(Detached, Monotonic, Index),
-    Coming(Moving<()>, Index),
+    Leaving(Moving<Detached>, u64),
+    /// Until then.
+    Away(Detached, Monotonic, u64),
+    Coming(Moving<()>, u64),
     /// It is there, and behind.
     Late,
 }
@@ -29,15 +31,16 @@ enum Place {
 /// See the module. Its random numbers are its own, so that the embedder's other choices do not depend on it.
 pub(super) struct Machines {
     random: Random,
+    journal: Journal,
     next_at: Option<Monotonic>,
     places: BTreeMap<u64, Place>,
 }
 
 impl Machines {
-    /// `exist`: whether the partitions have state machines.
-    pub(super) fn new(exist: bool, mut random: Random) -> Machines {
-        let random = Random::new(random.bits());
-        Machines { random, next_at: exist.then_some(Monotonic(0)), places: BTreeMap::new() }
+    /// `journal`: that of the partitions' state machines, if they have any.
+    pub(super) fn new(journal: Option<Journal>, mut random: Random) -> Machines {
+        let (random, next_at) = (Random::new(random.bits()), journal.is_some().then_some(Monotonic(0)));
+        Machines { random, journal: journal.unwrap_or_default(), next_at, places: BTreeMap::new() }
     }
 
     /// Whether all of them are in their places.
@@ -63,38 +66,31 @@ impl Machines {
         let mut cx = Context::from_waker(Waker::noop());
         for (id, place) in std::mem::take(&mut self.places) {
             let Some(partition) = handles.partition_by_id(PartitionId(id)) else { continue };
-            // The partition has another replica here if this one begins anew. That is remembered: it may catch up.
-            let begins_anew = |applied| if partition.marks().applied < applied { ANEW } else { applied };
+            let made = self.journal.made(PartitionId(id));
             let place = match place {
-                Place::Leaving(mut moving) => match Pin::new(&mut moving).poll(&mut cx) {
-                    Poll::Ready(Ok(machine)) => Some(Place::Away(
-                        machine,
-                        now.after(Duration::from_nanos(self.random.below(AWAY_NS))),
-                        partition.marks().applied,
-                    )),
+                Place::Leaving(mut moving, before) => match Pin::new(&mut moving).poll(&mut cx) {
+                    Poll::Ready(Ok(machine)) => {
+                        let until = now.after(Duration::from_nanos(self.random.below(AWAY_NS)));
+                        Some(Place::Away(machine, until, before))
+                    }
                     Poll::Ready(Err(error)) => refused(id, error.reason()).map(|()| None)?,
-                    Poll::Pending => Some(Place::Leaving(moving)),
+                    Poll::Pending => Some(Place::Leaving(moving, made)),
                 },
-                Place::Away(machine, until, applied) if takes && now < until => {
-                    Some(Place::Away(machine, until, begins_anew(applied)))
-                }
-                Place::Away(machine, _, applied) => {
-                    Some(Place::Coming(partition.attach(machine), begins_anew(applied)))
-                }
-                Place::Coming(mut moving, applied) => match Pin::new(&mut moving).poll(&mut cx) {
+                away @ Place::Away(_, until, _) if takes && now < until => Some(away),
+                Place::Away(machine, _, before) => Some(Place::Coming(partition.attach(machine), before)),
+                Place::Coming(mut moving, before) => match Pin::new(&mut moving).poll(&mut cx) {
                     Poll::Ready(Ok(())) => {
                         *back += 1;
                         Some(Place::Late)
                     }
                     // The partition has another replica here, which began with a state machine of its own.
                     Poll::Ready(Err(error))
-                        if matches!(error.reason(), MachineRefusal::Occupied(_))
-                            && partition.marks().applied < applied =>
+                        if matches!(error.reason(), MachineRefusal::Occupied(_)) && made > before =>
                     {
                         None
                     }
                     Poll::Ready(Err(error)) => refused(id, error.reason()).map(|()| None)?,
-                    Poll::Pending => Some(Place::Coming(moving, begins_anew(applied))),
+                    Poll::Pending => Some(Place::Coming(moving, before)),
                 },
                 Place::Late => {
                     let marks = partition.marks();
@@ -107,19 +103,19 @@ impl Machines {
             let first = self.next_at == Some(Monotonic(0));
             self.next_at = Some(now.after(Duration::from_nanos(self.random.below(2 * INTERVAL_NS))));
             let id = self.random.below(partitions);
-            if !first
-                && !self.places.contains_key(&id)
-                && let Some(partition) = handles.partition_by_id(PartitionId(id))
-            {
-                self.places.insert(id, Place::Leaving(partition.detach()));
+            if !first && !self.places.contains_key(&id) {
+                self.detach(handles, PartitionId(id));
             }
         }
         Ok(())
     }
-}
 
-/// In the place of an applied index: the replica from whose state machine it came is gone.
-const ANEW: Index = Index(u64::MAX);
+    pub(super) fn detach(&mut self, handles: &Handles, id: PartitionId) {
+        if let Some(partition) = handles.partition_by_id(id) {
+            self.places.insert(id.0, Place::Leaving(partition.detach(), self.journal.made(id)));
+        }
+    }
+}
 
 /// Only a node that ends, or has no replica of the partition, may refuse: the entries that a detached state
 /// machine needs are held for it.

@@ -9,6 +9,7 @@ use tidelog_consensus::{Free, Message, Repair};
 use tidelog_types::{Generation, Index, PartitionId};
 
 mod beats;
+mod detached;
 mod disks;
 mod leases;
 mod results;
