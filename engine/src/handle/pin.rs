@@ -30,7 +30,8 @@ pub enum PinFor {
     Reader,
     /// A backup.
     Backup,
-    /// A state machine that was detached and may be attached again.
+    /// A state machine that was detached and may be attached again. If the log begins anew behind another
+    /// replica's snapshot, such a pin moves to the entry behind the snapshot.
     StateMachine,
 }
 
@@ -83,6 +84,19 @@ struct Held {
     seen: Option<(u64, Monotonic)>,
 }
 
+impl Inner {
+    /// None if there are too many.
+    fn hold(&mut self, first: Index, purpose: PinFor) -> Option<Pin> {
+        self.held.retain(|held| held.at.load(Ordering::Acquire) < EXPIRED);
+        if self.held.len() >= PINS_MAX {
+            return None;
+        }
+        let at = Arc::new(AtomicU64::new(first.0));
+        self.held.push(Held { at: Arc::clone(&at), purpose, seen: None });
+        Some(Pin { at })
+    }
+}
+
 impl Pins {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
@@ -94,13 +108,13 @@ impl Pins {
         if first < inner.floor {
             return Err(RequestError::Truncated { first: inner.floor });
         }
-        inner.held.retain(|held| held.at.load(Ordering::Acquire) < EXPIRED);
-        if inner.held.len() >= PINS_MAX {
-            return Err(RequestError::busy(Duration::from_secs(1)));
-        }
-        let at = Arc::new(AtomicU64::new(first.0));
-        inner.held.push(Held { at: Arc::clone(&at), purpose, seen: None });
-        Ok(Pin { at })
+        inner.hold(first, purpose).ok_or_else(|| RequestError::busy(Duration::from_secs(1)))
+    }
+
+    /// Takes one for a state machine that is detached. The shard knows that its log has `first`. It may have given
+    /// that entry up all the same: in an earlier replica, or by a step that was lost when the log failed.
+    pub(crate) fn take_for_machine(&self, first: Index) -> Option<Pin> {
+        self.lock().hold(first, PinFor::StateMachine)
     }
 
     /// The lowest one, and what it is for.
@@ -110,10 +124,22 @@ impl Pins {
         each.filter(|(at, _)| *at < EXPIRED).map(|(at, purpose)| (Index(at), purpose)).min()
     }
 
-    /// Whether there is one for this purpose.
-    pub(crate) fn hold_for(&self, purpose: PinFor) -> bool {
+    /// Moves those of state machines up to `low_water`, the first entry of the log. Whether there are any.
+    pub(crate) fn carry_machines(&self, low_water: Index) -> bool {
         let inner = self.lock();
-        inner.held.iter().any(|held| held.purpose == purpose && held.at.load(Ordering::Acquire) < EXPIRED)
+        let machines = inner.held.iter().filter(|held| held.purpose == PinFor::StateMachine);
+        // An ended pin is above every index, and stays ended.
+        machines.filter(|held| held.at.fetch_max(low_water.0, Ordering::AcqRel) < EXPIRED).count() > 0
+    }
+
+    /// Gives up everything below `first`, pinned or not, and returns how many pins end by that. If a `snapshot`
+    /// replaces these entries, the pins of state machines stay: see [`Self::carry_machines`].
+    pub(crate) fn begin_at(&self, first: Index, snapshot: bool) -> usize {
+        let mut inner = self.lock();
+        inner.floor = inner.floor.max(first);
+        let end = |at: u64| (at < first.0).then_some(EXPIRED);
+        let others = inner.held.iter().filter(|held| !snapshot || held.purpose != PinFor::StateMachine);
+        others.filter(|held| held.at.fetch_update(Ordering::AcqRel, Ordering::Acquire, end).is_ok()).count()
     }
 
     /// Ends those that stand still for longer than `age`, or hold what `too_much` says.
@@ -195,6 +221,19 @@ mod tests {
         assert_eq!(moving.first(), Some(Index(3)));
         assert_eq!(pins.expire(at(12), 10 * SECOND, |first| first < Index(4)), 1);
         assert_eq!((moving.first(), pins.first()), (None, None));
+    }
+
+    #[test]
+    fn only_that_of_a_state_machine_outlasts_a_snapshot_and_none_a_base() {
+        let pins = Pins::default();
+        let held = [(3, PinFor::StateMachine), (4, PinFor::Reader), (10, PinFor::Backup)]
+            .map(|(first, purpose)| pins.take(Index(first), purpose).unwrap());
+        let firsts = || held.each_ref().map(|pin| pin.first().map(|first| first.0));
+        assert_eq!((pins.begin_at(Index(10), true), firsts()), (1, [Some(3), None, Some(10)]));
+        assert!(pins.take(Index(9), PinFor::Reader).is_err());
+        assert_eq!((pins.carry_machines(Index(10)), firsts()), (true, [Some(10), None, Some(10)]));
+        assert_eq!((pins.begin_at(Index(20), false), firsts()), (2, [None; 3]));
+        assert_eq!((pins.carry_machines(Index(20)), firsts()), (false, [None; 3]));
     }
 
     #[test]

@@ -6,8 +6,6 @@
 
 use super::{Context, LocalReplica, Machine};
 use crate::handle::machine::{Detached, MachineError, MachineRefusal};
-use crate::handle::pin::{Pin, PinFor};
-use crate::request::RequestError;
 use crate::snapshot::Restore;
 use tidelog_consensus::Replica;
 use tidelog_types::{Index, PartitionId, Position};
@@ -107,7 +105,8 @@ impl LocalReplica {
         tracing::info!(partition = %self.id, %applied, "the state machine is detached");
         self.applied = self.applied.max(shown);
         // Until now the log has kept what a restart of it would need.
-        let pin = self.pin_for_machine(durable.max(self.replica.snapshot().index).next());
+        let needed = durable.max(self.replica.snapshot().index).next();
+        let pin = self.marks.pins.take_for_machine(needed.max(self.replica.marks().low_water));
         let machine = machine.into_inner().expect("one that is being restored is not detached");
         self.apply(cx);
         Ok(Detached { machine, applied, of: Some((cx.cluster, self.id)), pin })
@@ -122,18 +121,11 @@ impl LocalReplica {
     }
 
     /// Tells the replica whether a state machine needs every entry of the log. One that was detached may come
-    /// back, as long as its pin holds the log for it.
+    /// back, as long as its pin holds the log for it. The log begins above such a pin only when a peer's snapshot
+    /// has replaced its beginning. The state machine needs the entries behind that snapshot then.
     pub(super) fn note_machine(&mut self) {
-        let comes_back = || self.marks.pins.hold_for(PinFor::StateMachine);
-        self.replica.note_state_machine(self.machine.is_some() || comes_back());
-    }
-
-    /// Holds the log from `first` on, or from the first entry that has not been given up.
-    fn pin_for_machine(&self, first: Index) -> Option<Pin> {
-        let pins = &self.marks.pins;
-        match pins.take(first, PinFor::StateMachine) {
-            Err(RequestError::Truncated { first }) => pins.take(first, PinFor::StateMachine).ok(),
-            taken => taken.ok(),
-        }
+        let comes_back = || self.marks.pins.carry_machines(self.replica.marks().low_water);
+        let applies = self.machine.is_some() || comes_back();
+        self.replica.note_state_machine(applies);
     }
 }

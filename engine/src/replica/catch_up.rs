@@ -112,14 +112,12 @@ impl LocalReplica {
         self.settle(cx, super::log_writes::Source::None);
     }
 
-    /// The log is about to begin later, whatever was pinned.
-    pub(super) fn release_pins_below(&self, cx: &Context<'_>, first: Index) {
-        let pins = &self.marks.pins;
-        let expired = pins.expire(cx.clock.now, self.keep.pin_age, |at| at < first);
+    /// The log is about to begin later, whatever was pinned. `snapshot`: it begins behind one.
+    pub(super) fn release_pins_below(&self, first: Index, snapshot: bool) {
+        let expired = self.marks.pins.begin_at(first, snapshot);
         if expired > 0 {
             tracing::warn!(partition = %self.id, expired, "pins were released: this replica was so far behind that its log begins later now");
         }
-        pins.give_up(first);
     }
 
     fn record_of(&self, cx: &Context<'_>, base: &Base) -> Bytes {

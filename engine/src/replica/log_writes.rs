@@ -80,7 +80,7 @@ impl LocalReplica {
                         "this replica lacks entries that its leader has removed: its log begins anew behind them"
                     );
                 }
-                self.release_pins_below(cx, start.index.next());
+                self.release_pins_below(start.index.next(), *snapshot);
                 Write::Base { start: *start, keeps: *keeps, snapshot: *snapshot, base: base.clone() }
             }
             (LogOpKind::Make(meta), _) => Write::Entry {

@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::embedder::Embedder;
+use std::task::{Context, Poll, Waker};
+use tidelog::{Detached, MachineError, Moving};
 
 /// A cluster with state machines and embedding programs. These act only when a script gives them a turn.
 fn embedded(change: impl FnOnce(&mut Profile)) -> Stage {
@@ -14,6 +16,101 @@ fn embedded(change: impl FnOnce(&mut Profile)) -> Stage {
 fn program(stage: &mut Stage, node: u64) -> &mut Embedder {
     let process = stage.run.cluster.nodes.get_mut(&node).and_then(|node| node.process.as_mut());
     process.and_then(|process| process.embedder.as_mut()).expect("it is up")
+}
+
+fn answer<T>(stage: &mut Stage, node: u64, moving: Moving<T>) -> Result<T, MachineError> {
+    stage.run.world.wake(node);
+    stage.run_for(500);
+    match std::pin::pin!(moving).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(answer) => answer,
+        Poll::Pending => panic!("node {node} does not answer"),
+    }
+}
+
+fn detach(stage: &mut Stage, node: u64) -> Detached {
+    let moving = program(stage, node).partition(PARTITION).detach();
+    answer(stage, node, moving).unwrap()
+}
+
+/// Retention passes the node's snapshot. The state machine can come back all the same, and catches up.
+fn attach_late(mut stage: Stage, node: u64, machine: Detached) {
+    let passed = |stage: &Stage| {
+        let replica = stage.replica(node);
+        replica.snapshot().index > machine.applied() && replica.log_start() > replica.snapshot().index.plus(2)
+    };
+    assert!(stage.until(60_000, passed), "{:?}", stage.run.cluster.describe());
+    stage.run_for(2_000);
+    assert_eq!(machine.holds_from(), Some(stage.replica(node).snapshot().index.next()));
+    let handle = program(&mut stage, node).partition(PARTITION);
+    let committed = handle.marks().high_water;
+    answer(&mut stage, node, handle.attach(machine)).unwrap();
+    assert!(stage.until(10_000, |_| handle.marks().applied > committed));
+}
+
+/// A follower is cut off for so long that only a snapshot helps it, also after it has got the entries that were on
+/// their way. Returns its links.
+fn leave_behind(stage: &mut Stage, node: u64) -> [(u64, u64); 2] {
+    let (one, other) = followers(node);
+    let links = [(node, one), (node, other)];
+    stage.cut(&links);
+    stage.run_for(2_000);
+    let sent = stage.replica(one).marks().last;
+    let gone = |stage: &Stage| [one, other].iter().all(|id| stage.replica(*id).marks().low_water > sent);
+    assert!(stage.until(60_000, gone), "{:?}", stage.run.cluster.describe());
+    stage.heal(&links);
+    links
+}
+
+/// The node has fetched a snapshot, and the batch that would install it fails. The node opens its old log again,
+/// cut off from the others. Returns the links that are cut.
+fn lose_the_installation(stage: &mut Stage, behind: u64) -> [(u64, u64); 2] {
+    let links = leave_behind(stage, behind);
+    let kept = links.map(|(_, other)| stage.replica(other).marks().low_water).into_iter().min();
+    let installs = |stage: &Stage| Some(stage.replica(behind).last().index.next()) >= kept;
+    assert!(stage.until(30_000, installs), "it gets a snapshot");
+    assert!(stage.replica(behind).is_marking());
+    let old = stage.replica(behind).snapshot();
+    stage.run.world.fail_next(behind, DiskFault::ShortWrite);
+    stage.cut(&links);
+    stage.run_for(1_000);
+    assert_eq!(stage.run.world.fault_counts()["short write"], 1);
+    assert_eq!(stage.replica(behind).snapshot(), old);
+    links
+}
+
+/// The installation ended all pins. Retention then removed entries behind the snapshot, and no state machine
+/// could be attached any more.
+#[test]
+fn a_detached_state_machine_holds_the_entries_behind_an_installed_snapshot() {
+    let mut stage = embedded(Profile::leave_behind);
+    let (node, _) = followers(stage.leader());
+    let machine = detach(&mut stage, node);
+    leave_behind(&mut stage, node);
+    attach_late(stage, node, machine);
+}
+
+#[test]
+fn a_detached_state_machine_holds_the_old_log_until_an_installation_is_durable() {
+    let mut stage = embedded(Profile::leave_behind);
+    let (node, _) = followers(stage.leader());
+    let machine = detach(&mut stage, node);
+    let before = machine.holds_from();
+    let links = lose_the_installation(&mut stage, node);
+    assert!(before.is_some() && machine.holds_from() == before, "{before:?}, {:?}", machine.holds_from());
+    stage.heal(&links);
+    attach_late(stage, node, machine);
+}
+
+/// The pins had given up the old log, so a later one held only the entries behind the lost snapshot.
+#[test]
+fn a_state_machine_that_is_detached_after_a_lost_installation_holds_the_old_log() {
+    let mut stage = embedded(Profile::leave_behind);
+    let (node, _) = followers(stage.leader());
+    let links = lose_the_installation(&mut stage, node);
+    let machine = detach(&mut stage, node);
+    assert_eq!(machine.holds_from(), Some(stage.replica(node).snapshot().index.next()));
+    stage.heal(&links);
+    attach_late(stage, node, machine);
 }
 
 /// The checker knew a new replica only by an applied index below that of the old one. It missed a replica that
