@@ -66,11 +66,3 @@ fn a_campaign_that_never_sees_a_fault_fails() {
     assert_eq!(summary.faults_never_fired, [never]);
     assert!(!summary.passed());
 }
-
-/// A leader that read for a peer while the log could not take the read asked again in each turn, and its thread
-/// never slept. On this seed an entry was being moved while the disk was slow.
-#[test]
-fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
-    let report = run_seed(&SimOptions { seed: 96107, seconds: 12, ..options(0) });
-    assert!(report.failure.is_none(), "{:?}", report.failure);
-}

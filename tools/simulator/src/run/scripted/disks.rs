@@ -1,6 +1,7 @@
 //! Scripted runs about disks that fail or hang at a certain moment.
 
 use super::*;
+use tidelog_types::NodeId;
 
 /// The third failure of a log came before the calm, and the node ended only in the calm. The checker took that for
 /// an end without a reason.
@@ -38,4 +39,33 @@ fn an_earlier_failure_does_not_explain_another_end_in_the_calm() {
     stage.run.settle_down().unwrap();
     let verdict = stage.run.ended(1, End::Failed("sync /data/node: input/output error".into()));
     assert_eq!(verdict.unwrap_err().invariant, 17);
+}
+
+/// The log has let go of entries as soon as a low-water mark is on its way, and the replica only when the mark is
+/// durable. A leader that read such entries for a peer asked again in each turn, and its thread never slept. The
+/// checkers count such turns (invariant 26).
+#[test]
+fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
+    let mut stage = Stage::with(7, |profile| {
+        profile.leave_behind();
+        // Leadership and connections outlast the script.
+        profile.election_timeout = Duration::from_secs(3);
+    });
+    stage.run.settle_down().unwrap();
+    stage.run.progress().unwrap();
+    let leader = stage.leader();
+    let (behind, _) = followers(leader);
+    stage.run.world.pause(behind, Duration::from_secs(3));
+    let next = |stage: &Stage| stage.replica(leader).next_for(NodeId(behind)).unwrap();
+    let passes =
+        |stage: &Stage| stage.replica(leader).is_raising() && stage.replica(leader).log_start() > next(stage);
+    assert!(stage.until(3_000, passes), "{:?}", stage.run.cluster.describe());
+    stage.run.world.hang_disk(leader, Duration::from_secs(60));
+    stage.run_for(4_000);
+    // The follower has all that it was sent, and waits for an entry that only the replica still counts.
+    assert!(stage.replica(leader).is_leader() && passes(&stage));
+    assert_eq!(stage.replica(behind).marks().last.next(), next(&stage));
+    assert!(stage.replica(leader).marks().low_water <= next(&stage));
+    stage.run.world.thaw_disk(leader);
+    stage.run.catch_up().unwrap();
 }
