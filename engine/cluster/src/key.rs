@@ -1,20 +1,14 @@
 //! The partition of a key.
 //!
-//! The hash is XXH64 with seed 0. It is implemented here, so that no update of a dependency can move a key:
-//! clients, nodes and tools of all versions must agree. The published vectors of the algorithm test it. It
-//! does not defend against keys that are chosen to collide, because partitions divide load and do not isolate
-//! users.
+//! The hash is XXH64 with seed 0. Clients, nodes and tools of all versions must agree on it, so the tests pin it
+//! with the published vectors of the algorithm. It does not defend against keys that are chosen to collide,
+//! because partitions divide load and do not isolate users.
 
 use tidelog_types::PartitionId;
+use twox_hash::XxHash64;
 
 /// Version of the map from keys to partitions. Nodes with another version refuse each other.
 pub const KEY_HASH_VERSION: u32 = 1;
-
-const PRIME_1: u64 = 0x9E37_79B1_85EB_CA87;
-const PRIME_2: u64 = 0xC2B2_AE3D_27D4_EB4F;
-const PRIME_3: u64 = 0x1656_67B1_9E37_79F9;
-const PRIME_4: u64 = 0x85EB_CA77_C2B2_AE63;
-const PRIME_5: u64 = 0x27D4_EB2F_1656_67C5;
 
 /// The pinned hash of a key: XXH64, seed 0.
 ///
@@ -22,50 +16,7 @@ const PRIME_5: u64 = 0x27D4_EB2F_1656_67C5;
 /// assert_eq!(tidelog_cluster::key_hash(b""), 0xEF46_DB37_51D8_E999);
 /// ```
 pub fn key_hash(key: &[u8]) -> u64 {
-    let (stripes, tail) = key.as_chunks::<32>();
-    let mut hash = if stripes.is_empty() {
-        PRIME_5
-    } else {
-        let mut lanes = [PRIME_1.wrapping_add(PRIME_2), PRIME_2, 0, 0u64.wrapping_sub(PRIME_1)];
-        for stripe in stripes {
-            for (lane, word) in lanes.iter_mut().zip(stripe.as_chunks::<8>().0) {
-                *lane = round(*lane, u64::from_le_bytes(*word));
-            }
-        }
-        let [a, b, c, d] = lanes;
-        let sum = a
-            .rotate_left(1)
-            .wrapping_add(b.rotate_left(7))
-            .wrapping_add(c.rotate_left(12))
-            .wrapping_add(d.rotate_left(18));
-        lanes
-            .iter()
-            .fold(sum, |hash, lane| (hash ^ round(0, *lane)).wrapping_mul(PRIME_1).wrapping_add(PRIME_4))
-    };
-    hash = hash.wrapping_add(key.len() as u64);
-
-    let (words, tail) = tail.as_chunks::<8>();
-    for word in words {
-        hash ^= round(0, u64::from_le_bytes(*word));
-        hash = hash.rotate_left(27).wrapping_mul(PRIME_1).wrapping_add(PRIME_4);
-    }
-    let (halves, tail) = tail.as_chunks::<4>();
-    for half in halves {
-        hash ^= u64::from(u32::from_le_bytes(*half)).wrapping_mul(PRIME_1);
-        hash = hash.rotate_left(23).wrapping_mul(PRIME_2).wrapping_add(PRIME_3);
-    }
-    for byte in tail {
-        hash ^= u64::from(*byte).wrapping_mul(PRIME_5);
-        hash = hash.rotate_left(11).wrapping_mul(PRIME_1);
-    }
-
-    hash = (hash ^ (hash >> 33)).wrapping_mul(PRIME_2);
-    hash = (hash ^ (hash >> 29)).wrapping_mul(PRIME_3);
-    hash ^ (hash >> 32)
-}
-
-fn round(lane: u64, word: u64) -> u64 {
-    lane.wrapping_add(word.wrapping_mul(PRIME_2)).rotate_left(31).wrapping_mul(PRIME_1)
+    XxHash64::oneshot(0, key)
 }
 
 /// The partition that a key belongs to: the hash's share of the whole range,
