@@ -6,11 +6,10 @@
 //! from record to record. A device that deduplicates would notice this. One that compresses single blocks or
 //! records does not.
 
-use crate::random::Random;
+use crate::random::{Random, mix};
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
-use tidelog_types::mix;
 
 /// Shortest payload: the stamp.
 pub const STAMP_BYTES: usize = 16;

@@ -1,18 +1,27 @@
 //! Repeatable random numbers for arrival times and payloads: SplitMix64 (Steele, Lea, Flood 2014).
 
-use tidelog_types::split_mix;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+/// SplitMix64 adds this to its state before each number.
+const INCREMENT: u64 = 0x9E37_79B9_7F4A_7C15;
+
+/// The finaliser of SplitMix64: a bijection that spreads every bit over all others.
+pub(crate) fn mix(value: u64) -> u64 {
+    Random::new(value.wrapping_sub(INCREMENT)).next()
+}
 
 /// A seeded stream of numbers.
 #[derive(Clone, Debug)]
-pub(crate) struct Random(u64);
+pub(crate) struct Random(SplitMix64);
 
 impl Random {
-    pub(crate) const fn new(seed: u64) -> Random {
-        Random(seed)
+    pub(crate) fn new(seed: u64) -> Random {
+        Random(SplitMix64::seed_from_u64(seed))
     }
 
-    pub(crate) const fn next(&mut self) -> u64 {
-        split_mix(&mut self.0)
+    pub(crate) fn next(&mut self) -> u64 {
+        self.0.next_u64()
     }
 
     /// Uniform in (0, 1]: its logarithm is finite.
@@ -30,6 +39,12 @@ mod tests {
         let mut random = Random::new(1_234_567);
         let first: Vec<u64> = (0..3).map(|_| random.next()).collect();
         assert_eq!(first, [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]);
+    }
+
+    /// Payloads on a disk are checked against it.
+    #[test]
+    fn the_finaliser_is_pinned() {
+        assert_eq!([0, 1, u64::MAX].map(mix), [0, 0x5692_161D_100B_05E5, 0xB4D0_55FC_F2CB_BD7B]);
     }
 
     #[test]

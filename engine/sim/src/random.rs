@@ -1,7 +1,8 @@
 //! The random numbers of the world: xoshiro256++, seeded by SplitMix64. All numbers of a run are drawn here,
 //! in one order, so a seed determines a run.
 
-use tidelog_types::split_mix;
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 /// A probability in millionths.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -24,30 +25,17 @@ impl Rate {
 
 /// A seeded stream of random numbers.
 #[derive(Clone, Debug)]
-pub struct Random {
-    state: [u64; 4],
-}
+pub struct Random(Xoshiro256PlusPlus);
 
 impl Random {
     /// The stream of `seed`.
     pub fn new(seed: u64) -> Random {
-        let mut x = seed;
-        let mut next = || split_mix(&mut x);
-        Random { state: [next(), next(), next(), next()] }
+        Random(Xoshiro256PlusPlus::seed_from_u64(seed))
     }
 
     /// 64 random bits.
     pub fn bits(&mut self) -> u64 {
-        let [a, b, c, d] = &mut self.state;
-        let result = a.wrapping_add(*d).rotate_left(23).wrapping_add(*a);
-        let t = *b << 17;
-        *c ^= *a;
-        *d ^= *b;
-        *b ^= *c;
-        *a ^= *d;
-        *c ^= t;
-        *d = d.rotate_left(45);
-        result
+        self.0.next_u64()
     }
 
     /// A number below `bound`; 0 if that is 0.
@@ -89,6 +77,16 @@ mod tests {
         };
         assert_eq!(draw(7), draw(7));
         assert_ne!(draw(7), draw(8));
+    }
+
+    /// An update of the library must not change the run that a seed stands for.
+    #[test]
+    fn the_stream_is_pinned() {
+        let mut r = Random::new(7);
+        assert_eq!(
+            [r.bits(), r.bits(), r.bits()],
+            [0x0E2C_1A00_2AAE_913D, 0x2C0F_C8DD_FA4E_9E14, 0xB7B3_11B3_B0D4_5872]
+        );
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The trace: a hash over every operation, completion, time, random number and payload checksum.
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::VecDeque;
 
 /// A rolling hash of a run, and the last lines of it in words if asked for.
@@ -12,7 +14,7 @@ pub(crate) struct Trace {
 }
 
 fn mix(hash: u64, word: u64) -> u64 {
-    tidelog_types::split_mix(&mut (hash ^ word))
+    SplitMix64::seed_from_u64(hash ^ word).next_u64()
 }
 
 impl Trace {

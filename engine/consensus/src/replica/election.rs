@@ -15,6 +15,7 @@ use crate::effects::{Effects, Outgoing};
 use crate::membership::Member;
 use crate::message::{Asserting, Free};
 use core::time::Duration;
+use rand_xoshiro::rand_core::RngCore;
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, Position, Ticket, WallMs};
 
 /// Campaigns with a short wait between them, after a leader's process has ended.
@@ -55,7 +56,7 @@ impl Replica {
         }
         (self.heard, self.vouched) = (None, None);
         self.hasty = HASTY_CAMPAIGNS;
-        let jitter = tidelog_types::split_mix(&mut self.random) % within.as_nanos().clamp(1, 1 << 40) as u64;
+        let jitter = self.random.next_u64() % within.as_nanos().clamp(1, 1 << 40) as u64;
         self.election_deadline = self.election_deadline.min(clock.now.after(Duration::from_nanos(jitter)));
     }
 
@@ -74,7 +75,7 @@ impl Replica {
     pub(super) fn campaign(&mut self, clock: Clock, effects: &mut Effects) {
         if clock.now < self.pledged {
             let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX);
-            let jitter = tidelog_types::split_mix(&mut self.random) % (timeout / PLEDGE_JITTER).max(1);
+            let jitter = self.random.next_u64() % (timeout / PLEDGE_JITTER).max(1);
             self.election_deadline = self.pledged.after(Duration::from_nanos(jitter));
             return;
         }

@@ -68,6 +68,8 @@ use follower_reads::FollowerReads;
 use incidents::Incidents;
 use leader::Leader;
 use nack::Deciding;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use retention::Ordered;
 use std::sync::Arc;
 use tickets::Tickets;
@@ -192,7 +194,7 @@ pub struct Replica {
     election_deadline: Monotonic,
     /// This wait's length, drawn from [1, 2) election time-outs.
     election_wait: Duration,
-    random: u64,
+    random: SplitMix64,
     /// Campaigns that still have a short wait between them, because the leader's process has ended.
     hasty: u32,
     /// The disk under its log, as its shard saw it last.
@@ -285,9 +287,9 @@ impl Replica {
             pledged: Monotonic(0),
             election_deadline: clock.now,
             election_wait: Duration::ZERO,
-            random: seed,
+            random: SplitMix64::seed_from_u64(seed),
             follower_reads: Rare::default(),
-            life: tidelog_types::split_mix(&mut seed.rotate_left(17)),
+            life: SplitMix64::seed_from_u64(seed.rotate_left(17)).next_u64(),
             disk: Disk::default(),
             excused: None,
             state: State::Follower,
@@ -547,7 +549,7 @@ impl Replica {
     fn await_leader(&mut self, clock: Clock) {
         let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX / 2);
         let timeout = if self.hasty > 0 { timeout / HASTE } else { timeout };
-        let jitter = tidelog_types::split_mix(&mut self.random) % timeout.max(1);
+        let jitter = self.random.next_u64() % timeout.max(1);
         self.election_wait = Duration::from_nanos(timeout.saturating_add(jitter));
         self.election_deadline = clock.now.after(self.election_wait);
     }

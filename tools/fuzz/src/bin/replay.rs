@@ -4,19 +4,16 @@
 //! grown. The changes come from a generator with a fixed seed, so that a failure happens again; the input
 //! that was tried last lies in `replay-input.bin`.
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::path::Path;
 use tidelog_fuzz::TARGETS;
 
-struct Numbers(u64);
+struct Numbers(SplitMix64);
 
 impl Numbers {
     fn next(&mut self) -> u64 {
-        // splitmix64
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
     fn below(&mut self, n: usize) -> usize {
@@ -53,7 +50,7 @@ fn main() {
         assert!(!files.is_empty(), "the corpus of {name} is empty");
         let inputs: Vec<Vec<u8>> = files.iter().map(|file| std::fs::read(file).expect("a file")).collect();
         inputs.iter().for_each(|input| target(input));
-        let mut numbers = Numbers(1);
+        let mut numbers = Numbers(SplitMix64::seed_from_u64(1));
         for round in 0..rounds {
             let mut input = inputs[round % inputs.len()].clone();
             change(&mut input, &mut numbers);

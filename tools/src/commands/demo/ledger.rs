@@ -3,6 +3,8 @@
 //! The verdict does not rely on anything that a node says about itself. It uses what the clients sent, the
 //! answers with their times, and the records that each replica returns.
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,12 +20,9 @@ pub(crate) fn payload(number: u64, bytes: usize) -> Vec<u8> {
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&number.to_le_bytes());
     out.extend_from_slice(&(bytes as u64).to_le_bytes());
-    let mut x = number.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
+    let mut random = SplitMix64::seed_from_u64(number);
     while out.len() < bytes {
-        x ^= x << 13;
-        x ^= x >> 7;
-        x ^= x << 17;
-        out.extend_from_slice(&x.to_le_bytes());
+        out.extend_from_slice(&random.next_u64().to_le_bytes());
     }
     out.truncate(bytes);
     out

@@ -7,20 +7,18 @@ use crate::world::disk::{Stored, name};
 use crate::world::{Body, ELECTION, Node, Outcome, Packet, World};
 use copies::{has_copy, hide_copies, is_known_elsewhere, keeps_copies, may_lose};
 use core::time::Duration;
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{Admitted, Configuration, Refused, Retention, quorum};
 use tidelog_consensus::{Asserting, Disk, Health, Message};
 use tidelog_types::{Expect, Fence, Index, NodeId, Position, Sequence, SessionId, SessionKey, SessionRef};
 
-struct Random(u64);
+struct Random(SplitMix64);
 
 impl Random {
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        x ^ (x >> 31)
+        self.0.next_u64()
     }
     fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound.max(1)
@@ -295,7 +293,7 @@ fn states(world: &World) -> String {
 pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
     let Plan { voters, spares, events, damage, short, anywhere } = plan;
     let nodes = voters + spares;
-    let mut random = Random(seed.wrapping_mul(voters));
+    let mut random = Random(SplitMix64::seed_from_u64(seed.wrapping_mul(voters)));
     // In every second world, sessions expire within the run.
     let expires = seed.is_multiple_of(2);
     let expiry = Duration::from_millis(if expires { 20 + random.below(200) } else { 3_600_000 });
