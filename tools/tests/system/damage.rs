@@ -5,6 +5,8 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, judge_all, read_local};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
@@ -244,11 +246,8 @@ fn two_hundred_flipped_bytes() {
         last = cluster.append_all(&format!("{line}\n"), &[])[0];
     }
     cluster.wait_high_water(2, 0, last);
-    let mut random = 7u64;
-    let mut below = |bound: u64| {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (random >> 33) % bound.max(1)
-    };
+    let mut random = SplitMix64::seed_from_u64(7);
+    let mut below = |bound: u64| random.next_u64() % bound.max(1);
     let mut flips = 0;
     let mut touched: BTreeMap<(PathBuf, u64), u64> = BTreeMap::new();
     let mut round = 0;

@@ -13,6 +13,8 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Told, judge_all};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -33,12 +35,11 @@ enum Outcome {
     Refused,
 }
 
-struct Random(u64);
+struct Random(SplitMix64);
 
 impl Random {
     fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % bound.max(1)
+        self.0.next_u64() % bound.max(1)
     }
 }
 
@@ -52,7 +53,12 @@ struct Aimed {
 impl Aimed {
     fn new() -> Aimed {
         let cluster = Cluster::start(&Shape { extra: EXTRA, ..Shape::default() });
-        Aimed { cluster, told: Vec::new(), random: Random(11), table: BTreeMap::new() }
+        Aimed {
+            cluster,
+            told: Vec::new(),
+            random: Random(SplitMix64::seed_from_u64(11)),
+            table: BTreeMap::new(),
+        }
     }
 
     /// Appends so many records of a size; all are acknowledged.
