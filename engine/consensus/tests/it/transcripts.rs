@@ -369,6 +369,7 @@ impl Script {
 
     fn expect_node(&self, id: u64, words: &[&str]) -> Verdict {
         let node = self.world.node(id);
+        let is_fresh = || node.replica().fresh_since(self.world.clock(id)).is_some();
         let listed = |log: &[Stored]| log.iter().map(Stored::show).collect::<Vec<_>>().join(" ");
         match words {
             ["log", entries @ ..] => same("log", &entries.join(" "), &listed(node.disk.log())),
@@ -419,6 +420,8 @@ impl Script {
             ["not", "leased"] => {
                 same("leased", "false", &node.replica().leased(self.world.now).is_some().to_string())
             }
+            ["fresh"] => same("fresh", "true", &is_fresh().to_string()),
+            ["not", "fresh"] => same("fresh", "false", &is_fresh().to_string()),
             ["vouched"] => same("vouched for", "true", &node.replica().is_vouched().to_string()),
             ["not", "vouched"] => same("vouched for", "false", &node.replica().is_vouched().to_string()),
             ["barred"] => same("barred", "true", &node.replica().is_barred().to_string()),
@@ -515,6 +518,7 @@ transcripts! {
     follower_reads
     follower_reads_and_a_deposed_leader
     follower_reads_of_an_earlier_life
+    freshness
     hand_over
     hand_over_is_late
     helical_damage

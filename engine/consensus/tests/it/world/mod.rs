@@ -233,7 +233,7 @@ impl World {
         self.node(id).replica()
     }
 
-    fn clock(&self, id: u64) -> Clock {
+    pub fn clock(&self, id: u64) -> Clock {
         let truth = 1_700_000_000_000 + self.now.0 / 1_000_000;
         Clock { now: self.now, wall: WallMs(truth.saturating_add_signed(self.node(id).skew_ms)) }
     }
