@@ -127,6 +127,12 @@ impl Embedder {
         }
     }
 
+    /// The handles of its node, for requests of a script.
+    #[cfg(test)]
+    pub(crate) fn handles(&self) -> &Handles {
+        &self.handles
+    }
+
     /// What came of it so far.
     pub(crate) fn done(&self) -> Embedded {
         Embedded { tailed: self.tails.records, ..self.done }

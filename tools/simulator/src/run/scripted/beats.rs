@@ -1,6 +1,7 @@
 //! Scripted runs about replicas that rely on beats.
 
 use super::*;
+use std::task::{Context, Poll, Waker};
 
 /// The end of a leadership was told to the members of the leader's newest configuration only.
 #[test]
@@ -27,4 +28,35 @@ fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended(
     stage.cut(&[(leader, stays)]);
     assert!(stage.until(3000, |stage| !stage.replica(leader).is_leader()));
     assert!(stage.until(100, |stage| !stage.replica(goes).is_vouched()));
+}
+
+/// A majority has answered the leader's newest beat. Then the leader is cut off, and a read comes. The others may
+/// elect another leader at any time after their answers, so these answers prove nothing about the read.
+#[test]
+fn a_beat_that_left_before_a_read_does_not_confirm_it() {
+    // The two moments are half an interval apart, so no beat is under way in at least one of them.
+    for wait_ms in [0, 25] {
+        let mut stage = Stage::with(1, |profile| {
+            profile.embedded = true;
+            (profile.election_timeout, profile.heartbeat) =
+                (Duration::from_millis(300), Duration::from_millis(50));
+        });
+        stage.run.workload.rest(true);
+        stage.run_for(1000);
+        let leader = stage.leader();
+        let (one, other) = followers(leader);
+        let embedder = stage.run.cluster.nodes[&leader].process.as_ref().unwrap().embedder.as_ref().unwrap();
+        let partition = embedder.handles().partition_by_id(PARTITION).unwrap();
+        let is_served = |stage: &mut Stage| {
+            let read = std::pin::pin!(partition.read(.., tidelog::Level::Linearizable));
+            stage.run.world.wake(leader);
+            stage.run_for(1000);
+            matches!(read.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(_)))
+        };
+        assert!(is_served(&mut stage), "a leader that reaches the others serves a read");
+        stage.run_for(wait_ms);
+        assert_eq!(stage.leader(), leader);
+        stage.cut(&[(leader, one), (leader, other)]);
+        assert!(!is_served(&mut stage), "a leader that is cut off has served a linearizable read");
+    }
 }
