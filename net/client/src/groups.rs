@@ -1,7 +1,7 @@
 //! [`Membership`]: a program's part in a group, with the tasks that it holds.
 
 use crate::consistent_core::{ConsistentCore, Steps, ask, await_answer, mismatched};
-use crate::leases::{Lease, milliseconds, random_name};
+use crate::leases::{Lease, milliseconds};
 use crate::{ClientError, Held};
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
@@ -72,7 +72,7 @@ impl ConsistentCore {
     pub fn join(&self, group: impl Into<String>, tasks: u32, time: Duration) -> Steps<Membership> {
         let (core, group) = (self.clone(), group.into());
         Steps::new(async move {
-            let (holder, time_ms) = (random_name(), milliseconds(time));
+            let (holder, time_ms) = (core.client.shared.host.random_name(), milliseconds(time));
             let join = Command::Join { group: group.clone(), tasks, holder, time_ms };
             match core.hold(join, time).await? {
                 Ok(lease) => Ok(Membership {

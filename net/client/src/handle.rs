@@ -5,6 +5,7 @@
 //! many requests in flight.
 
 use crate::consistent_core::{ConsistentCore, Steps};
+use crate::driver::Host;
 use crate::leases::Keeper;
 use crate::request_queue::RequestQueue;
 use crate::reserve::Reserving;
@@ -17,15 +18,16 @@ use core::future::Future;
 use core::ops::RangeBounds;
 use core::pin::Pin;
 use core::task::{Context, Poll};
-use crossbeam_channel::{bounded, unbounded};
+use crossbeam_channel::{Sender, bounded, unbounded};
 use futures_channel::oneshot;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::thread::JoinHandle;
 use tidelog_cluster::{key_hash, share_of};
-use tidelog_io::{BackEnd, BackEndError, IoOptions, open_back_end, wait_on_this_thread};
+use tidelog_io::{BackEnd, BackEndError, IoOptions, Waker, open_back_end, wait_on_this_thread};
 use tidelog_protocol::tail::From;
 use tidelog_protocol::{Appended, Level, NodeStatus, Read, Reply, Token};
 use tidelog_types::{
@@ -50,7 +52,7 @@ use tidelog_types::{
 /// ```
 #[derive(Clone)]
 pub struct Client {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     in_flight_max: usize,
 }
 
@@ -96,11 +98,20 @@ impl Client {
             .map_err(|e| system("starting the client's thread", e.to_string()))?;
         let waker =
             ready.recv().unwrap_or_else(|e| Err(system("starting the client's thread", e.to_string())))?;
-        let (commands, thread) = (Some(commands), Some(thread));
-        let (cluster, partitions) = (OnceLock::new(), OnceLock::new());
+        Ok(Client::new(commands, waker, Some(thread), Host::System, in_flight_max))
+    }
+
+    pub(crate) fn new(
+        commands: Sender<Command>,
+        waker: Waker,
+        thread: Option<JoinHandle<()>>,
+        host: Host,
+        in_flight_max: usize,
+    ) -> Client {
+        let (commands, cluster, partitions) = (Some(commands), OnceLock::new(), OnceLock::new());
         let (queues, keeper) = (AtomicU64::new(0), Mutex::default());
-        let shared = Arc::new(Shared { commands, waker, queues, cluster, partitions, thread, keeper });
-        Ok(Client { shared, in_flight_max })
+        let shared = Arc::new(Shared { commands, waker, queues, cluster, partitions, thread, keeper, host });
+        Client { shared, in_flight_max }
     }
 
     /// What keeps the leases of this client.
@@ -370,24 +381,18 @@ impl Client {
     fn partitions(&self) -> Option<NonZeroU64> {
         let known = &self.shared.partitions;
         known.get().copied().or_else(|| {
-            let (reply, partitions) = bounded(1);
-            self.shared.send(Command::Partitions(reply));
-            partitions.recv().ok().flatten().map(|partitions| *known.get_or_init(|| partitions))
+            self.shared.ask(Command::Partitions).flatten().map(|partitions| *known.get_or_init(|| partitions))
         })
     }
 
     /// How the client has found its way to the leaders so far.
     pub fn routing(&self) -> crate::Routing {
-        let (reply, routing) = bounded(1);
-        self.shared.send(Command::Routing(reply));
-        routing.recv().unwrap_or_default()
+        self.shared.ask(Command::Routing).unwrap_or_default()
     }
 
     /// The nodes of the cluster and their addresses, as far as the client has learned them.
     pub fn nodes(&self) -> BTreeMap<NodeId, SocketAddr> {
-        let (reply, nodes) = bounded(1);
-        self.shared.send(Command::Nodes(reply));
-        nodes.recv().unwrap_or_default()
+        self.shared.ask(Command::Nodes).unwrap_or_default()
     }
 
     /// The committed records of a partition from some place on, and each new one when it is committed.
@@ -463,9 +468,10 @@ impl Client {
     pub fn token(&self, partition: PartitionId, at: Position) -> Option<Token> {
         let known = self.shared.cluster.get().copied();
         let cluster = known.or_else(|| {
-            let (reply, cluster) = bounded(1);
-            self.shared.send(Command::Cluster(reply));
-            cluster.recv().ok().flatten().map(|cluster| *self.shared.cluster.get_or_init(|| cluster))
+            self.shared
+                .ask(Command::Cluster)
+                .flatten()
+                .map(|cluster| *self.shared.cluster.get_or_init(|| cluster))
         });
         cluster.map(|cluster| Token::new(cluster, partition, at))
     }

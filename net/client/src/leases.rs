@@ -4,16 +4,17 @@
 //! request that are due soon.
 
 use crate::consistent_core::{ConsistentCore, Steps, ask_at, await_answer, mismatched};
+use crate::driver::Host;
 use crate::{ClientError, ClientRequest, Pending};
 use core::future::{Future, poll_fn};
 use core::pin::{Pin, pin};
 use core::sync::atomic::{AtomicBool, Ordering};
-use core::task::Poll;
+use core::task::{Context, Poll};
 use core::time::Duration;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
-use tidelog_io::{monotonic, wait_on_this_thread};
+use tidelog_io::wait_on_this_thread;
 use tidelog_metadata::{Answer, Command, LeaseView, Outcome, Query};
 use tidelog_protocol::{Level, Reply};
 use tidelog_types::{Fence, Monotonic, PartitionId};
@@ -63,23 +64,32 @@ pub(crate) struct Keeper {
     thread: OnceLock<Thread>,
     /// The thread is to look at the leases.
     changed: AtomicBool,
+    host: Host,
 }
 
 /// Holders were said to be there, and the answer is on its way.
-struct Said {
+pub(crate) struct Said {
     leases: Vec<u64>,
     sent: Monotonic,
     answer: Pending<Reply>,
 }
 
 impl Keeper {
+    pub(crate) fn new(host: Host) -> Keeper {
+        Keeper { host, ..Keeper::default() }
+    }
+
+    pub(crate) fn has_changed(&self) -> bool {
+        self.changed.load(Ordering::Acquire)
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Keeping>> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// For how long a lease is held at least; zero: it is over.
     fn left(&self, token: u64) -> Duration {
-        self.lock().get(&token).map_or(Duration::ZERO, |lease| lease.until.since(monotonic()))
+        self.lock().get(&token).map_or(Duration::ZERO, |lease| lease.until.since(self.host.now()))
     }
 
     fn wake(&self) {
@@ -104,26 +114,26 @@ impl Keeper {
                     Duration::from_secs(1)
                 }
             };
-            let mut came = Vec::new();
             wait_on_this_thread(Some(wait), |cx| {
-                for (at, said) in said.iter_mut().enumerate() {
-                    if let Poll::Ready(answer) = Pin::new(&mut said.answer).poll(cx) {
-                        came.push((at, answer));
-                    }
-                }
-                let wakes = !came.is_empty() || keeper.changed.swap(false, Ordering::Acquire);
-                if wakes { Poll::Ready(()) } else { Poll::Pending }
+                if keeper.take_news(&mut said, cx) { Poll::Ready(()) } else { Poll::Pending }
             });
-            for (at, answer) in came.into_iter().rev() {
-                keeper.hear(&said.swap_remove(at), answer.ok());
-            }
         }
     }
 
+    /// Takes the answers that have come. Returns whether there were any, or the leases have changed.
+    pub(crate) fn take_news(&self, said: &mut Vec<Said>, cx: &mut Context<'_>) -> bool {
+        let before = said.len();
+        said.retain_mut(|said| {
+            let answer = Pin::new(&mut said.answer).poll(cx);
+            answer.map(|answer| self.hear(said, answer.ok())).is_pending()
+        });
+        self.changed.swap(false, Ordering::Acquire) || said.len() < before
+    }
+
     /// Sends what is due. Returns when there is something to do again; none: there are no leases.
-    fn turn(&self, core: &ConsistentCore, said: &mut Vec<Said>) -> Option<Duration> {
+    pub(crate) fn turn(&self, core: &ConsistentCore, said: &mut Vec<Said>) -> Option<Duration> {
         let mut leases = self.lock();
-        let now = monotonic();
+        let now = self.host.now();
         // Whoever holds a lease hears that it is over before anybody else can get it.
         leases.retain(|_, lease| lease.until > now);
         for (id, lease) in leases.iter_mut().filter(|(_, lease)| lease.released && lease.next <= now) {
@@ -204,7 +214,7 @@ impl ConsistentCore {
     pub fn lease(&self, resource: impl Into<String>, time: Duration) -> Steps<Result<Lease, Held>> {
         let (core, resource) = (self.clone(), resource.into());
         Steps::new(async move {
-            let (holder, time_ms) = (random_name(), milliseconds(time));
+            let (holder, time_ms) = (core.client.shared.host.random_name(), milliseconds(time));
             core.hold(Command::Grant { resource, holder, time_ms }, time).await
         })
     }
@@ -250,7 +260,7 @@ impl ConsistentCore {
         command: Command,
         time: Duration,
     ) -> Result<Result<Lease, Held>, ClientError> {
-        let sent = monotonic();
+        let sent = self.client.shared.host.now();
         let fence = match self.granted(command).await? {
             Ok((resource, token)) => Fence { resource, token },
             Err(held) => return Ok(Err(held)),
@@ -339,7 +349,7 @@ impl ConsistentCore {
         if let Some(keeper) = known.upgrade() {
             return Ok(keeper);
         }
-        let keeper = Arc::new(Keeper::default());
+        let keeper = Arc::new(Keeper::new(self.client.shared.host.clone()));
         let (own, core) = (Arc::clone(&keeper), self.clone());
         *known = Arc::downgrade(&keeper);
         std::thread::Builder::new()
@@ -354,11 +364,6 @@ impl ConsistentCore {
 
 pub(crate) fn milliseconds(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
-}
-
-/// A name that no other program has.
-pub(crate) fn random_name() -> String {
-    format!("{:016x}{:016x}", tidelog_io::random(), tidelog_io::random())
 }
 
 impl Lease {

@@ -36,6 +36,7 @@
 
 mod consistent_core;
 mod core;
+mod driver;
 mod error;
 mod groups;
 mod handle;
@@ -50,6 +51,12 @@ mod route;
 mod tail;
 mod watch;
 mod worker;
+
+/// Parts of the client that the simulator needs. They are no promise, and may change or go with each version.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::driver::Driver;
+}
 
 pub use self::core::{ClientCore, Done, Routing};
 pub use consistent_core::{ConsistentCore, Steps};

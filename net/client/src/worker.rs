@@ -1,10 +1,11 @@
 //! The client's thread, and the way of requests to it.
 
+use crate::driver::Host;
 use crate::leases::Keeper;
 use crate::request_queue::Completed;
 use crate::reserve::{Ask, Waiting};
 use crate::{ClientCore, ClientError, ClientOptions, ClientRequest, Done};
-use crossbeam_channel::{Receiver, Sender, TryRecvError};
+use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use futures_channel::mpsc::UnboundedSender;
 use futures_channel::oneshot;
 use std::collections::BTreeMap;
@@ -14,9 +15,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 use tidelog_connection::{Key, Slab};
-use tidelog_io::{Io, TokenClass, Wait, Waker};
+use tidelog_io::{Completion, Io, TokenClass, Wait, Waker};
 use tidelog_protocol::Reply;
-use tidelog_types::NodeId;
+use tidelog_types::{Monotonic, NodeId};
 
 pub(crate) type Outcome = Result<Reply, ClientError>;
 
@@ -60,6 +61,7 @@ pub(crate) struct Shared {
     pub(crate) thread: Option<JoinHandle<()>>,
     /// Keeps the leases, if there are any.
     pub(crate) keeper: Mutex<Weak<Keeper>>,
+    pub(crate) host: Host,
 }
 
 impl Shared {
@@ -69,6 +71,14 @@ impl Shared {
             drop(commands.send(command));
         }
         self.wake();
+    }
+
+    /// Asks the client's thread and blocks until it answers. None if there is no such thread.
+    pub(crate) fn ask<T>(&self, command: fn(Sender<T>) -> Command) -> Option<T> {
+        self.thread.as_ref()?;
+        let (reply, answer) = bounded(1);
+        self.send(command(reply));
+        answer.recv().ok()
     }
 
     pub(crate) fn wake(&self) {
@@ -95,6 +105,7 @@ pub(crate) struct Worker {
     sinks: Slab<(Sink, bool)>,
     queues: BTreeMap<u64, UnboundedSender<Vec<Completed>>>,
     batches: BTreeMap<u64, Vec<Completed>>,
+    completions: Vec<Completion>,
     done: Vec<Done>,
     /// Callers who wait for room.
     waiting: Waiting,
@@ -111,6 +122,7 @@ impl Worker {
             sinks: Slab::new(),
             queues: BTreeMap::new(),
             batches: BTreeMap::new(),
+            completions: Vec::new(),
             done: Vec::new(),
             waiting: Waiting::default(),
             closed: false,
@@ -118,23 +130,53 @@ impl Worker {
     }
 
     pub(crate) fn run(mut self) {
-        let mut completions = Vec::new();
         loop {
-            self.take_commands();
-            self.core.flush(self.io.as_mut());
-            self.deliver();
+            self.send();
             if self.closed && self.sinks.iter().all(|(_, (_, awaits_news))| *awaits_news) {
                 return;
             }
-            let wait = self.core.deadline().map_or(Wait::Forever, Wait::Until);
-            self.io.poll(wait, &mut completions);
-            for completion in completions.drain(..) {
-                if completion.token.class == TokenClass::Net {
-                    self.core.complete(self.io.as_mut(), completion);
-                }
+            self.receive(self.deadline().map_or(Wait::Forever, Wait::Until));
+        }
+    }
+
+    /// Sends new requests to the nodes, and results to the callers.
+    pub(crate) fn send(&mut self) {
+        self.take_commands();
+        self.core.flush(self.io.as_mut());
+        self.deliver();
+    }
+
+    /// Takes answers from the nodes, and looks at deadlines.
+    pub(crate) fn receive(&mut self, wait: Wait) {
+        self.io.poll(wait, &mut self.completions);
+        for completion in self.completions.drain(..) {
+            if completion.token.class == TokenClass::Net {
+                self.core.complete(self.io.as_mut(), completion);
             }
-            self.core.tick(self.io.as_mut());
-            self.waiting.grant(&mut self.core);
+        }
+        self.core.tick(self.io.as_mut());
+        self.waiting.grant(&mut self.core);
+    }
+
+    pub(crate) fn now(&self) -> Monotonic {
+        self.io.clock().now
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        self.core.deadline()
+    }
+
+    pub(crate) fn has_commands(&self) -> bool {
+        !self.inbox.is_empty()
+    }
+
+    /// Gives the handles the facts about the cluster for which they would otherwise ask the thread.
+    pub(crate) fn publish(&self, shared: &Shared) {
+        if let Some(cluster) = self.core.cluster() {
+            shared.cluster.get_or_init(|| cluster);
+        }
+        if let Some(partitions) = self.core.partitions() {
+            shared.partitions.get_or_init(|| partitions);
         }
     }
 
