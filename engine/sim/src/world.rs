@@ -209,6 +209,11 @@ impl World {
         self.with_state(|s| s.pause(id, duration));
     }
 
+    /// Ends the node's pause.
+    pub fn resume(&self, id: u64) {
+        self.with_state(|s| s.node_mut(id).paused_until = 0);
+    }
+
     /// The node's clocks gain so many millionths from now on.
     pub fn set_drift(&self, id: u64, ppm: i64) {
         self.with_state(|s| {

@@ -230,6 +230,30 @@ impl Profile {
         }
     }
 
+    /// The cluster of a scenario: a plain one with the product's default time-outs and no clients. Nothing is drawn.
+    #[cfg(test)]
+    pub(crate) fn fixed() -> Profile {
+        Profile {
+            election_timeout: Duration::from_millis(500),
+            heartbeat: Duration::from_millis(50),
+            patience: Vec::new(),
+            cache_bytes: 2 << 20,
+            spares: 1,
+            in_flight_bytes: 256 << 10,
+            uncommitted_entries: 1024,
+            clients: 0,
+            scrub_rate: 16 << 20,
+            catch_up_rate: 0,
+            scrub_every: Duration::from_secs(3600),
+            session_expiry: Duration::from_secs(3600),
+            fences_kept: 1024,
+            rivals: false,
+            sessions_per_connection: 256,
+            log_bytes_target: u64::MAX,
+            ..Profile::plain(&mut Random::new(0))
+        }
+    }
+
     /// Nodes of so many shards, with a partition in each.
     #[cfg(test)]
     pub(crate) fn use_shards(&mut self, shards: u32) {

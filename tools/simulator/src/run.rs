@@ -11,6 +11,8 @@ mod members;
 mod newcomer;
 mod replaced;
 #[cfg(test)]
+mod scenario;
+#[cfg(test)]
 mod scripted;
 mod segments;
 #[cfg(test)]

@@ -1,0 +1,404 @@
+//! Scenarios: tests that tell one story about a cluster, in simulated time.
+//!
+//! A scenario has the nodes and the checkers of every other run, and no load and no fault but its own. Its clients are
+//! the production [`tidelog_net::Client`]. Time passes only inside the methods of [`Scenario`] that wait.
+//!
+//! A scenario arranges its situation, and must pass under every seed of the world. `TIDELOG_TEST_ROUNDS=50` tries 50.
+//! A broken invariant, or a wait that exceeds its bound, is a panic. `tools/simulator/README.md` has an example.
+
+mod client;
+
+mod keys;
+mod leases;
+mod reads;
+mod slow;
+mod transfer;
+
+use super::{Run, rounds};
+use crate::checkers::Verdict;
+use crate::faults::Schedule;
+use crate::profile::{CLIENTS_FROM, PORT, Profile};
+use client::{Client, Load, Program};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tidelog_net::client::{NodeStatus, Reply, RequestError, TransferReason};
+use tidelog_net::{ClientError, ClientOptions, ClientRequest};
+use tidelog_sim::{Random, Step, World};
+use tidelog_types::{NodeId, PartitionId};
+
+/// The first partition.
+const P0: PartitionId = PartitionId(0);
+/// The partition of the consistent core.
+const CORE: PartitionId = PartitionId::CORE;
+/// The bound of a wait that names none.
+const PATIENCE: Duration = secs(60);
+
+const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+const fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+/// Runs a story on three nodes with one partition and the consistent core. Both have a leader when it begins.
+fn scenario(story: impl Fn(&Scenario)) {
+    scenario_with(|_| {}, story);
+}
+
+/// The same on a cluster of another shape. `Profile::clients` adds the random load of the seeds.
+fn scenario_with(shape: impl Fn(&mut Profile), story: impl Fn(&Scenario)) {
+    for seed in 1..=rounds() {
+        let mut profile = Profile::fixed();
+        shape(&mut profile);
+        let scenario = Scenario::begin(seed, profile);
+        story(&scenario);
+        scenario.end();
+    }
+}
+
+/// A cluster and its clients. Both are named by their ids in the world: nodes from 1 on, clients by [`Client::id`].
+struct Scenario {
+    world: World,
+    run: Rc<RefCell<Run>>,
+    programs: RefCell<BTreeMap<u64, Program>>,
+    last_client: Cell<u64>,
+    paused: RefCell<BTreeSet<u64>>,
+    isolated: RefCell<BTreeSet<u64>>,
+}
+
+impl Scenario {
+    fn begin(seed: u64, profile: Profile) -> Scenario {
+        let world = World::new(seed);
+        let last_client = Cell::new(CLIENTS_FROM + profile.clients);
+        let mut run = Run::new(world.clone(), profile, Schedule::none(), Random::new(seed));
+        // No fault excuses a node that gives up, and no node starts again by itself.
+        (run.calm, run.closing) = (true, true);
+        run.workload.start();
+        let (run, programs, paused, isolated) =
+            (Rc::new(RefCell::new(run)), RefCell::default(), RefCell::default(), RefCell::default());
+        let scenario = Scenario { world, run, programs, last_client, paused, isolated };
+        scenario.start_all();
+        for partition in scenario.partitions() {
+            scenario.leader(partition);
+        }
+        scenario
+    }
+
+    /// The nodes that still run stop cleanly. Then the checkers judge the histories and the disks.
+    fn end(&self) {
+        self.programs.take();
+        self.world.calm();
+        self.checked(|run| {
+            run.checkers.judge_histories()?;
+            if !run.cluster.up().is_empty() {
+                run.stop_all()?;
+            }
+            // A kill can tear a write, and the node may have stopped before it fetched these entries again.
+            let mut torn = Vec::new();
+            for ((node, _), disk) in run.checkers.disks() {
+                for partition in 0..=run.profile.partitions {
+                    torn.extend(disk.log(partition).lost().map(|index| (node, partition, index)));
+                }
+            }
+            run.checkers.finish(&torn)
+        });
+    }
+
+    #[track_caller]
+    fn checked(&self, action: impl FnOnce(&mut Run) -> Verdict) {
+        client::checked(&self.run, action);
+    }
+
+    // Time.
+
+    /// The time since the world began.
+    fn now(&self) -> Duration {
+        Duration::from_nanos(self.world.now())
+    }
+
+    /// Lets time pass.
+    #[track_caller]
+    fn pass(&self, time: Duration) {
+        self.advance(time, || false);
+    }
+
+    /// Runs until the condition holds, which must be within the bound. The condition is tested after each event.
+    #[track_caller]
+    fn until(&self, bound: Duration, what: &str, condition: impl FnMut() -> bool) {
+        assert!(self.advance(bound, condition), "not within {bound:?}: {what}");
+    }
+
+    /// Lets time pass, while the condition must hold after each event.
+    #[track_caller]
+    fn throughout(&self, time: Duration, what: &str, mut condition: impl FnMut() -> bool) {
+        assert!(!self.advance(time, || !condition()), "not throughout {time:?}: {what}");
+    }
+
+    /// Runs until a future of a client is ready, and returns its result.
+    #[track_caller]
+    fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+        self.wait_within(PATIENCE, future)
+    }
+
+    /// The same with a bound that is part of the story.
+    #[track_caller]
+    fn wait_within<T>(&self, bound: Duration, future: impl Future<Output = T>) -> T {
+        let (mut future, mut result) = (pin!(future), Poll::Pending);
+        self.advance(bound, || {
+            result = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            result.is_ready()
+        });
+        let Poll::Ready(result) = result else { panic!("no result within {bound:?}") };
+        result
+    }
+
+    /// Runs until a load has had so many more operations that succeeded.
+    #[track_caller]
+    fn progress<T, E>(&self, load: &Load<Result<T, E>>, operations: usize) {
+        let goal = load.successes() + operations;
+        self.until(PATIENCE, "the load makes progress", || load.successes() >= goal);
+    }
+
+    /// Runs for `time`, or until `done`. Returns whether `done` was the reason.
+    #[track_caller]
+    fn advance(&self, time: Duration, mut done: impl FnMut() -> bool) -> bool {
+        let limit = u64::try_from((self.now() + time).as_nanos()).expect("less than 500 years");
+        while !done() {
+            self.programs.borrow().values().for_each(Program::wake_if_asked);
+            let step = self.world.step_until(limit);
+            self.run.borrow_mut().checkers.history.now = self.world.now();
+            let mut programs = self.programs.borrow_mut();
+            programs.values().for_each(Program::set_time);
+            match step {
+                Some(Step::Node(id)) if let Some(program) = programs.get_mut(&id) => program.turn(),
+                Some(step) => self.checked(|run| run.step(step)),
+                None => return false,
+            }
+        }
+        true
+    }
+
+    // Clients.
+
+    /// Starts a client that knows the addresses of all nodes.
+    fn client(&self) -> Client {
+        self.client_with(self.options(&self.nodes()))
+    }
+
+    /// Starts a client with these options.
+    fn client_with(&self, options: ClientOptions) -> Client {
+        let id = self.last_client.get() + 1;
+        self.last_client.set(id);
+        let (program, client) = Program::start(id, &self.run, options);
+        self.programs.borrow_mut().insert(id, program);
+        client
+    }
+
+    /// The default options of a client that knows these nodes, in this order.
+    fn options(&self, nodes: &[u64]) -> ClientOptions {
+        ClientOptions::new(nodes.iter().map(|node| self.address(*node)).collect())
+    }
+
+    // Faults and operations.
+
+    /// Starts the process of a node that is down.
+    #[track_caller]
+    fn start(&self, node: u64) {
+        assert!(!self.world.is_up(node), "node {node} runs already");
+        self.checked(|run| run.boot(node));
+    }
+
+    /// Starts every node that is down.
+    #[track_caller]
+    fn start_all(&self) {
+        for node in self.nodes().into_iter().filter(|node| !self.world.is_up(*node)) {
+            self.start(node);
+        }
+    }
+
+    /// Stops a node cleanly, as SIGTERM does, and waits for its end.
+    #[track_caller]
+    fn stop(&self, node: u64) {
+        self.run.borrow_mut().cluster.stop(node);
+        self.until(PATIENCE, "the node stops", || !self.world.is_up(node));
+    }
+
+    /// Ends the process of a node or a client, as SIGKILL does.
+    fn kill(&self, id: u64) {
+        self.paused.borrow_mut().remove(&id);
+        if self.programs.borrow_mut().remove(&id).is_none() {
+            self.checked(|run| {
+                run.end(id, false);
+                run.checkers.read_disk(id)
+            });
+        }
+    }
+
+    /// Kills all nodes at one moment.
+    fn kill_all(&self) {
+        self.nodes().into_iter().for_each(|node| self.kill(node));
+    }
+
+    /// The machine of a node loses power. Writes that were not synced may be lost.
+    fn crash(&self, node: u64) {
+        self.paused.borrow_mut().remove(&node);
+        self.checked(|run| {
+            run.end(node, true);
+            run.checkers.read_disk(node)
+        });
+    }
+
+    /// A node loses its process and its disk. At its next start it asks to join the cluster.
+    fn wipe(&self, node: u64) {
+        self.paused.borrow_mut().remove(&node);
+        self.checked(|run| run.take_disk(node));
+    }
+
+    /// A node or a client stands still, as after SIGSTOP. Its kernel still accepts connections and bytes.
+    fn pause(&self, id: u64) {
+        self.paused.borrow_mut().insert(id);
+        self.world.pause(id, Duration::MAX);
+    }
+
+    /// Ends a pause.
+    fn resume(&self, id: u64) {
+        self.paused.borrow_mut().remove(&id);
+        self.world.resume(id);
+    }
+
+    /// Cuts a node off from the other nodes. Clients still reach it.
+    fn isolate(&self, node: u64) {
+        self.isolated.borrow_mut().insert(node);
+        self.others(node).into_iter().for_each(|other| self.world.partition(node, other));
+    }
+
+    /// Every link carries again.
+    fn heal(&self) {
+        self.isolated.take();
+        self.world.heal_all();
+    }
+
+    /// Twice pauses the leader of a partition, and twice kills it. `progress` waits before and after each step.
+    #[track_caller]
+    fn pause_and_kill_leaders(&self, partition: PartitionId, progress: impl Fn()) {
+        progress();
+        for _ in 0..2 {
+            let leader = self.leader(partition);
+            self.pause(leader);
+            progress();
+            self.resume(leader);
+            progress();
+            let leader = self.leader(partition);
+            self.kill(leader);
+            progress();
+            self.start(leader);
+        }
+    }
+
+    /// Hands a leadership over to a node, and returns its generation. A leader that cannot do so yet is asked again.
+    #[track_caller]
+    fn make_leader(&self, node: u64, partition: PartitionId) -> u64 {
+        use TransferReason::{Behind, Changing, Overtaken, Unsteady};
+        let operator = self.client();
+        let request = ClientRequest::transfer_leadership(self.numbered(partition), Some(NodeId(node)));
+        let generation = self.wait(async {
+            loop {
+                match operator.request(request.clone()).await {
+                    Ok(Reply::Transferred { leader, generation }) if leader.0 == node => break generation.0,
+                    Err(ClientError::Refused(RequestError::NotTransferred {
+                        reason: Behind | Changing | Overtaken | Unsteady,
+                        ..
+                    })) => operator.sleep(ms(50)).await,
+                    other => panic!("partition {partition} is not handed over to node {node}: {other:?}"),
+                }
+            }
+        });
+        self.kill(operator.id());
+        generation
+    }
+
+    /// Waits until all replicas are the same, on disk and in their marks. Every node must run.
+    #[track_caller]
+    fn converge(&self) {
+        self.until(PATIENCE, "all replicas are the same", || {
+            let run = self.run.borrow();
+            run.checkers.converged(run.cluster.nodes.values()).is_ok()
+        });
+    }
+
+    // The state of the cluster.
+
+    fn nodes(&self) -> Vec<u64> {
+        self.run.borrow().profile.nodes.clone()
+    }
+
+    /// All nodes but one.
+    fn others(&self, node: u64) -> Vec<u64> {
+        self.nodes().into_iter().filter(|other| *other != node).collect()
+    }
+
+    fn address(&self, node: u64) -> SocketAddr {
+        self.world.address(node, PORT)
+    }
+
+    /// All partitions. The last one is [`CORE`], if the cluster has a consistent core.
+    fn partitions(&self) -> Vec<PartitionId> {
+        let profile = &self.run.borrow().profile;
+        (0..profile.partitions).map(PartitionId).chain((profile.replication > 1).then_some(CORE)).collect()
+    }
+
+    /// The number under which nodes know a partition: the core's is behind all others.
+    fn numbered(&self, partition: PartitionId) -> PartitionId {
+        if partition == CORE { PartitionId(self.run.borrow().profile.partitions) } else { partition }
+    }
+
+    /// The status of a node that runs.
+    #[track_caller]
+    fn status(&self, node: u64) -> NodeStatus {
+        self.run.borrow().cluster.status(node).expect("the node runs")
+    }
+
+    /// Waits until a partition has a leader: see [`Self::leading`].
+    #[track_caller]
+    fn leader(&self, partition: PartitionId) -> u64 {
+        self.until(PATIENCE, "the partition has a leader", || self.leading(partition).is_some());
+        self.leading(partition).expect("no time has passed")
+    }
+
+    /// The leader of a partition, if it has committed in its generation and the members follow it. Nodes that are
+    /// down, paused or isolated do not count.
+    fn leading(&self, partition: PartitionId) -> Option<u64> {
+        let (run, partition) = (self.run.borrow(), self.numbered(partition));
+        let (paused, isolated) = (self.paused.borrow(), self.isolated.borrow());
+        let present = run.cluster.nodes.keys().filter(|id| !paused.contains(id) && !isolated.contains(id));
+        let replicas = present.filter_map(|id| Some((NodeId(*id), run.cluster.replica(*id, partition)?)));
+        let (id, leader) = replicas.clone().find(|(_, replica)| replica.is_leader())?;
+        let committed = leader.generation_at(leader.marks().high_water) == Some(leader.generation());
+        let mut members = replicas.filter(|(node, _)| leader.configuration().member(*node).is_some());
+        let followed = members.all(|(_, r)| (r.leader(), r.generation()) == (Some(id), leader.generation()));
+        (committed && followed).then_some(id.0)
+    }
+
+    /// Waits until a partition has a leader, and returns its generation.
+    #[track_caller]
+    fn generation(&self, partition: PartitionId) -> u64 {
+        let (leader, partition) = (self.leader(partition), self.numbered(partition));
+        self.run.borrow().cluster.replica(leader, partition).expect("it leads").generation().0
+    }
+}
+
+impl Drop for Scenario {
+    /// A scenario that fails prints its seed and the state of every replica.
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let state = self.run.borrow().cluster.describe();
+            eprintln!("seed {} at {:?}:\n{}", self.world.seed(), self.now(), state.join("\n"));
+        }
+    }
+}

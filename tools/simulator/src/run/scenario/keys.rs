@@ -1,0 +1,126 @@
+//! The key space: values that several programs change without losing each other's changes.
+
+use super::*;
+use crate::key_history::{Asked, Told};
+use tidelog_net::client::{Conflict, Outcome};
+
+#[test]
+fn keys_outlive_the_leader_of_the_core_and_a_restart_of_all_nodes() {
+    scenario(|s| {
+        let core = s.client().core();
+        assert_eq!(s.wait(core.put("jobs/limit", "20")), Ok(1));
+        assert_eq!(s.wait(core.put_if("jobs/owner", "worker 7", 0)), Ok(Ok(2)));
+        assert_eq!(s.wait(core.put("other", "a")), Ok(3));
+        s.kill(s.leader(CORE));
+        s.leader(CORE);
+        assert_eq!(s.wait(core.delete("other")), Ok(4));
+        s.nodes().into_iter().for_each(|node| s.crash(node));
+        s.start_all();
+        let listed = s.wait(core.list("")).unwrap();
+        let listed: Vec<_> = listed.iter().map(|key| (&key.key[..], &key.value[..], key.version)).collect();
+        assert_eq!(listed, [(&b"jobs/limit"[..], &b"20"[..], 1), (b"jobs/owner", b"worker 7", 2)]);
+    });
+}
+
+fn number(value: &[u8]) -> u64 {
+    u64::from_le_bytes(value.try_into().expect("a number"))
+}
+
+/// Four programs count in one key, each on condition that nobody else did, while the core's leader is killed. No version
+/// is followed by two changes.
+#[test]
+fn no_change_of_a_key_is_lost_when_the_leader_of_the_core_dies() {
+    /// Returns the version that the change replaced, its own version, and its value.
+    async fn count(client: &Client) -> Result<(u64, u64, u64), ()> {
+        let before = client.core().get("counter").await.unwrap().unwrap();
+        let next = number(&before.value) + 1;
+        match client.core().put_if("counter", next.to_le_bytes(), before.version).await {
+            Ok(Ok(version)) => Ok((before.version, version, next)),
+            Ok(Err(_)) | Err(_) => Err(()),
+        }
+    }
+    scenario(|s| {
+        let core = s.client().core();
+        s.wait(core.put("counter", 0u64.to_le_bytes())).unwrap();
+        let writers = [3, 4, 5, 6].map(|pause| s.client().repeat(ms(pause), count));
+        writers.iter().for_each(|writer| s.progress(writer, 3));
+        s.kill(s.leader(CORE));
+        writers.iter().for_each(|writer| s.progress(writer, 3));
+
+        let results: Vec<_> = writers.into_iter().flat_map(|writer| s.wait(writer.finish())).collect();
+        assert!(results.iter().any(Result::is_err), "the programs got in each other's way");
+        let mut changes: Vec<_> = results.into_iter().flatten().collect();
+        changes.sort_unstable_by_key(|(_, version, _)| *version);
+        // A change of unknown outcome may lie between two that were acknowledged.
+        let follows = |a: &(u64, u64, u64), b: &(u64, u64, u64)| a.1 <= b.0 && b.0 < b.1 && a.2 < b.2;
+        assert!(changes.is_sorted_by(follows), "{changes:?}");
+        let last = number(&s.wait(core.get("counter")).unwrap().unwrap().value);
+        assert!(last >= changes.len() as u64, "{last} after {} changes", changes.len());
+    });
+}
+
+/// The leader of the core is alone, and takes a change. The client asks again and is refused. It used to say that
+/// nothing was changed.
+#[test]
+fn a_change_that_may_have_been_made_is_not_called_refused() {
+    scenario(|s| {
+        let leader = s.leader(CORE);
+        let core = s.client_with(s.options(&[leader])).core();
+        s.wait(core.put("a", "1")).unwrap();
+        s.others(leader).into_iter().for_each(|node| s.pause(node));
+        let error = s.wait(core.put("a", "2")).unwrap_err();
+        assert_eq!(error.outcome(), Outcome::Unknown, "{error}");
+        s.others(leader).into_iter().for_each(|node| s.resume(node));
+        s.leader(CORE);
+    });
+}
+
+/// Four programs get, set and delete keys while leaders of the core stand still and die. The checker of linearizability
+/// judges their answers at the end.
+#[test]
+fn the_key_space_is_linearizable_while_leaders_stop_and_die() {
+    scenario(|s| {
+        let programs = [1, 2, 3, 4].map(|program: u64| {
+            let (run, mut number) = (s.run.clone(), program << 32);
+            s.client_with(s.options(&s.nodes()).timeout(secs(2))).repeat(ms(5), async move |client| {
+                number += 1;
+                operate(client, number, &run).await
+            })
+        });
+        s.pause_and_kill_leaders(CORE, || programs.iter().for_each(|program| s.progress(program, 4)));
+    });
+}
+
+/// One operation on the key that is in use. `number` selects the operation, and is the value of a change.
+async fn operate(client: &Client, number: u64, run: &RefCell<Run>) -> Result<Told, ClientError> {
+    let (key, version) = run.borrow_mut().checkers.keys.key();
+    let (core, name) = (client.core(), format!("key {key}"));
+    let expected = if number.is_multiple_of(3) { 0 } else { version.unwrap_or(0) };
+    let asked = match number % 8 {
+        0..=3 => Asked::Get,
+        4 => Asked::Change { to: 0, expected: Some(expected) },
+        _ => Asked::Change { to: number, expected: Some(expected) },
+    };
+    let call = run.borrow_mut().checkers.keys.call(key, asked);
+    let conflict = |conflict: Conflict| Told::Conflict(conflict.version);
+    let result = match asked {
+        Asked::Get => core.get(name).await.map(|found| {
+            found.map_or(Told::Found(0, 0), |found| Told::Found(self::number(&found.value), found.version))
+        }),
+        Asked::Change { to: 0, .. } => core
+            .delete_if(name, expected)
+            .await
+            .map(|done| done.map_or_else(conflict, |_| Told::Changed(None))),
+        Asked::Change { to, .. } => {
+            let done = core.put_if(name, to.to_le_bytes(), expected).await;
+            done.map(|done| done.map_or_else(conflict, |version| Told::Changed(Some(version))))
+        }
+    };
+    let told = match &result {
+        Ok(told) => *told,
+        Err(error) if error.outcome() == Outcome::NotDone => Told::Failed,
+        Err(_) => Told::Unknown,
+    };
+    run.borrow_mut().checkers.keys.answer(call, told);
+    result
+}

@@ -1,0 +1,84 @@
+//! Reads at every level on every node, and tails, while leaders fail.
+
+use super::*;
+use tidelog_net::Target;
+use tidelog_net::client::{From, Index, Level, Tailed};
+
+/// One follower lacks the record when it is asked.
+#[test]
+fn every_node_serves_every_level() {
+    scenario(|s| {
+        let client = s.client();
+        for behind in s.others(s.leader(P0)) {
+            s.isolate(behind);
+            let at = s.wait(client.append(P0)).unwrap().position;
+            let token = client.handle.token(P0, at).unwrap();
+            let levels = [Level::Linearizable, Level::Lease, Level::Session(token), Level::Stale(ms(0))];
+            let mut reads = Vec::new();
+            for node in s.nodes().into_iter().map(|node| Target::Node(NodeId(node))) {
+                reads.extend(levels.map(|level| (node, level, client.read(P0, at.index, level, node))));
+            }
+            s.pass(ms(100));
+            s.heal();
+            for (node, level, read) in reads {
+                let read = s.wait(read).unwrap_or_else(|error| panic!("{node:?}, {level:?}: {error}"));
+                let indexes: Vec<_> = read.records.iter().map(|record| record.index).collect();
+                assert_eq!(indexes, [at.index], "{node:?}, {level:?}");
+            }
+        }
+        for node in s.nodes().into_iter().map(|node| Target::Node(NodeId(node))) {
+            let old = s.wait(client.read(P0, Index(1), Level::Stale(secs(3600)), node)).unwrap();
+            assert!(old.staleness.is_some(), "{node:?} says how old its answer is");
+        }
+    });
+}
+
+#[test]
+fn a_tail_goes_on_when_its_leader_is_killed() {
+    scenario(|s| {
+        let (writer, leader) = (s.client(), s.leader(P0));
+        let append = || Some(s.wait(writer.append(P0)).unwrap().index);
+        // None stands for the word that the tail has caught up.
+        let mut expected = vec![append(), append(), None];
+        let tail = s.client_with(s.options(&[leader])).tail(P0, From::First, Target::Leader);
+        s.progress(&tail, 3);
+
+        s.kill(leader);
+        s.leader(P0);
+        expected.extend([append(), append()]);
+        s.start(leader);
+        expected.push(append());
+        s.until(secs(5), "the tail has every record", || tail.successes() >= expected.len());
+        let index = |said| if let Tailed::Record(record) = said { Some(record.index) } else { None };
+        let seen: Vec<_> = tail.take().into_iter().map(|said| index(said.unwrap())).collect();
+        assert_eq!(seen, expected);
+    });
+}
+
+/// Two programs append, and one reads from each node, with and without leases. The checkers judge each answer, and the
+/// checker of linearizability judges the history at the end.
+#[test]
+fn reads_of_all_nodes_are_linearizable_while_leaders_stop_and_die() {
+    scenario_with(
+        |profile| profile.leases = Some(1000),
+        |s| {
+            let client = || s.client_with(s.options(&s.nodes()).timeout(secs(2)));
+            let writers = [(); 2].map(|()| client().repeat(ms(10), async |client| client.append(P0).await));
+            let readers = [1, 2, 3].map(|node| {
+                let (mut levels, mut from) = ([Level::Linearizable, Level::Lease], Index(1));
+                client().repeat(ms(10), async move |client| {
+                    levels.reverse();
+                    let read = client.read(P0, from, levels[0], Target::Node(NodeId(node))).await;
+                    read.map(|read| from = read.high_water)
+                })
+            });
+            let reads = || readers.iter().map(Load::successes).sum::<usize>();
+            s.pause_and_kill_leaders(P0, || {
+                writers.iter().for_each(|writer| s.progress(writer, 5));
+                let goal = reads() + 20;
+                s.until(PATIENCE, "reads are answered", || reads() >= goal);
+            });
+            readers.iter().for_each(|reader| s.progress(reader, 5));
+        },
+    );
+}
