@@ -15,18 +15,18 @@ const OPERATIONS_MAX: usize = 60;
 const UNKNOWN_MAX: usize = 5;
 
 /// A value, by a number that no other change writes; 0: the key is not there.
-pub type Value = u64;
+pub(crate) type Value = u64;
 
 /// An operation that was called.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Call {
+pub(crate) struct Call {
     key: usize,
     at: usize,
 }
 
 /// What was asked of the key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Asked {
+pub(crate) enum Asked {
     /// Its value.
     Get,
     /// To have this value from now on, if it has the expected version.
@@ -40,7 +40,7 @@ pub enum Asked {
 
 /// What came of it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Told {
+pub(crate) enum Told {
     /// The key has this value, of this version; 0 and 0: it is not there.
     Found(Value, u64),
     /// The change was made. The key's version from then on; none: it was deleted.
@@ -55,11 +55,11 @@ pub enum Told {
 
 /// The histories of keys that were used one after the other.
 #[derive(Clone, Default, Debug)]
-pub struct KeyHistories(Vec<KeyHistory>);
+pub(crate) struct KeyHistories(Vec<KeyHistory>);
 
 impl KeyHistories {
     /// The number of the key to use, and the newest version that anybody was told of.
-    pub fn key(&mut self) -> (usize, Option<u64>) {
+    pub(crate) fn key(&mut self) -> (usize, Option<u64>) {
         if self.0.last().is_none_or(KeyHistory::is_full) {
             self.0.push(KeyHistory::default());
         }
@@ -68,17 +68,17 @@ impl KeyHistories {
     }
 
     /// Somebody calls an operation on a key now.
-    pub fn call(&mut self, key: usize, asked: Asked) -> Call {
+    pub(crate) fn call(&mut self, key: usize, asked: Asked) -> Call {
         Call { key, at: self.0[key].call(asked) }
     }
 
     /// Somebody is told now what came of it. An operation of which nothing is told has an unknown outcome.
-    pub fn answer(&mut self, call: Call, told: Told) {
+    pub(crate) fn answer(&mut self, call: Call, told: Told) {
         self.0[call.key].answer(call.at, told);
     }
 
     /// Operations in all histories.
-    pub fn operations(&self) -> usize {
+    pub(crate) fn operations(&self) -> usize {
         self.0.iter().map(|history| history.asked.len()).sum()
     }
 
@@ -86,7 +86,7 @@ impl KeyHistories {
     ///
     /// # Errors
     /// The history that has none.
-    pub fn judge(&self) -> Result<(), String> {
+    pub(crate) fn judge(&self) -> Result<(), String> {
         match self.0.iter().position(|history| !history.is_linearizable()) {
             Some(key) => Err(format!("no order explains what was told of key {key}: {:?}", self.0[key])),
             None => Ok(()),

@@ -33,16 +33,16 @@ enum Operation {
 
 /// See the module. Operations that failed, or whose outcome is unknown, are left out.
 #[derive(Clone, Default, Debug)]
-pub struct LogHistory(Vec<Timed>);
+pub(crate) struct LogHistory(Vec<Timed>);
 
 impl LogHistory {
     /// An append was acknowledged at `index`.
-    pub fn appended(&mut self, called: u64, answered: u64, index: u64) {
+    pub(crate) fn appended(&mut self, called: u64, answered: u64, index: u64) {
         self.0.push(Timed { operation: Operation::Appended(index), called, answered });
     }
 
     /// A read that promises to be linearizable showed the log up to `end`.
-    pub fn read(&mut self, called: u64, answered: u64, end: u64) {
+    pub(crate) fn read(&mut self, called: u64, answered: u64, end: u64) {
         self.0.push(Timed { operation: Operation::Read(end), called, answered });
     }
 
@@ -50,7 +50,7 @@ impl LogHistory {
     ///
     /// # Errors
     /// The window that has none.
-    pub fn judge(&self) -> Result<(), String> {
+    pub(crate) fn judge(&self) -> Result<(), String> {
         let mut all = self.0.clone();
         // A stale read shows beside the appends that were answered just before it was called.
         all.sort_by_key(|timed| match timed.operation {

@@ -261,17 +261,7 @@ fn watch(WatchArgs { of, from }: &WatchArgs) -> Result<Exit, Failure> {
     let mut watch = core.watch(of.prefix.as_str(), from);
     let mut out = Printer::new();
     loop {
-        let Change { version, key, value } = match watch.wait_next() {
-            Ok(change) => change,
-            Err(error @ WatchError::Compacted { .. }) => {
-                return Err(Failure::failed(error).advise("list the keys, and watch from the next change on"));
-            }
-            Err(WatchError::Failed(error)) if error.is_passing() => {
-                logging::say(&format!("warning: no changes are heard: {error}. The watch goes on"));
-                continue;
-            }
-            Err(error) => return Err(Failure::failed(error)),
-        };
+        let Change { version, key, value } = next_change(|| watch.wait_next())?;
         match (of.output.output, &value) {
             (Output::Json, Some(value)) => out.object(&Line::of(&key, value, version))?,
             (Output::Json, None) => out.object(&Deleted { key: Bytes::of(&key), deleted: true, version })?,
@@ -287,16 +277,37 @@ fn watch(WatchArgs { of, from }: &WatchArgs) -> Result<Exit, Failure> {
     }
 }
 
-fn changed(
-    KeyArgs { key, output, .. }: &KeyArgs,
-    done: Result<Result<u64, Conflict>, ClientError>,
-) -> Result<Exit, Failure> {
-    let (outcome, version) = match &done {
+/// Waits for the next change, also while no node answers.
+fn next_change(mut wait: impl FnMut() -> Result<Change, WatchError>) -> Result<Change, Failure> {
+    loop {
+        match wait() {
+            Ok(change) => return Ok(change),
+            Err(error @ WatchError::Compacted { .. }) => {
+                return Err(Failure::failed(error).advise("list the keys, and watch from the next change on"));
+            }
+            Err(WatchError::Failed(error)) if error.is_passing() => {
+                logging::say(&format!("warning: no changes are heard: {error}. The watch goes on"));
+            }
+            Err(error) => return Err(Failure::failed(error)),
+        }
+    }
+}
+
+/// The outcome of a change for programs, and the version of the key if it is known.
+fn outcome(done: &Result<Result<u64, Conflict>, ClientError>) -> (&'static str, Option<u64>) {
+    match done {
         Ok(Ok(version)) => ("done", Some(*version)),
         Ok(Err(conflict)) => ("conflict", Some(conflict.version)),
         Err(error) if error.outcome() == Outcome::Unknown => ("unknown", None),
         Err(_) => ("refused", None),
-    };
+    }
+}
+
+fn changed(
+    KeyArgs { key, output, .. }: &KeyArgs,
+    done: Result<Result<u64, Conflict>, ClientError>,
+) -> Result<Exit, Failure> {
+    let (outcome, version) = outcome(&done);
     let mut out = Printer::new();
     if output.output == Output::Json {
         let error = done.as_ref().err().map(ToString::to_string);
@@ -327,4 +338,32 @@ fn changed(
         out.flush()?;
     }
     Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unavailable() -> ClientError {
+        ClientError::Unavailable { why: "no node answers".into() }
+    }
+
+    fn unknown() -> ClientError {
+        ClientError::Unknown { why: "the connection broke".into() }
+    }
+
+    #[test]
+    fn a_watch_goes_on_while_no_node_answers() {
+        let change = Change { version: 7, key: b"a".into(), value: None };
+        let mut answers = [Err(unavailable().into()), Ok(change), Err(unknown().into())].into_iter();
+        let mut next = || next_change(|| answers.next().expect("it does not ask after a lasting error"));
+        assert_eq!(next().ok().map(|change| change.version), Some(7));
+        assert!(next().is_err());
+    }
+
+    #[test]
+    fn a_change_of_unknown_outcome_is_not_printed_as_refused() {
+        assert_eq!(outcome(&Err(unknown())), ("unknown", None));
+        assert_eq!(outcome(&Err(unavailable())), ("refused", None));
+    }
 }

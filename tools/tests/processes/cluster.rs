@@ -3,7 +3,6 @@
 use crate::clock::{Watch, wait_for};
 use crate::command::{Said, tidelog, tidelog_with};
 use crate::node::{Place, Process, free_address};
-use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -76,22 +75,6 @@ impl Cluster {
         let places: Vec<_> = (1..=shape.nodes).map(place).collect();
         let running = places.iter().map(|_| None).collect();
         Cluster { addresses, places, running, _dir: None, _watch: Watch::over_this_test() }
-    }
-
-    /// Twice stops the leader of a partition for a while, and twice kills it. `more` waits for progress in between.
-    pub(crate) fn stop_and_kill_leaders(&mut self, partition: u64, more: impl Fn(&str)) {
-        more("operations");
-        for _ in 0..2 {
-            let leader = self.wait_leader(partition);
-            self.node(leader).signal(Signal::SIGSTOP);
-            more("operations without the leader that stands still");
-            self.node(leader).signal(Signal::SIGCONT);
-            more("operations when it goes on");
-            let leader = self.wait_leader(partition);
-            self.take(leader).kill();
-            more("operations without the leader that was killed");
-            self.start_node(leader);
-        }
     }
 
     /// Writes the configuration of one more node, which the cluster is not formed with.

@@ -2,8 +2,8 @@
 
 use crate::clock::{PATIENCE, wait_for};
 use serde_json::Value;
-use std::io::{Read, Write};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_tidelog");
 
@@ -66,6 +66,41 @@ pub(crate) fn run(command: &mut Command, input: Vec<u8>) -> Said {
     };
     assert!(ended.is_some(), "{command:?} did not end within {PATIENCE:?}: {said:?}");
     said
+}
+
+/// A command that prints lines until it is ended. Dropping it kills it.
+pub(crate) struct Running {
+    child: Child,
+    output: Option<BufReader<ChildStdout>>,
+}
+
+impl Running {
+    pub(crate) fn start(args: &[&str]) -> Running {
+        let mut command = Command::new(PROGRAM);
+        let mut child =
+            command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("it starts");
+        Running { output: child.stdout.take().map(BufReader::new), child }
+    }
+
+    /// Waits for the next line, which is JSON.
+    pub(crate) fn next_line(&mut self) -> Value {
+        let mut line = String::new();
+        self.output.as_mut().expect("a pipe").read_line(&mut line).expect("its output");
+        json_lines(&line).pop().expect("the command goes on")
+    }
+
+    /// Closes the pipe, waits for the command's end, and returns its exit code.
+    pub(crate) fn stop_reading(mut self) -> Option<i32> {
+        self.output = None;
+        ended_in_time(&mut self.child)?.code()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
 }
 
 /// Its status, or nothing after it had to be killed.

@@ -85,6 +85,14 @@ impl Load {
         });
     }
 
+    /// Waits until a record has had another outcome than `acked`.
+    pub(crate) fn wait_unacknowledged(&self) {
+        wait_for("a record that is not acknowledged", || {
+            let (outcomes, acked) = self.counts();
+            (outcomes > acked).then_some(())
+        });
+    }
+
     /// Ends the input, waits for the outcome of everything, and returns it.
     pub(crate) fn finish(mut self) -> Vec<Told> {
         self.stop.store(true, Ordering::Relaxed);
