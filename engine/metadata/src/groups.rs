@@ -136,10 +136,12 @@ impl Leases {
                 let is_member = to.is_none_or(|to| group.members.binary_search(&to).is_ok());
                 let resource = group.number(*number);
                 let task = group.tasks.get_mut(*number as usize)?;
+                tidelog_types::Branch::LateAssignment.mark_if(task.token != *token);
                 if task.token != *token || !is_member || to.is_some() != (task.lease == 0) {
                     return None;
                 }
                 group.changed = new;
+                tidelog_types::Branch::TaskAskedBack.mark_if(to.is_none());
                 match to {
                     Some(to) => *task = Task { token: new, lease: *to, asked_back: false },
                     None => task.asked_back = true,
@@ -157,6 +159,7 @@ impl Leases {
             if let Some(task) = group.tasks.get_mut(task as usize).filter(|task| task.token == held) {
                 (task.lease, task.asked_back) = (0, false);
                 group.changed = changed;
+                tidelog_types::Branch::TaskGivenBack.mark();
             }
         });
         match found {

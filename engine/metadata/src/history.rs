@@ -46,6 +46,7 @@ impl History {
             self.dropped = first.version;
             self.bytes -= size(first);
             self.changes.pop_front();
+            tidelog_types::Branch::HistoryTrimmed.mark();
         }
     }
 

@@ -105,6 +105,7 @@ impl Keys {
         if self.version < floor {
             self.version = floor;
             self.history.begin_after(floor);
+            tidelog_types::Branch::VersionsRise.mark();
         }
     }
 

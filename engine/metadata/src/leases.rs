@@ -310,6 +310,7 @@ impl Leases {
         for id in ids {
             if self.is_over(*id) || self.leases.change(&key(*id), |lease| lease.kept += 1).is_none() {
                 lost.push(*id);
+                tidelog_types::Branch::LeaseOver.mark_if(self.is_over(*id));
             }
         }
         Outcome::Lost(lost)
@@ -319,10 +320,13 @@ impl Leases {
     pub(crate) fn end(&mut self, at: Position, id: u64, kept: Option<u64>) -> Option<Lease> {
         let lease = self.leases.get(&key(id))?;
         if kept.is_some_and(|kept| kept != lease.kept) {
+            tidelog_types::Branch::LateExpiry.mark();
             return None;
         }
         let lease = self.leases.remove(&key(id))?;
         self.count -= 1;
+        tidelog_types::Branch::LeaseExpired.mark_if(kept.is_some());
+        tidelog_types::Branch::LeaseEndsWithKeys.mark_if(lease.keys.len() > 1);
         match &lease.claim {
             Claim::Resource(name) => _ = self.resources.change(name.as_bytes(), |known| known.lease = 0),
             Claim::Group(name) => {
@@ -337,6 +341,7 @@ impl Leases {
     /// Attaches a key to a lease, or says why it cannot be.
     pub(crate) fn attach(&mut self, id: u64, name: &[u8]) -> Result<(), Outcome> {
         let Some(lease) = self.leases.get(&key(id)).filter(|_| !self.is_over(id)) else {
+            tidelog_types::Branch::AttachRefused.mark();
             return Err(Outcome::Refused(format!("there is no lease {id}: it has ended")));
         };
         let bytes = lease.keys.iter().map(Vec::len).sum::<usize>() + name.len();

@@ -223,11 +223,13 @@ fn changes(space: &Keys, prefix: &[u8], from: u64) -> Option<Answer> {
     const SAID_AFTER: u64 = 1024;
     let first = space.history.first();
     if from < first {
+        tidelog_types::Branch::WatchCompacted.mark();
         return Some(Answer::Compacted { first });
     }
     let matching = space.history.from(from).filter(|change| change.key.starts_with(prefix)).cloned();
     let (mut changes, rest) = fitting(matching);
     let mut next = space.version + 1;
+    tidelog_types::Branch::WatchAnswerFull.mark_if(rest.is_some());
     if let Some(rest) = rest {
         changes.retain(|change| change.version < rest.version);
         next = rest.version;

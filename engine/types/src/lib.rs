@@ -8,6 +8,7 @@
 mod checksum;
 mod clock;
 mod conditions;
+mod coverage;
 mod filled;
 mod hash;
 mod ids;
@@ -20,6 +21,7 @@ pub mod record;
 pub use checksum::{checksum, copy_and_check};
 pub use clock::{Clock, Monotonic, ReplicatedMs, WallMs};
 pub use conditions::{AppendOptions, Expect, Fence};
+pub use coverage::Branch;
 pub use hash::{FixedMap, FixedSet};
 pub use ids::{
     ClusterId, Incarnation, NodeId, PartitionId, Sequence, SessionId, SessionKey, ShardId, Ticket,

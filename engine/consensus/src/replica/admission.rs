@@ -113,6 +113,7 @@ impl Replica {
         at: ReplicatedMs,
         effects: &mut Effects,
     ) -> Refused {
+        tidelog_types::Branch::SessionExpired.mark();
         if self.sessions.expires_unproven(session, at) {
             let proof = Entry::of(RecordKind::Noop);
             if self.hands_over() {
@@ -123,6 +124,7 @@ impl Replica {
             }
             let proof = self.extend(clock, proof);
             self.order(LogOpKind::Make(proof), effects);
+            tidelog_types::Branch::ExpiryProven.mark();
         }
         Refused::SessionExpired
     }

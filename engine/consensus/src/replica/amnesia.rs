@@ -51,6 +51,7 @@ impl Replica {
         let confirmed = Position::new(index, generation);
         progress.lost = Some(confirmed);
         effects.trouble.push(Trouble::PeerLost { node, confirmed, end });
+        tidelog_types::Branch::PeerLostEntries.mark();
     }
 
     /// Sends each peer that `wants` one a heartbeat, or in its place the word that it lost entries which it had
@@ -90,6 +91,7 @@ impl Replica {
         }
         self.bar();
         effects.trouble.push(Trouble::Barred { confirmed });
+        tidelog_types::Branch::ReplicaBarred.mark();
     }
 
     /// This node takes no part any more: it neither votes, nor stands, nor confirms.

@@ -123,6 +123,7 @@ impl Replica {
                 return;
             }
             self.begin_behind(clock, base, false, effects);
+            tidelog_types::Branch::BaseInstalled.mark();
         }
         // From here on it is an append without entries behind the base.
         let append = Append { generation, prev: start, count: 0, high_water: start.index, round };
@@ -180,6 +181,7 @@ impl Replica {
         let verified = if self.leader == Some(from) { covered.index } else { self.verified };
         self.begin_behind(clock, &base, true, effects);
         self.verified = verified;
+        tidelog_types::Branch::SnapshotInstalled.mark();
         true
     }
 
@@ -276,6 +278,7 @@ impl Replica {
             self.ordered.snapshot = Some((ticket, start));
         }
         self.ordered.low_water = Some((ticket, first));
+        tidelog_types::Branch::LogKeptBehindBase.mark();
         true
     }
 }

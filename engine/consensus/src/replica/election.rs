@@ -77,6 +77,7 @@ impl Replica {
             let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX);
             let jitter = self.random.next_u64() % (timeout / PLEDGE_JITTER).max(1);
             self.election_deadline = self.pledged.after(Duration::from_nanos(jitter));
+            tidelog_types::Branch::CampaignAwaitsPledge.mark();
             return;
         }
         self.successor = None; // it had its time

@@ -84,6 +84,7 @@ impl Replica {
             // Damage lies before this append, and what is not committed cannot be confirmed across it: the
             // leader is to begin again there. Its bytes heal what is damaged.
             let hint = self.log.last_within(Position::new(matched, generation)).unwrap_or(base);
+            tidelog_types::Branch::AppendBehindDamage.mark();
             Asserting::AppendRefused { generation, prev: prev.index, hint, round, damaged: true }
         } else {
             Asserting::AppendReply { generation, matched, round }
@@ -245,6 +246,8 @@ impl Replica {
             keep.next(),
             self.high_water,
         );
+        tidelog_types::Branch::LogCut.mark();
+        tidelog_types::Branch::ConfigurationCut.mark_if(self.configured_at().index > keep);
         let generation = self.log.generation_at(keep).expect("a cut keeps an entry of the log");
         self.log.cut(keep);
         self.sessions.cut(keep);

@@ -71,6 +71,7 @@ impl Replica {
         effects: &mut Effects,
     ) {
         self.incidents.jumps += 1;
+        tidelog_types::Branch::GenerationJump.mark();
         effects.trouble.push(Trouble::Jump { from: from.node, generation: message.generation() });
         // Those change nothing, whatever they ask or answer.
         let free = matches!(

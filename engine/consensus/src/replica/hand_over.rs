@@ -88,6 +88,7 @@ impl Replica {
             leader.hands_on = true;
             let message = Free::HandOver { generation: self.generation, transfer: 0 };
             effects.send_now.push(Outgoing { to, message });
+            tidelog_types::Branch::StalledHandOver.mark();
         }
         leader.hand_over = HandOver { to, in_vain };
     }

@@ -99,6 +99,8 @@ pub(super) struct Leader {
 impl Replica {
     /// Elected.
     pub(super) fn lead(&mut self, clock: Clock, votes: &Votes, effects: &mut Effects) {
+        tidelog_types::Branch::JointElection.mark_if(self.configuration().is_joint());
+        tidelog_types::Branch::ElectedWithoutVote.mark_if(!self.membership.is_voting());
         self.begin_leading(clock, votes, effects);
         let noop = self.extend(clock, Entry::of(RecordKind::Noop));
         self.order(LogOpKind::Make(noop), effects);
@@ -365,6 +367,7 @@ impl Replica {
         leader.weigh_pause(clock.now, &self.membership);
         let evidence = leader.evidence(clock.now, &self.membership).max(leader.grace);
         if clock.now.since(evidence) >= timeout {
+            tidelog_types::Branch::QuorumUnheard.mark();
             // Check-quorum: whoever can reach a quorum may lead instead.
             return self.step_down(clock, effects);
         }

@@ -140,6 +140,7 @@ impl Replica {
 
     /// The promise is durable: this replica is the only voter from now on, and leads.
     pub(super) fn lead_alone(&mut self, clock: Clock, kept: &[NodeId], effects: &mut Effects) {
+        tidelog_types::Branch::MajorityRecovered.mark();
         let node = self.config.node;
         let at = Position::new(self.log.last().index.next(), self.generation);
         let configuration = self.configuration().recovered(at, node, kept);

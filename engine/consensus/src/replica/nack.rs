@@ -52,6 +52,7 @@ impl Replica {
             self.lead(clock, &votes, effects);
         } else if deciding.is_none() {
             *deciding = Some(Box::default());
+            tidelog_types::Branch::CandidateDecides.mark();
         }
     }
 
@@ -100,6 +101,7 @@ impl Replica {
         if configuration.is_denied(|node| deciding.by.contains(&node)) {
             self.cut(clock, entry.index.prev(), effects);
             self.elected(clock, effects);
+            tidelog_types::Branch::CutByDenials.mark();
         }
     }
 }

@@ -105,6 +105,7 @@ impl Reads {
 
     /// Leadership is lost.
     pub(super) fn refuse_all(&mut self, effects: &mut Effects) {
+        tidelog_types::Branch::WaitingReadsRefused.mark_if(!self.waiting.is_empty());
         self.waiting.drain(..).for_each(|read| read.reader.refuse(effects));
     }
 }

@@ -194,6 +194,7 @@ impl Replica {
         }
         leader.settled = Some(at.index);
         if self.membership.configuration().is_joint() {
+            tidelog_types::Branch::JointInherited.mark_if(at.generation < self.generation);
             let next = self.membership.configuration().left();
             self.configure(clock, next, 0, effects);
             return;
@@ -264,6 +265,7 @@ impl Replica {
     /// The configuration without this leader among its voters is committed: the voter with the most of the
     /// log is asked to stand at once, and this replica leads no more.
     fn retire(&mut self, clock: Clock, by: Position, effects: &mut Effects) {
+        tidelog_types::Branch::LeaderRetires.mark();
         let State::Leader(leader) = &self.state else { return };
         let voters = leader.progress.iter().filter(|(peer, _)| self.configuration().is_voter(peer.node));
         if let Some((to, _)) = voters.max_by_key(|(peer, progress)| (progress.counted(), Reverse(*peer))) {
@@ -309,6 +311,7 @@ impl Replica {
         }
         self.dismissals.note(clock.now, from.node, by);
         if self.dismissals.nodes().len() >= self.dismissals_needed() {
+            tidelog_types::Branch::ReplicaDismissed.mark();
             self.leave(by, effects);
         } else if self.leader == Some(from.node) {
             // Nobody leads this replica, whatever the beats of that shard say: it asks the others, who tell it too.

@@ -24,6 +24,7 @@ impl Replica {
             return;
         }
         self.damage.insert(first, last);
+        tidelog_types::Branch::LeaderDamaged.mark_if(self.is_leader());
         // A leader goes on: it does not count itself for damaged entries, and fetches them from peers that
         // have them. A single voter has nobody to fetch from.
         if self.is_alone() || !matches!(self.state, State::Leader(_)) {
@@ -61,6 +62,7 @@ impl Replica {
             let ticket = self.order(LogOpKind::Repair { first, last }, effects);
             self.damage.repair(ticket, first, last);
             taken += fits;
+            tidelog_types::Branch::EntriesRepaired.mark();
         }
         self.follow_configuration(clock.now);
         taken

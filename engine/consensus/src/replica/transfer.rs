@@ -235,6 +235,7 @@ impl Replica {
             _ => None,
         };
         if let Some(why) = failed {
+            tidelog_types::Branch::TransferAborted.mark();
             leader.transfers.under_way = None;
             effects.transfer_aborted = Some(why);
             return;
@@ -272,6 +273,7 @@ impl Replica {
         let this = |transfer: &mut Transfer| transfer.to == from && transfer.number == number;
         if generation == self.generation && leader.transfers.under_way.take_if(this).is_some() {
             effects.transfer_aborted = Some(NoTransfer::Refused(from));
+            tidelog_types::Branch::TransferRefused.mark();
         }
     }
 }

@@ -40,6 +40,7 @@ impl Times {
         leases: impl Iterator<Item = (u64, u64, u32)>,
     ) -> Vec<(u64, u64)> {
         if now.since(self.looked) >= PAUSE || self.generation != generation {
+            tidelog_types::Branch::LeaseTimesRenewed.mark_if(!self.known.is_empty());
             self.known.clear();
         }
         self.generation = generation;
