@@ -48,7 +48,7 @@ mod wire;
 mod workload;
 
 pub use campaign::run_campaign;
-pub use report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport, Summary};
+pub use report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, Reached, SeedReport, Summary};
 pub use run::run_seed;
 
 /// What to run.

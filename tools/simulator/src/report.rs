@@ -90,9 +90,20 @@ pub struct SeedReport {
     pub reads: u64,
     /// How often each fault fired.
     pub faults: BTreeMap<String, u64>,
+    /// How often each coverage mark was reached: see [`tidelog_types::Branch`].
+    pub marks: BTreeMap<String, u64>,
     /// What went wrong.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
+}
+
+/// How often a campaign has reached a coverage mark.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Reached {
+    /// Times in all.
+    pub times: u64,
+    /// Seeds that reached it at least once.
+    pub seeds: u64,
 }
 
 /// Many seeds' runs.
@@ -124,6 +135,10 @@ pub struct Summary {
     pub faults: BTreeMap<String, u64>,
     /// Faults that a campaign of at least [`Summary::FAULTS_EXPECTED_FROM`] seeds never saw: a failure.
     pub faults_never_fired: Vec<String>,
+    /// How often each coverage mark was reached.
+    pub marks: BTreeMap<String, Reached>,
+    /// Coverage marks that no seed reached. The campaign says nothing about these branches; it does not fail for them.
+    pub marks_never_reached: Vec<String>,
 }
 
 impl Summary {
@@ -155,6 +170,11 @@ impl Summary {
         for (fault, count) in &report.faults {
             *self.faults.entry(fault.clone()).or_insert(0) += count;
         }
+        for (mark, times) in &report.marks {
+            let reached = self.marks.entry(mark.clone()).or_default();
+            reached.times += times;
+            reached.seeds += u64::from(*times > 0);
+        }
     }
 
     /// After the last seed.
@@ -162,6 +182,8 @@ impl Summary {
         self.thin.sort_unstable();
         self.undecided.sort_unstable();
         self.failed.sort_unstable();
+        let never = self.marks.iter().filter(|(_, reached)| reached.times == 0);
+        self.marks_never_reached = never.map(|(name, _)| name.clone()).collect();
         if self.seeds >= Summary::FAULTS_EXPECTED_FROM {
             let never = self
                 .faults

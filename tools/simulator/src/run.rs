@@ -34,6 +34,7 @@ use crate::workload::Workload;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, Random, Step, World};
+use tidelog_types::Branch;
 
 const SECOND: u64 = 1_000_000_000;
 /// Alarms: a number below this is a blow's.
@@ -107,6 +108,7 @@ struct Run {
 
 /// Runs one seed from its beginning to its end.
 pub fn run_seed(options: &SimOptions) -> SeedReport {
+    take_marks(); // of whatever ran on this thread before
     let world = World::new(options.seed);
     world.keep_log(options.trace_lines);
     let mut random = Random::new(options.seed ^ 0x5EED_0F7E_5713_0001);
@@ -138,6 +140,11 @@ pub fn run_seed(options: &SimOptions) -> SeedReport {
     // A product that panicked may panic again as it is taken down.
     drop(panics::catch(move || drop(run)));
     report
+}
+
+/// How often this thread has reached each coverage mark since the last call.
+fn take_marks() -> BTreeMap<String, u64> {
+    Branch::ALL.iter().map(|branch| (branch.name().to_owned(), branch.take())).collect()
 }
 
 /// Randomised tests run so many times as long as usual.
@@ -273,6 +280,7 @@ impl Run {
             refused: clients.refused,
             reads: clients.reads,
             faults,
+            marks: take_marks(),
             failure,
         }
     }

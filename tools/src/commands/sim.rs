@@ -15,7 +15,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog sim --minutes 30
 
 The same seed gives the same run with the same version of the program. The report of a failure names the invariant that was \
-violated, and the command that repeats the run.\n\n\
+violated, and the command that repeats the run. The summary lists the rare branches of the protocol (coverage marks) that the \
+seeds reached, and those that they never reached.\n\n\
 Exit code 1 if a seed fails, or if 200 seeds or more are run and a kind of fault never occurred. A seed is undecided if torn \
 writes on several nodes leave open whether a record was committed, so that its partition waits. Exit code 1 also if several \
 seeds, and more than 2 %, are undecided.";
@@ -145,6 +146,12 @@ fn end(out: &mut Printer, summary: &Summary, took: Duration) -> std::io::Result<
     ))?;
     let faults: Vec<String> = summary.faults.iter().map(|(name, count)| format!("{name} {count}")).collect();
     out.line(format!("faults fired: {}", faults.join(", ")))?;
+    out.line("coverage marks reached (seeds, times):".to_owned())?;
+    for (name, reached) in summary.marks.iter().filter(|(_, reached)| reached.times > 0) {
+        out.line(format!("  {:>5} {:>8}  {name}", reached.seeds, reached.times))?;
+    }
+    out.line(format!("coverage marks never reached: {}", summary.marks_never_reached.len()))?;
+    summary.marks_never_reached.iter().try_for_each(|name| out.line(format!("  {name}")))?;
     if summary.too_undecided() {
         out.line("FAILED: too many seeds are undecided".to_owned())?;
     }
