@@ -134,7 +134,8 @@ impl Schedule {
     pub(crate) fn draw(options: &SimOptions, nodes: &[u64], random: &mut Random) -> Schedule {
         let SimOptions { seed, seconds, damage, .. } = *options;
         let mut blows = Vec::new();
-        let count = random.between((3, 3 + seconds / 10));
+        // The first three end processes. Two more give the other kinds a place in short runs too.
+        let count = random.between((3, 3 + seconds / 10)) + 2;
         // A subset of the kinds: what is absent lets others go further.
         let mut kinds: Vec<Blow> = BLOWS.iter().map(|(blow, _)| *blow).filter(|_| random.coin()).collect();
         let crashes_in_opening = kinds.contains(&Blow::CrashInOpening);
@@ -221,13 +222,22 @@ impl Schedule {
         }
     }
 
-    /// Cuts followers off in the first half of a run, so that some are left behind.
-    pub(crate) fn isolate_followers(&mut self, seconds: u64, random: &mut Random) {
-        for _ in 0..2 {
+    /// Adds blows to the first half of a run, so that their consequences still meet other faults.
+    pub(crate) fn add_early(&mut self, blows: &[Blow], seconds: u64, random: &mut Random) {
+        for blow in blows {
             let at = random.between((2 * SECOND, (seconds * SECOND / 2).max(3 * SECOND)));
-            self.blows.push((at, Blow::IsolateFollower));
+            self.blows.push((at, *blow));
         }
         self.blows.sort_unstable();
+    }
+
+    /// Begins the run with a lost end of a log. It takes seconds and any other fault spoils it, so those come later.
+    pub(crate) fn begin_with_tail(&mut self) {
+        const TAIL_AT_NS: u64 = 3 * SECOND / 2;
+        const OTHERS_FROM_NS: u64 = 6 * SECOND;
+        self.blows.iter_mut().for_each(|(at, _)| *at = (*at).max(OTHERS_FROM_NS + *at / 3));
+        self.blows.insert(0, (TAIL_AT_NS, Blow::LoneTail));
+        self.plan_from_ns = OTHERS_FROM_NS;
     }
 
     /// How long a follower is cut off.

@@ -37,6 +37,7 @@ mod panics;
 mod payload;
 mod platter;
 mod profile;
+mod program;
 mod report;
 mod rot;
 mod run;

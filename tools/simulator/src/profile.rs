@@ -1,6 +1,7 @@
 //! The shape of a run's cluster and clients, drawn from the seed. Limits are small, so that rare paths become
 //! common.
 
+use crate::program::Programs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -52,6 +53,8 @@ pub(crate) struct Profile {
     in_flight_bytes: u64,
     uncommitted_entries: u64,
     pub(crate) clients: u64,
+    /// Programs that use tasks, attached keys and watches. The focus of a seed draws them.
+    pub(crate) programs: Programs,
     scrub_rate: u64,
     catch_up_rate: u64,
     scrub_every: Duration,
@@ -111,6 +114,7 @@ impl Profile {
             in_flight_bytes: random.between((32 << 10, 256 << 10)),
             uncommitted_entries: random.between((64, 1024)),
             clients: random.between((2, 4)),
+            programs: Programs::default(),
             scrub_rate: random.between((16 << 20, 128 << 20)),
             // In half of the runs it counts: peers are behind by some hundred kilobytes.
             catch_up_rate: if random.coin() { random.between((4 << 20, 32 << 20)) } else { 0 },
@@ -184,6 +188,16 @@ impl Profile {
         let whole = self.retention == Retention { age: None, bytes: None } && !self.leaves_behind();
         let snapshots = self.machines && (!self.moves || self.log_bytes_target != u64::MAX);
         whole && !snapshots && !self.liar && self.replication >= 3
+    }
+
+    /// Whether a partition can go on with one of its three nodes, and take the other two back.
+    pub(crate) fn can_lose_a_majority(&self) -> bool {
+        self.takes_new_nodes() && self.nodes.len() == 3
+    }
+
+    /// Whether retention by size removes entries within seconds.
+    pub(crate) fn keeps_little(&self) -> bool {
+        self.retention.bytes.is_some_and(|bytes| bytes <= 256 << 10)
     }
 
     /// What a replica keeps at most: what retention asks for, or what it holds back for others if that is
@@ -348,7 +362,7 @@ impl Profile {
         let peers = self.all_nodes().count() - 1;
         let batch = self.batch_bytes_max().next_power_of_two();
         // One more, which only appends, comes while a disk stalls.
-        let clients = usize::try_from(self.clients + 1).unwrap_or(5);
+        let clients = usize::try_from(self.clients + self.programs.count + 1).unwrap_or(5);
         self.cache_bytes
             + self.peer_bytes()
             + (self.batches_in_flight + 2) * batch

@@ -1,8 +1,10 @@
 //! The run of one seed: a cluster and its clients under faults, then a calm period, and the proof that
 //! everything is there again.
 
+mod ambush;
 mod calm;
 mod consistent_core;
+mod focus;
 mod hostile;
 mod identity;
 mod lone_tail;
@@ -31,6 +33,8 @@ use crate::rot::Atlas;
 use crate::tail::{self, Tail};
 use crate::wire;
 use crate::workload::Workload;
+use ambush::Ambush;
+use focus::Focus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, Random, Step, World};
@@ -51,6 +55,8 @@ const WIPE: u64 = 9 << 20;
 const MEMBERS: u64 = 10 << 20;
 /// How often a blow that needs a moment at which all is well may be put off.
 const TAIL_TRIES: u64 = 40;
+/// A run with so many seconds under faults has all trials of the calm.
+const ALL_TRIALS_FROM_SECONDS: u64 = 60;
 /// Faults that explain that a process gives up.
 const DISK_TROUBLE: [&str; 8] = [
     "write error",
@@ -73,6 +79,7 @@ struct Run {
     workload: Workload,
     checkers: Checkers,
     atlas: Atlas,
+    ambush: Ambush,
     /// Entries that went bad, and that no other replica keeps any more: by node, partition and index.
     lost: Vec<(u64, u64, u64)>,
     /// The end of a log that few have: a blow under way.
@@ -112,15 +119,18 @@ pub fn run_seed(options: &SimOptions) -> SeedReport {
     let world = World::new(options.seed);
     world.keep_log(options.trace_lines);
     let mut random = Random::new(options.seed ^ 0x5EED_0F7E_5713_0001);
-    let profile = Profile::draw(&mut random);
+    let focus = Focus::draw(&mut random);
+    let profile = focus.profile(&mut random);
     let mut schedule = Schedule::draw(options, &profile.nodes, &mut random);
     if let Some(ppm) = profile.wild_clocks {
         schedule.plan.drift_ppm_max = ppm;
     }
     if profile.leaves_behind() {
-        schedule.isolate_followers(options.seconds, &mut random);
+        schedule.add_early(&[Blow::IsolateFollower; 2], options.seconds, &mut random);
     }
+    focus.arrange(&mut schedule, options.seconds, &mut random);
     let mut run = Run::new(world, profile, schedule, random);
+    run.ambush = Ambush::draw(focus.prey(), options.seconds, &mut run.random);
     let failure = match panics::catch(|| run.all(options.seconds)) {
         Ok(Ok(())) => None,
         Ok(Err(violation)) => Some((violation.invariant, NoticedBy::Checker, violation.message)),
@@ -165,6 +175,7 @@ impl Run {
             schedule,
             random,
             atlas: Atlas::default(),
+            ambush: Ambush::default(),
             lost: Vec::new(),
             tail: None,
             tail_tries: 0,
@@ -239,6 +250,7 @@ impl Run {
         faults.insert("core: leases granted".to_owned(), self.checkers.holders.grants);
         faults.insert("core: leases of another client before".to_owned(), self.checkers.holders.successions);
         faults.insert("core: operations on keys".to_owned(), self.checkers.keys.operations() as u64);
+        faults.insert("core: versions that watches covered".to_owned(), self.checkers.watches.covered);
         faults.insert("transfers: a voter is asked to stand".to_owned(), self.checkers.transfers());
         faults.insert("beats: a follower hears its leader by them".to_owned(), self.checkers.slept());
         faults.insert("late answers to a leader".to_owned(), self.cluster.late_answers());
@@ -255,7 +267,8 @@ impl Run {
         }
         faults.insert("tails: records".to_owned(), self.workload.tailed());
         faults.insert("session: used first after a lull".to_owned(), self.workload.used_after_lulls());
-        let counts = self.outlived.counts().into_iter().chain(self.segments.counts());
+        let counts =
+            self.outlived.counts().into_iter().chain(self.segments.counts()).chain(self.ambush.counts());
         faults.extend(counts.map(|(name, count)| (name.to_owned(), count)));
         let (cut, healed) = self.checkers.decided();
         faults.insert("deciding: a log cut by denials".to_owned(), cut);
@@ -301,9 +314,10 @@ impl Run {
             self.progress()?;
             self.catch_up()?;
             self.heal()?;
-            self.outlive_stalls()?;
-            self.stay_small()?;
-            self.roll_back_a_disk()?;
+            self.serve_programs()?;
+            self.sometimes(seconds, Run::outlive_stalls)?;
+            self.sometimes(seconds, Run::stay_small)?;
+            self.sometimes(seconds, Run::roll_back_a_disk)?;
         }
         // The others may have lost power while they wrote the same entries.
         if self.undecided {
@@ -312,7 +326,7 @@ impl Run {
             self.lost.extend(self.cluster.every_damaged(self.profile.partitions));
         } else {
             self.add_a_node()?;
-            self.replace_a_disk()?;
+            self.sometimes(seconds, Run::replace_a_disk)?;
             self.checkers.judge_histories()?;
             self.lose_a_majority()?;
             self.outlive_a_liar()?;
@@ -322,6 +336,12 @@ impl Run {
         }
         self.stop_all()?;
         self.checkers.finish(&self.lost)
+    }
+
+    /// A trial of the calm takes as long as the faults of a short run, or longer. So a run has it with a chance that
+    /// rises with its `seconds`.
+    fn sometimes(&mut self, seconds: u64, trial: fn(&mut Run) -> Verdict) -> Verdict {
+        if self.random.below(ALL_TRIALS_FROM_SECONDS) < seconds { trial(self) } else { Ok(()) }
     }
 
     /// Runs the world to `limit`, or until `done`. Whether `done` was the reason.
@@ -359,6 +379,9 @@ impl Run {
                 self.turned.insert(id);
                 let end = self.cluster.turn(id);
                 self.check(id)?;
+                if !self.calm {
+                    self.ambush.look_at(id, &self.cluster, &self.world, &mut self.random);
+                }
                 let asks = self.workload.asks();
                 let told = self.cluster.embed(id, asks, !self.calm, &mut self.checkers);
                 if self.checkers.believes_clients() {

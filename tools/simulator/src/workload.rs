@@ -5,6 +5,7 @@ use crate::checkers::{Checkers, Verdict};
 use crate::client::Client;
 use crate::lull::Lulls;
 use crate::profile::{CLIENTS_FROM, PORT, Profile};
+use crate::program::Program;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,6 +18,7 @@ pub(crate) struct Workload {
     nodes: Vec<u64>,
     payload_max: usize,
     clients: BTreeMap<u64, Client>,
+    programs: BTreeMap<u64, Program>,
     acked: Vec<u64>,
     acked_to_appenders: Vec<u64>,
     stopping: bool,
@@ -45,12 +47,16 @@ impl Workload {
             (client.tells_core, client.has_core) = (profile.hand_overs, profile.replication > 1);
             clients.insert(id, client);
         }
+        let (all, nodes) = (profile.programs, profile.addresses(world));
+        let programs =
+            (0..all.count).map(|number| Program::draw(number, all, world, &nodes, random)).collect();
         Workload {
             world: world.clone(),
             partitions: profile.partitions,
             nodes: profile.nodes.clone(),
             payload_max: profile.payload_max,
             clients,
+            programs,
             acked: vec![0; usize::try_from(profile.partitions).unwrap_or(0)],
             acked_to_appenders: vec![0; usize::try_from(profile.partitions).unwrap_or(0)],
             stopping: false,
@@ -70,13 +76,13 @@ impl Workload {
 
     /// Gives every client its first turn.
     pub(crate) fn start(&self) {
-        for id in self.clients.keys() {
+        for id in self.clients.keys().chain(self.programs.keys()) {
             self.world.wake(*id);
         }
     }
 
     pub(crate) fn is_client(&self, id: u64) -> bool {
-        self.clients.contains_key(&id)
+        self.clients.contains_key(&id) || self.programs.contains_key(&id)
     }
 
     /// Appends acknowledged so far, by partition.
@@ -114,7 +120,7 @@ impl Workload {
 
     /// Whether nothing is waited for.
     pub(crate) fn is_idle(&self) -> bool {
-        self.clients.values().all(Client::is_idle)
+        self.clients.values().all(Client::is_idle) && self.programs.values().all(Program::is_idle)
     }
 
     /// Clients leave no partition alone from now on.
@@ -217,6 +223,11 @@ impl Workload {
 
     /// A client's turn.
     pub(crate) fn turn(&mut self, id: u64, checkers: &mut Checkers) -> Verdict {
+        let asks = self.asks();
+        if let Some(program) = self.programs.get_mut(&id) {
+            self.world.sleep_until(id, program.turn(asks, checkers)?);
+            return Ok(());
+        }
         let rival = if self.rivals { self.rival_of(id) } else { None };
         let expiry_ms = u64::try_from(self.session_expiry.as_millis()).unwrap_or(u64::MAX);
         let Some(client) = self.clients.get_mut(&id) else { return Ok(()) };
@@ -230,7 +241,6 @@ impl Workload {
         while self.asks() && self.clients.get_mut(&id).is_some_and(Client::is_due) {
             self.ask(id, rival, checkers);
         }
-        let asks = self.asks();
         let Some(client) = self.clients.get_mut(&id) else { return Ok(()) };
         let deadline = client.end_turn(asks);
         self.world.sleep_until(id, deadline);

@@ -6,6 +6,7 @@
 
 mod alone;
 mod asleep;
+mod attached;
 mod behind;
 mod commit;
 mod content;
@@ -21,18 +22,26 @@ mod map;
 mod place;
 mod reread;
 mod space;
+mod tasks;
+mod tenures;
 mod violation;
+mod watches;
 
 use alone::Alone;
 pub(crate) use alone::holds;
 use asleep::Asleep;
+use attached::Attached;
+pub(crate) use attached::OWNED;
 use history::History;
 pub(crate) use history::{Appending, Reading};
 use kept::Kept;
 use leases::Leases;
 pub(crate) use map::Maps;
 use space::Sizes;
+use tasks::Tasks;
+use tenures::Tenures;
 pub(crate) use violation::{Verdict, Violation, broken, ensure};
+use watches::Watches;
 
 use crate::cluster::Node;
 use crate::key_history::KeyHistories;
@@ -86,6 +95,10 @@ pub(crate) struct Checkers {
     pub(crate) maps: Maps,
     pub(crate) holders: Holders,
     pub(crate) keys: KeyHistories,
+    pub(crate) tenures: Tenures,
+    pub(crate) tasks: Tasks,
+    pub(crate) attached: Attached,
+    pub(crate) watches: Watches,
     decided: Decided,
     /// A member lies: the rules that hold of each honest node by itself.
     alone: Option<Alone>,
@@ -134,6 +147,10 @@ impl Checkers {
             maps: Maps::default(),
             holders: Holders::new(profile.wild_clocks.is_some()),
             keys: KeyHistories::default(),
+            tenures: Tenures::new(profile.wild_clocks.is_some()),
+            tasks: Tasks::default(),
+            attached: Attached::default(),
+            watches: Watches::default(),
             decided: Decided::default(),
             alone: None,
             applied: BTreeMap::new(),

@@ -1,13 +1,15 @@
 //! The consistent core in the calm: once nobody wants anything of it, partitions come to rest where the map says.
 
 use super::{Run, SECOND};
-use crate::checkers::{Maps, Verdict, broken};
+use crate::checkers::{Maps, Verdict, broken, ensure};
 use std::collections::BTreeMap;
 use tidelog_metadata::{Command, Map};
 use tidelog_types::{NodeId, PartitionId};
 
 /// Longest that partitions may take to come to rest.
 const REST_MAX_NS: u64 = 120 * SECOND;
+/// Longest that programs wait for the core while all is well.
+const SERVED_MAX_NS: u64 = 30 * SECOND;
 /// Time between two looks, and between two tries of a command.
 const LOOK_NS: u64 = SECOND / 2;
 
@@ -27,6 +29,26 @@ impl Run {
             }
             self.until(self.world.now() + LOOK_NS, |_| false)?;
         }
+    }
+
+    /// Programs get what they wait for: leases that are not kept end (invariant 32), every task has a holder (33), and a
+    /// watch delivers the acknowledged changes (35).
+    pub(super) fn serve_programs(&mut self) -> Verdict {
+        if self.profile.programs.count == 0 || !self.lost.is_empty() {
+            return Ok(());
+        }
+        let (began, version) = (self.world.now(), self.checkers.watches.newest());
+        let limit = began + SERVED_MAX_NS;
+        let ended = self.until(limit, |run| run.checkers.tenures.overdue(began).is_empty())?;
+        ensure(32, ended, || {
+            format!("leases {:?} are not kept, and do not end", self.checkers.tenures.overdue(began))
+        })?;
+        let held = self.until(limit, |run| run.checkers.tasks.are_held())?;
+        ensure(33, held, || "the group has members, but some tasks get no holder".into())?;
+        let watched = self.until(limit, |run| run.checkers.attached.version() >= version)?;
+        ensure(35, watched, || {
+            format!("a watch stays at version {}, and there is {version}", self.checkers.attached.version())
+        })
     }
 
     /// The map of the node that leads the core.

@@ -23,8 +23,7 @@ const PAUSE_NS: u64 = SECOND / 8;
 impl Run {
     pub(super) fn lose_a_majority(&mut self) -> Verdict {
         let nodes = self.profile.nodes.clone();
-        let all_have_all = nodes.len() == 3 && self.profile.replication == 3;
-        if !self.profile.takes_new_nodes() || !all_have_all || self.random.coin() {
+        if !self.profile.can_lose_a_majority() {
             return Ok(());
         }
         // A leader is up to date most of the time.

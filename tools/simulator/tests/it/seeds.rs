@@ -1,6 +1,7 @@
 //! A few short seeds: nothing is broken, and a seed is a run, within a process and across processes.
 
 use tidelog_simulator::{Outcome, SimOptions, Summary, run_campaign, run_seed};
+use tidelog_types::Branch;
 
 const SECONDS: u64 = 8;
 
@@ -21,6 +22,9 @@ fn seeds_hold_every_invariant() {
     assert_eq!(summary.seeds, 12);
     assert!(summary.commits > 5_000 && summary.recoveries > 20 && summary.elections > 12, "{summary:?}");
     assert!(summary.faults.values().filter(|count| **count > 0).count() > 15, "{:?}", summary.faults);
+    for branch in [Branch::TaskGivenBack, Branch::LeaseEndsWithKeys, Branch::WatchAnswerFull] {
+        assert!(summary.marks[branch.name()].seeds > 0, "{branch:?} is not among {:?}", summary.marks);
+    }
 }
 
 #[test]
@@ -60,9 +64,13 @@ fn a_campaign_that_never_sees_a_fault_fails() {
         report.faults.values_mut().for_each(|count| *count += 1);
         report.faults.insert(never.into(), 0);
         report.faults.insert("misdirected write".into(), 0);
+        report.marks = [("often".into(), 2), ("never".into(), 0)].into();
         summary.add(&report);
     }
     summary.close();
     assert_eq!(summary.faults_never_fired, [never]);
     assert!(!summary.passed());
+    let often = summary.marks["often"];
+    assert_eq!((often.seeds, often.times), (summary.seeds, 2 * summary.seeds));
+    assert_eq!(summary.marks_never_reached, ["never"]);
 }

@@ -1,0 +1,127 @@
+//! The lives of the leases that programs have asked for (invariant 32).
+//!
+//! A lease lasts for its time from the moment at which its holder sent a request that the core confirmed. A lease that
+//! has ended never comes back. Other checkers report here when an answer shows that a lease has ended, or still lives.
+//! All times are true times in nanoseconds.
+
+use super::{Verdict, ensure};
+use std::collections::BTreeMap;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Tenures {
+    /// Clocks run wrong beyond the bound: a lease may end early.
+    wild_clocks: bool,
+    leases: BTreeMap<u64, Tenure>,
+}
+
+#[derive(Debug, Default)]
+struct Tenure {
+    /// When its holder first heard of it.
+    granted: Option<u64>,
+    /// It must not end before this time.
+    until: u64,
+    /// Its holder has asked to end it.
+    revoked: bool,
+    /// When its end was first seen, and the sign of it.
+    ended: Option<(u64, &'static str)>,
+}
+
+impl Tenures {
+    pub(crate) fn new(wild_clocks: bool) -> Tenures {
+        Tenures { wild_clocks, leases: BTreeMap::new() }
+    }
+
+    /// The core has granted or kept a lease of `time`, by a request that was sent at `asked`.
+    pub(crate) fn confirmed(&mut self, lease: u64, asked: u64, time: u64, now: u64) -> Verdict {
+        self.lives(lease, asked, "it was kept")?;
+        let tenure = self.leases.entry(lease).or_default();
+        tenure.granted.get_or_insert(now);
+        // The guarantee holds for clocks that differ by less than 1 %.
+        tenure.until = tenure.until.max(asked + time - time / 100);
+        self.has_had_its_time(lease)
+    }
+
+    /// The holder is about to ask for the end of its lease.
+    pub(crate) fn revokes(&mut self, lease: u64) {
+        self.leases.entry(lease).or_default().revoked = true;
+    }
+
+    /// An answer shows that a lease has ended.
+    pub(crate) fn ended(&mut self, lease: u64, now: u64, sign: &'static str) -> Verdict {
+        self.leases.entry(lease).or_default().ended.get_or_insert((now, sign));
+        self.has_had_its_time(lease)
+    }
+
+    /// The linearizable answer to a request that was sent at `asked` shows that a lease lives.
+    pub(crate) fn lives(&self, lease: u64, asked: u64, sign: &str) -> Verdict {
+        let Some((ended, why)) = self.leases.get(&lease).and_then(|tenure| tenure.ended) else {
+            return Ok(());
+        };
+        ensure(32, asked <= ended, || {
+            format!("lease {lease} had ended at {ended} ns ({why}), but {sign} by a request of {asked} ns")
+        })
+    }
+
+    /// The linearizable answer to a request that was sent at `asked` lists all leases.
+    pub(crate) fn listed(&mut self, listed: &[u64], asked: u64, now: u64) -> Verdict {
+        listed.iter().try_for_each(|lease| self.lives(*lease, asked, "it was listed"))?;
+        let mut missing: Vec<u64> = self.open(|tenure| tenure.granted.is_some_and(|at| at < asked));
+        missing.retain(|lease| !listed.contains(lease));
+        missing.into_iter().try_for_each(|lease| self.ended(lease, now, "it is not listed"))
+    }
+
+    /// Leases whose time had passed at `time`, and whose end nobody has seen.
+    pub(crate) fn overdue(&self, time: u64) -> Vec<u64> {
+        self.open(|tenure| tenure.granted.is_some() && tenure.until < time)
+    }
+
+    fn open(&self, wanted: impl Fn(&Tenure) -> bool) -> Vec<u64> {
+        let open = self.leases.iter().filter(|(_, tenure)| tenure.ended.is_none() && wanted(tenure));
+        open.map(|(lease, _)| *lease).collect()
+    }
+
+    fn has_had_its_time(&self, lease: u64) -> Verdict {
+        let Some(&Tenure { until, revoked, ended: Some((ended, why)), .. }) = self.leases.get(&lease) else {
+            return Ok(());
+        };
+        ensure(32, until <= ended || revoked || self.wild_clocks, || {
+            format!("lease {lease} was kept until {until} ns, but had ended at {ended} ns: {why}")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn granted(wild_clocks: bool) -> Tenures {
+        let mut tenures = Tenures::new(wild_clocks);
+        tenures.confirmed(7, 100, 1000, 110).unwrap();
+        tenures
+    }
+
+    #[test]
+    fn a_lease_that_ends_early_is_found() {
+        assert!(granted(false).ended(7, 1089, "").is_err());
+        assert!(granted(false).listed(&[], 200, 210).is_err());
+        granted(false).listed(&[], 105, 210).unwrap(); // the list may be from before the grant
+        granted(true).ended(7, 500, "").unwrap();
+        let mut revoked = granted(false);
+        revoked.revokes(7);
+        revoked.ended(7, 500, "").unwrap();
+        let mut late = granted(false);
+        late.ended(7, 1090, "").unwrap();
+        assert!(late.confirmed(7, 900, 1000, 1100).is_err(), "the answer comes after the end was seen");
+    }
+
+    #[test]
+    fn a_lease_that_comes_back_is_found_with_any_clocks() {
+        let mut tenures = granted(true);
+        assert_eq!((tenures.overdue(1000), tenures.overdue(2000)), (vec![], vec![7]));
+        tenures.ended(7, 2000, "").unwrap();
+        assert!(tenures.overdue(2000).is_empty());
+        assert!(tenures.confirmed(7, 2001, 1000, 2010).is_err());
+        assert!(tenures.listed(&[7], 2001, 2010).is_err());
+    }
+}

@@ -1,0 +1,120 @@
+//! Faults that wait for a short state of the protocol.
+//!
+//! A joint configuration or a transfer lasts a few milliseconds, so faults at random times hardly ever meet one. An
+//! ambush looks at a node after each of its turns. When it sees such a state, it strikes a node that the state depends on.
+
+use super::{HEAL, LOSE, SECOND};
+use crate::cluster::Cluster;
+use crate::faults::Schedule;
+use tidelog_consensus::Replica;
+use tidelog_sim::{Random, World};
+use tidelog_types::PartitionId;
+
+/// Time between two strikes, so that the cluster gets on: from, to.
+const REST_NS: (u64, u64) = (SECOND, 4 * SECOND);
+/// A node loses power within this time.
+const CRASH_WITHIN_NS: u64 = 3_000_000;
+
+/// A state that an ambush waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Prey {
+    /// A follower has a joint configuration: its leader is struck.
+    Joint,
+    /// A leader has a configuration that is not committed: it is struck.
+    Change,
+    /// A leader hands over: it or its target is struck.
+    Transfer,
+    /// A new leader has committed nothing of its own generation: it is struck.
+    NewLeader,
+}
+
+impl Prey {
+    const ALL: [Prey; 4] = [Prey::Joint, Prey::Change, Prey::Transfer, Prey::NewLeader];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Prey::Joint => "ambush: a joint configuration",
+            Prey::Change => "ambush: an uncommitted configuration",
+            Prey::Transfer => "ambush: a transfer",
+            Prey::NewLeader => "ambush: a new leader",
+        }
+    }
+
+    /// The node to strike, if the replica is in this state.
+    fn victim(self, replica: &Replica, random: &mut Random) -> Option<u64> {
+        let (leads, committed) = (replica.is_leader(), || replica.marks().high_water);
+        let is_there = match self {
+            Prey::Joint => !leads && replica.configuration().is_joint(),
+            Prey::Change => leads && replica.configured_at().index > committed(),
+            Prey::Transfer => match replica.transferring_to() {
+                Some(target) if random.coin() => return Some(target.0),
+                target => target.is_some(),
+            },
+            Prey::NewLeader => leads && replica.generation_at(committed()) != Some(replica.generation()),
+        };
+        replica.leader().filter(|_| is_there).map(|leader| leader.0)
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Ambush {
+    /// The states that it waits for, each with the strikes that are left.
+    waits: Vec<(Prey, u64)>,
+    rests_until: u64,
+    struck: [u64; Prey::ALL.len()],
+}
+
+impl Ambush {
+    /// Waits for a subset of the states, and for `certain` in any case.
+    pub(super) fn draw(certain: Option<Prey>, seconds: u64, random: &mut Random) -> Ambush {
+        let mut waits = Vec::new();
+        for prey in Prey::ALL {
+            if certain == Some(prey) {
+                waits.push((prey, 2 + seconds / 5));
+            } else if random.below(3) == 0 {
+                waits.push((prey, 1 + seconds / 20));
+            }
+        }
+        Ambush { waits, rests_until: 2 * SECOND, ..Ambush::default() }
+    }
+
+    /// How often it has struck, by the name of the state.
+    pub(super) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        Prey::ALL.map(Prey::name).into_iter().zip(self.struck)
+    }
+
+    /// A node has had a turn.
+    pub(super) fn look_at(&mut self, id: u64, cluster: &Cluster, world: &World, random: &mut Random) {
+        if world.now() < self.rests_until {
+            return;
+        }
+        for (prey, left) in self.waits.iter_mut().filter(|(_, left)| *left > 0) {
+            // The consistent core is the last one.
+            let mut replicas =
+                (0..=cluster.profile.partitions).filter_map(|p| cluster.replica(id, PartitionId(p)));
+            if let Some(victim) = replicas.find_map(|replica| prey.victim(replica, random)) {
+                *left -= 1;
+                self.struck[*prey as usize] += 1;
+                self.rests_until = world.now() + random.between(REST_NS);
+                return strike(victim, cluster, world, random);
+            }
+        }
+    }
+}
+
+/// The node loses power, stands still, or is cut off.
+fn strike(victim: u64, cluster: &Cluster, world: &World, random: &mut Random) {
+    let time =
+        Schedule::pause(random, cluster.profile.election_timeout).min(cluster.profile.election_timeout * 8);
+    match random.below(3) {
+        0 => world.alarm(world.now() + random.below(CRASH_WITHIN_NS), LOSE + victim),
+        1 => world.pause(victim, time),
+        _ => {
+            for other in cluster.profile.nodes.iter().filter(|other| **other != victim) {
+                world.partition(victim, *other);
+            }
+            world.alarm(world.now() + time.as_nanos() as u64, HEAL + victim);
+        }
+    }
+}
