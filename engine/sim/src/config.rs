@@ -17,6 +17,8 @@ pub struct WorldConfig {
     pub network_ns: (u64, u64),
     /// A piece of a stream takes on its way to the node that it came from.
     pub loopback_ns: (u64, u64),
+    /// Some pieces of a stream are slow or tiny, and some receives are short. Measurements switch this off.
+    pub uneven_network: bool,
     /// A link moves so many bytes in a microsecond.
     pub network_bytes_per_us: u64,
     /// Bytes that one direction of a connection holds between two processes.
@@ -43,6 +45,7 @@ impl Default for WorldConfig {
             disk_bytes_per_us: 1_500,
             network_ns: (50_000, 400_000),
             loopback_ns: (8_000, 40_000),
+            uneven_network: true,
             network_bytes_per_us: 1_200,
             window_bytes: 256 << 10,
             backlog: 64,

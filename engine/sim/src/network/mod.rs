@@ -139,7 +139,7 @@ impl State {
             return self.random.between(self.config.loopback_ns);
         }
         let base = self.random.between(self.config.network_ns);
-        if self.random.below(64) == 0 { base * 10 } else { base }
+        if self.config.uneven_network && self.random.below(64) == 0 { base * 10 } else { base }
     }
 
     /// Sends without regard to what went before on the connection.
@@ -389,7 +389,8 @@ impl State {
                     }
                     let len = bytes.len();
                     // One in four pieces is tiny, so that boundaries fall inside headers, too.
-                    let most = if self.random.below(4) == 0 { 64 } else { PIECE_BYTES_MAX };
+                    let tiny = self.config.uneven_network && self.random.below(4) == 0;
+                    let most = if tiny { 64 } else { PIECE_BYTES_MAX };
                     let drawn = usize::try_from(self.random.between((1, most))).unwrap_or(1);
                     let count =
                         if most > 64 { len.min(PIECE_BYTES_MAX as usize) } else { drawn }.min(room).min(len);
@@ -434,7 +435,7 @@ impl State {
     }
 
     fn try_receive(&mut self, at: u64, id: u64, conn: ConnId) {
-        let short = self.random.below(8) == 0;
+        let short = self.config.uneven_network && self.random.below(8) == 0;
         let cut = self.random.bits();
         let Some(end) = self.endpoint(id, conn) else { return };
         let available: usize = end.inbox.iter().map(Bytes::len).sum();
