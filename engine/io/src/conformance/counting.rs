@@ -1,4 +1,4 @@
-//! An allocator that counts the bytes in use, for tests.
+//! An allocator that counts its calls and the bytes in use, for tests and benchmarks.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -6,9 +6,11 @@ use std::cell::Cell;
 thread_local! {
     /// Each thread has its own count, so tests that run side by side do not disturb each other.
     static LIVE: Cell<isize> = const { Cell::new(0) };
+    static CALLS: Cell<usize> = const { Cell::new(0) };
 }
 
 fn count(taken: usize, freed: usize) {
+    CALLS.set(CALLS.get().wrapping_add(usize::from(taken > 0)));
     LIVE.set(LIVE.get().wrapping_add_unsigned(taken).wrapping_sub_unsigned(freed));
 }
 
@@ -19,6 +21,11 @@ pub struct Counting;
 /// The bytes that this thread has allocated, less those that it has freed; 0 without [`Counting`].
 pub fn allocated() -> isize {
     LIVE.get()
+}
+
+/// The allocations and reallocations of this thread so far; 0 without [`Counting`].
+pub fn allocations() -> usize {
+    CALLS.get()
 }
 
 // SAFETY: every call is passed to the system's allocator as it is, and its answer is passed back.

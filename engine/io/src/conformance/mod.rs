@@ -47,7 +47,7 @@ mod forbid;
 mod sockets;
 mod turns;
 
-pub use counting::{Counting, allocated};
+pub use counting::{Counting, allocated, allocations};
 pub use forbid::{IO_URING_SETUP, forbid};
 
 /// Runs every check, each on a [`Setup`] of its own. Checks of sockets and of the waker are left out where
