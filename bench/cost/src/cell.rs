@@ -1,0 +1,92 @@
+//! A cell of the benchmark: a cluster and a load.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::Path;
+use tidelog::config::Config;
+use tidelog::internal::Options;
+
+/// Records in a round of the larger load.
+const MANY: u64 = 256;
+
+/// The load runs in rounds. Each writer appends one record, and the next round begins when all records are
+/// acknowledged. The records go to the partitions in turn.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Cell {
+    pub(crate) nodes: u64,
+    pub(crate) partitions: u64,
+    pub(crate) writers: u64,
+    pub(crate) payload_bytes: usize,
+}
+
+impl Cell {
+    /// The sizes of payloads.
+    pub(crate) const SMALL: usize = 128;
+    pub(crate) const LARGE: usize = 1024;
+
+    pub(crate) fn all() -> Vec<Cell> {
+        let mut cells = Vec::new();
+        for nodes in [1, 3] {
+            for partitions in [1, 1000] {
+                for writers in [1, MANY] {
+                    for payload_bytes in [Cell::SMALL, Cell::LARGE] {
+                        cells.push(Cell { nodes, partitions, writers, payload_bytes });
+                    }
+                }
+            }
+        }
+        cells
+    }
+
+    pub(crate) fn named(name: &str) -> Option<Cell> {
+        Cell::all().into_iter().find(|cell| cell.to_string() == name)
+    }
+
+    /// The sizes of the rounds before the count. They reach every partition and fill the log's cache.
+    pub(crate) fn warm_up(self) -> impl Iterator<Item = u64> {
+        let own = match (self.writers, self.payload_bytes) {
+            (1, _) => 120,
+            (_, Cell::SMALL) => 20,
+            _ => 4,
+        };
+        std::iter::repeat_n(MANY, 4).chain(std::iter::repeat_n(self.writers, own))
+    }
+
+    /// The counted rounds. Together with the warm-up they fit into one segment.
+    pub(crate) fn rounds(self) -> u64 {
+        if self.writers == 1 { 200 } else { 8 }
+    }
+
+    /// The counted records.
+    pub(crate) fn records(self) -> u64 {
+        self.rounds() * self.writers
+    }
+
+    /// The configuration of node `id`. The log is as small as allowed, because valgrind also runs the set-up.
+    pub(crate) fn config(self, id: u64, dir: &Path, addresses: &[SocketAddr]) -> Config {
+        let nodes: Vec<String> = (1..)
+            .zip(addresses)
+            .map(|(id, address)| format!("{{ id = {id}, address = \"{address}\" }}"))
+            .collect();
+        let text = format!(
+            "[node]\nid = {id}\ndata_dir = {dir:?}\n\
+             [cluster]\nname = \"cost\"\npartitions = {}\nnodes = [{}]\n\
+             [wal]\nsegment_size = \"16MiB\"\n",
+            self.partitions,
+            nodes.join(", ")
+        );
+        Config::parse(&text, "the cell").expect("the cell's configuration is valid")
+    }
+}
+
+/// The settings of a node that the benchmark turns itself. Buffers return to their pool only when the cache
+/// is full, so the cache is small enough for the warm-up to fill it.
+pub(crate) fn options(config: &Config) -> Options {
+    Options { cache_bytes_max: 1 << 20, ..Options::from(config) }
+}
+
+impl fmt::Display for Cell {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "n{}-p{}-w{}-{}B", self.nodes, self.partitions, self.writers, self.payload_bytes)
+    }
+}

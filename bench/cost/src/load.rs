@@ -1,0 +1,148 @@
+//! The writers: futures beside a single node, or a client of a cluster.
+
+use crate::cell::Cell;
+use crate::meter::product;
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::iter::Cycle;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tidelog::internal::engine::commands;
+use tidelog::internal::transport::NoTransport;
+use tidelog::internal::{Node, Options, Turn};
+use tidelog::{Appended, Partition, PartitionId, Pending, no_machines};
+use tidelog_io::{Completion, Io, Wait};
+use tidelog_net::client::Done;
+use tidelog_net::{ClientCore, ClientOptions, ClientRequest};
+use tidelog_types::Monotonic;
+
+/// The longest wait for a node to open, or for a cluster to elect its leaders.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// One turn of a node. Returns the time of its next one.
+pub(crate) fn turn(node: &mut Node, io: &mut dyn Io, wait: Wait) -> Monotonic {
+    match product(|| node.turn(io, wait)).expect("the node runs without faults") {
+        Turn::Until(deadline) => deadline,
+        Turn::Stopped => unreachable!("the benchmark does not stop a node"),
+    }
+}
+
+/// The records of a cell, without end.
+struct Records {
+    partitions: Cycle<Range<u64>>,
+    payload: &'static [u8],
+}
+
+impl Records {
+    fn new(cell: Cell) -> Records {
+        Records { partitions: (0..cell.partitions).cycle(), payload: vec![0xA5; cell.payload_bytes].leak() }
+    }
+
+    fn next(&mut self) -> (PartitionId, Bytes) {
+        (
+            PartitionId(self.partitions.next().expect("a cell has partitions")),
+            Bytes::from_static(self.payload),
+        )
+    }
+}
+
+/// A single node and its writers, on one thread. The calls of the writers into the handle are counted.
+pub(crate) struct Embedded<I> {
+    node: Node,
+    io: I,
+    partitions: Vec<Partition>,
+    records: Records,
+    pending: VecDeque<Pending<Appended>>,
+}
+
+impl<I: Io> Embedded<I> {
+    /// Opens the node, and waits until it leads.
+    pub(crate) fn open(cell: Cell, mut io: I, options: Options) -> Embedded<I> {
+        let (handing, commands) = commands(options.inbox_max, io.waker());
+        let mut node = Node::open(&mut io, options, Box::new(NoTransport), commands, no_machines())
+            .expect("the node opens in an empty directory");
+        let handles = handing.handles(&node, cell.partitions);
+        let (mut wait, late) = (Wait::No, io.clock().now.after(PATIENCE));
+        while !node.shard().is_settled() {
+            assert!(io.clock().now < late, "the node leads within {PATIENCE:?}");
+            wait = Wait::Until(turn(&mut node, &mut io, wait));
+        }
+        let partitions = (0..cell.partitions)
+            .map(|id| handles.partition_by_id(PartitionId(id)).expect("the node has every partition"))
+            .collect();
+        Embedded { node, io, partitions, records: Records::new(cell), pending: VecDeque::new() }
+    }
+
+    /// Appends so many records and waits for them. An executor polls a future when it begins and when it is
+    /// woken. This does the same, and polls the oldest one after each turn.
+    pub(crate) fn round(&mut self, records: u64) {
+        let mut cx = Context::from_waker(Waker::noop());
+        product(|| {
+            for _ in 0..records {
+                let (partition, payload) = self.records.next();
+                let mut pending = self.partitions[partition.0 as usize].append(payload);
+                assert!(Pin::new(&mut pending).poll(&mut cx).is_pending(), "the node takes the record");
+                self.pending.push_back(pending);
+            }
+        });
+        let mut wait = Wait::No;
+        while !self.pending.is_empty() {
+            wait = Wait::Until(turn(&mut self.node, &mut self.io, wait));
+            product(|| {
+                while let Some(oldest) = self.pending.front_mut()
+                    && let Poll::Ready(answer) = Pin::new(oldest).poll(&mut cx)
+                {
+                    answer.expect("every record is acknowledged");
+                    self.pending.pop_front();
+                }
+            });
+        }
+    }
+}
+
+/// A client with one connection to each node. Its work is not counted.
+pub(crate) struct Remote<I> {
+    core: ClientCore,
+    io: I,
+    records: Records,
+    completions: Vec<Completion>,
+    done: Vec<Done>,
+}
+
+impl<I: Io> Remote<I> {
+    pub(crate) fn new(cell: Cell, io: I, addresses: Vec<SocketAddr>) -> Remote<I> {
+        let core = ClientCore::new(ClientOptions::new(addresses).timeout(PATIENCE));
+        Remote { core, io, records: Records::new(cell), completions: Vec::new(), done: Vec::new() }
+    }
+
+    /// Submits so many records. The next turn sends them.
+    pub(crate) fn begin_round(&mut self, records: u64) {
+        for tag in 0..records {
+            let (partition, payload) = self.records.next();
+            let taken = self.core.submit(&mut self.io, ClientRequest::append(partition, payload), tag);
+            assert!(taken.is_ok(), "the client has room for a round");
+        }
+    }
+
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.core.in_flight() > 0
+    }
+
+    /// One turn of the client. Returns the time of its next one.
+    pub(crate) fn turn(&mut self, wait: Wait) -> Option<Monotonic> {
+        self.io.poll(wait, &mut self.completions);
+        for completion in self.completions.drain(..) {
+            self.core.complete(&mut self.io, completion);
+        }
+        self.core.tick(&mut self.io);
+        self.core.flush(&mut self.io);
+        self.core.drain(&mut self.done);
+        for done in self.done.drain(..) {
+            done.result.expect("every record is acknowledged");
+        }
+        self.core.deadline()
+    }
+}

@@ -1,0 +1,166 @@
+//! Counts the cost of one record, and compares it with the committed figures in `figures.txt`.
+//!
+//! The program measures no time, so it needs no quiet machine. It starts itself once for each cell and tool:
+//! [`simulated`] runs under valgrind, and [`ring`] under strace. "Cost, counted" in `docs/benchmarks.md`
+//! defines the cells and the counts.
+
+mod cell;
+mod count;
+mod figures;
+mod load;
+mod meter;
+mod ring;
+mod simulated;
+
+use cell::Cell;
+use count::{Count, Tool};
+use figures::{Counts, Figures, rounded};
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Mutex;
+
+#[global_allocator]
+static ALLOCATOR: tidelog_io::conformance::Counting = tidelog_io::conformance::Counting;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+const COMMAND: &str = "cargo run --profile cost -p tidelog-cost";
+const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/figures.txt");
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let passed = match (&arguments[..], arguments.last().and_then(|name| Cell::named(name))) {
+        _ if cfg!(debug_assertions) => {
+            Err(format!("the figures are for an optimised build: run `{COMMAND}`").into())
+        }
+        ([], _) => check(false),
+        (["--write"], _) => check(true),
+        (["simulated", _], Some(cell)) => {
+            simulated::run(cell);
+            Ok(true)
+        }
+        (["ring", name], Some(cell)) => {
+            ring::run(cell, Path::new(name));
+            Ok(true)
+        }
+        _ => Err(format!("unknown arguments. Usage: {COMMAND} [-- --write]").into()),
+    };
+    match passed {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::from(1),
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Counts all cells and judges the counts. With `write`, they become the committed figures first.
+fn check(write: bool) -> Result<bool> {
+    let mut figures = match fs::read_to_string(FIGURES) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Figures::default(),
+        text => Figures::parse(&text?).map_err(|error| format!("{FIGURES}: {error}"))?,
+    };
+    let dir = std::env::current_exe()?.with_file_name("profiles");
+    if dir.exists() {
+        fs::remove_dir_all(&dir)?;
+    }
+    fs::create_dir(&dir)?;
+
+    let mut all = count_all(&dir)?;
+    all.extend(payload_copies(&all));
+    print_table(&all);
+    let counts: Counts = all
+        .iter()
+        .filter(|(_, count)| count.repeats)
+        .map(|(cell, count)| ((count.name.to_owned(), cell.to_string()), rounded(count.value)))
+        .collect();
+    if write {
+        figures = figures.updated(&counts);
+        fs::write(FIGURES, figures.to_string())?;
+        println!("{FIGURES} is written.");
+    }
+
+    let verdict = figures.judge(&counts);
+    verdict.gains.iter().for_each(|line| println!("gain: {line}"));
+    if !verdict.gains.is_empty() {
+        println!("Keep the gains: run `{COMMAND} -- --write` and commit the file.");
+    }
+    verdict.failures.iter().for_each(|line| println!("error: {line}"));
+    if verdict.failures.is_empty() {
+        println!("All {} figures hold.", counts.len());
+    } else {
+        println!(
+            "Find the cause in the profiles in {}. If a rise is needed, run `{COMMAND} -- --write` and give the \
+             reason in the commit. No figure may end more than 10 % above its best.",
+            dir.display()
+        );
+    }
+    Ok(verdict.failures.is_empty())
+}
+
+/// Runs the cells on all cores, the largest first.
+fn count_all(dir: &Path) -> Result<Vec<(Cell, Count)>> {
+    let mut jobs = Vec::new();
+    for cell in Cell::all() {
+        jobs.extend([(cell, Tool::Dhat), (cell, Tool::Callgrind)]);
+        if cell.payload_bytes == Cell::LARGE {
+            jobs.push((cell, Tool::Strace));
+        }
+    }
+    let jobs = Mutex::new(jobs);
+    let next = || jobs.lock().expect("no worker panics with the lock").pop();
+    let work = || -> Result<Vec<(Cell, Count)>> {
+        let mut all = Vec::new();
+        while let Some((cell, tool)) = next() {
+            let counts = tool.count(cell, dir).map_err(|error| format!("{cell} under {tool:?}: {error}"))?;
+            all.extend(counts.into_iter().map(|count| (cell, count)));
+        }
+        Ok(all)
+    };
+    let cores = std::thread::available_parallelism()?.get();
+    std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
+        let mut all = Vec::new();
+        for worker in workers {
+            all.extend(worker.join().expect("a worker does not panic")?);
+        }
+        Ok(all)
+    })
+}
+
+/// The copies of each payload byte: the rise of the copied bytes from the small payload to the large one.
+/// A difference of two counts varies more than they do, so it is only reported.
+fn payload_copies(all: &[(Cell, Count)]) -> Vec<(Cell, Count)> {
+    let copied = |cell| all.iter().find(|(of, count)| *of == cell && count.name == "copied-bytes");
+    let of_cell = |large: Cell| {
+        let small = Cell { payload_bytes: Cell::SMALL, ..large };
+        let value = (copied(large)?.1.value - copied(small)?.1.value) / (Cell::LARGE - Cell::SMALL) as f64;
+        Some((large, Count { name: "payload-copies", value, repeats: false }))
+    };
+    Cell::all().into_iter().filter(|cell| cell.payload_bytes == Cell::LARGE).filter_map(of_cell).collect()
+}
+
+/// Prints a row for each cell and a column for each count.
+fn print_table(all: &[(Cell, Count)]) {
+    let mut names: Vec<&str> = all.iter().map(|(_, count)| count.name).collect();
+    names.sort_unstable();
+    names.dedup();
+    println!("{:<20}  {}", "for one record", names.join("  "));
+    for cell in Cell::all() {
+        print!("{:<20}", cell.to_string());
+        for name in &names {
+            let text = match all.iter().find(|(of, count)| *of == cell && count.name == *name) {
+                Some((_, count)) if count.repeats => rounded(count.value).to_string(),
+                Some((_, count)) => format!("({})", rounded(count.value)),
+                None => String::new(),
+            };
+            print!("  {text:>width$}", width = name.len());
+        }
+        println!();
+    }
+    println!("Counts in brackets vary too much to be compared.");
+}
