@@ -58,9 +58,9 @@ impl Kept {
             format!("{}: its snapshot went from {:?} to {snapshot:?}", here(), seen.snapshot)
         })?;
         let log_start = replica.log_start();
-        // One that began behind a base knows the log start, and gets its entry later.
-        let committed = commits.log_start(partition, marks.high_water.0);
-        let committed = committed.max(low.0.min(commits.log_start(partition, u64::MAX)));
+        let (own, newest) =
+            (commits.log_start(partition, marks.high_water.0), commits.log_start(partition, u64::MAX));
+        let committed = log_start_max(own, newest, low.0, replica.is_raising());
         ensure(10, log_start.0 <= committed, || {
             format!(
                 "{}: it takes its log to begin at {log_start}; by what is committed up to {} it begins at {committed}",
@@ -69,7 +69,7 @@ impl Kept {
             )
         })?;
         // A life that begins anew has to learn again that its log start was committed.
-        let covered = snapshot.index.next().max(Index(commits.log_start(partition, u64::MAX)));
+        let covered = snapshot.index.next().max(Index(newest));
         ensure(10, low <= covered, || {
             format!("{}: it keeps entries from {low} on, {covered} is covered", here())
         })?;
@@ -81,6 +81,14 @@ impl Kept {
         *seen = Seen { added, low_water: low.0, snapshot, log_start: log_start.max(seen.log_start) };
         Ok(())
     }
+}
+
+/// The latest log start that a replica may know. `own` is committed below its commit index, and `newest` anywhere.
+///
+/// A replica that took a base knows the log start, and gets its entry later. Its low-water mark shows the base only when
+/// that is durable; until then it is `raising`.
+fn log_start_max(own: u64, newest: u64, low_water: u64, raising: bool) -> u64 {
+    if raising { newest } else { own.max(low_water.min(newest)) }
 }
 
 /// Whether the file is durable, name and bytes, and verifies from its first to its last byte.
@@ -100,5 +108,20 @@ pub(super) fn whole(world: &World, node: u64, partition: u64, covered: Position)
             Piece::End(_) => return Ok(()),
             Piece::Header(_) | Piece::Chunk(..) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A replica with a damaged entry took a base from a peer and kept its log. The checker expected the low-water mark to
+    /// rise in the same turn.
+    #[test]
+    fn a_base_tells_a_committed_log_start_before_it_is_durable() {
+        assert_eq!(log_start_max(1, 191, 1, false), 1, "no base");
+        assert_eq!(log_start_max(1, 191, 1, true), 191);
+        assert_eq!(log_start_max(1, 191, 191, false), 191);
+        assert_eq!(log_start_max(1, 191, 250, false), 191, "never one that is not committed");
     }
 }
