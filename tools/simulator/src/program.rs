@@ -1,7 +1,7 @@
 //! A program that relies on the consistent core: it takes part in a group of tasks, owns keys, and watches the key space.
 //!
 //! It has a production client of its own. Each of its parts has one request under way at most. The client library's
-//! `Membership` and `Watch` need a thread, so the parts send the same requests by code of their own.
+//! `Membership` and `Watch` do not run here: the parts send the same requests by code of their own.
 
 mod member;
 mod owner;
