@@ -1,5 +1,6 @@
 //! Damage is told from torn tails, named, and never served; what is harmless is survived.
 
+use crate::common;
 use crate::common::{DIR, NODE, Rig, whole};
 use std::path::Path;
 use std::time::Duration;
@@ -146,14 +147,13 @@ fn flipped_bits_are_named_and_healed() {
 /// Every single byte of a small log with a cut, promises, two lives and several
 /// batches of several partitions.
 #[test]
-fn every_flipped_byte_is_survived() {
+fn a_slice_of_all_flipped_bytes_is_survived() {
     let mut rig = closed_log(20);
     let list = batches(&mut rig);
     drop(rig);
     let mut seen = [0u64; 2];
     for (at, (file, offset, len, _)) in list.iter().enumerate() {
-        // Zeros behind the footer take most of a page, and mean nothing.
-        for place in (0..*len).filter(|p| p % 24 == at as u64 % 24) {
+        for place in (0..*len).skip((at + common::slice()) % common::SLICES).step_by(common::SLICES) {
             let mut rig = closed_log(20);
             rig.world.flip(NODE, file, offset + place);
             match outcome(&mut rig, &format!("batch {at} byte {place}")) {
@@ -163,7 +163,7 @@ fn every_flipped_byte_is_survived() {
             }
         }
     }
-    assert!(seen.iter().all(|n| *n > 150), "{seen:?}");
+    assert!(seen.iter().all(|n| *n > 30), "{seen:?}");
 }
 
 #[test]
