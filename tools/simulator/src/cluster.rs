@@ -37,6 +37,8 @@ pub(crate) enum End {
     Failed(String),
     /// Its machine lost power under it.
     Crashed,
+    /// Its start came to another result than the tools had foretold (invariant 23). No fault excuses that.
+    Misjudged(String),
 }
 
 /// A shard beside shard 0.
@@ -298,7 +300,7 @@ impl Cluster {
             tidelog::internal::Node::open(&mut io, options.clone(), own_transport, commands, factory());
         let disagreement = if errors(&self.world) == before { said.disagrees(&opened) } else { None };
         if let Some(what) = disagreement.filter(|_| io.is_alive()) {
-            return Some(End::Failed(what));
+            return Some(End::Misjudged(what));
         }
         match opened {
             Ok(engine) => {

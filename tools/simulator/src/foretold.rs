@@ -37,22 +37,18 @@ impl Foretold {
     pub(crate) fn disagrees(&self, opened: &Result<Node, Error>) -> Option<String> {
         match (self, opened) {
             (Foretold::Refused(why), Ok(node)) if node.shard().wal().is_some() => {
-                Some(format!("invariant 23: the log was opened, and the tools say: {why}"))
+                Some(format!("the log was opened, and the tools say: {why}"))
             }
             (Foretold::Opens(_), Err(Error::Recovery { reason, why }))
                 if !matches!(reason, RecoveryReason::Snapshot | RecoveryReason::StateMachine) =>
             {
-                Some(format!("invariant 23: the tools find nothing, and the log was refused: {why}"))
+                Some(format!("the tools find nothing, and the log was refused: {why}"))
             }
             (Foretold::Opens(ends), Ok(node)) => {
                 let wal = node.shard().wal()?;
                 let differs = |(id, end): &(&PartitionId, &PartitionEnd)| wal.last(**id) != end.last;
                 let (id, end) = ends.iter().find(differs)?;
-                Some(format!(
-                    "invariant 23: partition {id} ends at {:?}, and the tools say {:?}",
-                    wal.last(*id),
-                    end.last
-                ))
+                Some(format!("partition {id} ends at {:?}, and the tools say {:?}", wal.last(*id), end.last))
             }
             _ => None,
         }

@@ -22,7 +22,7 @@ mod shards;
 mod stalls;
 
 use crate::SimOptions;
-use crate::checkers::{Checkers, Verdict, Violation, ensure};
+use crate::checkers::{Checkers, Verdict, Violation, broken, ensure};
 use crate::cluster::{Cluster, End};
 use crate::faults::{Blow, STALL_NS, Schedule};
 use crate::hostile::{Habits, Hostile};
@@ -496,6 +496,9 @@ impl Run {
 
     /// The process ended by itself.
     fn ended(&mut self, id: u64, end: End) -> Verdict {
+        if let End::Misjudged(why) = end {
+            return broken(23, format!("node {id}: {why}"));
+        }
         let trouble: u64 = {
             let counts = self.world.fault_counts();
             DISK_TROUBLE.iter().filter_map(|name| counts.get(name)).sum()

@@ -352,5 +352,8 @@ impl Run {
 
 /// A copy is refused, or does not get so far.
 fn refused(id: u64, end: &Option<End>) -> Verdict {
+    ensure(23, !matches!(end, Some(End::Misjudged(_))), || {
+        format!("a copy of node {id}'s directory: {end:?}")
+    })?;
     ensure(20, end.is_some(), || format!("a copy of node {id}'s directory was opened"))
 }

@@ -58,7 +58,7 @@ impl Run {
         *self.dealt.entry(blow.name()).or_insert(0) += 1;
         let end = self.cluster.boot(id, None);
         let verdict = match end {
-            Some(End::Failed(why)) if why.starts_with("invariant 23") => broken(23, why),
+            Some(End::Misjudged(why)) => broken(23, why),
             Some(_) => {
                 self.segments.refused += 1;
                 Ok(())

@@ -69,3 +69,13 @@ fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
     stage.run.world.thaw_disk(leader);
     stage.run.catch_up().unwrap();
 }
+
+/// The run took such a disagreement for a node that gives up, and excused it if any disk had had an error before.
+#[test]
+fn an_earlier_failure_does_not_excuse_tools_that_disagree_with_a_start() {
+    let mut stage = Stage::new(3);
+    stage.run.world.fail_next(1, DiskFault::WriteError);
+    assert!(stage.until(30_000, |stage| stage.run.world.fault_counts()["write error"] == 1));
+    let verdict = stage.run.ended(2, End::Misjudged("the log ends elsewhere".into()));
+    assert_eq!(verdict.unwrap_err().invariant, 23);
+}
