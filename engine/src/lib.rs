@@ -65,7 +65,7 @@ pub use tidelog_protocol::tail::{From, TailError, Tailed};
 pub use tidelog_protocol::{
     Appended, BoundStatus, BusyReason, FollowerStatus, InvalidReason, Level, NoToken, NodeStatus, Outcome,
     PartitionStatus, Read, Record, RequestError, ScrubStatus, SessionScope, SnapshotProgress, Token,
-    TransferReason, UnavailableReason,
+    TransferReason, UnavailableReason, WaitStatus,
 };
 pub use tidelog_types::{
     AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, Sequence,

@@ -96,6 +96,10 @@ pub struct NodeStatus {
     /// How full the node's queues are. Only the piece of a status that begins with partition 0 has them.
     #[serde(default)]
     pub bounds: Vec<BoundStatus>,
+    /// Waits that may not end by themselves. A piece of a status has those of its range of partitions. The first piece
+    /// also has those of the node.
+    #[serde(default)]
+    pub waits: Vec<WaitStatus>,
 }
 
 impl NodeStatus {
@@ -103,6 +107,44 @@ impl NodeStatus {
     pub fn has_all_shards(&self) -> bool {
         self.scrub.len() >= self.shards.max(1) as usize
     }
+
+    /// Keeps the waits that belong to this piece of a status, which begins at the partition `first`. Of more than 1,024, it
+    /// keeps those of the node and of the lowest partitions.
+    pub fn trim_waits(&mut self, first: u64) {
+        const WAITS_MAX: usize = 1024;
+        let next = self.next_partition;
+        let within = |partition| first <= partition && next.is_none_or(|next| partition < next);
+        self.waits.retain(|wait| wait.partition.map_or(first == 0, within));
+        self.waits.sort_by_key(|wait| wait.partition);
+        self.waits.truncate(WAITS_MAX);
+    }
+}
+
+/// A wait that has no time limit, and the way out of it.
+///
+/// # Examples
+/// ```
+/// use tidelog_protocol::NodeStatus;
+/// for wait in NodeStatus::default().waits {
+///     println!("{} waits for {}: {}", wait.subject, wait.waits_for, wait.command);
+/// }
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WaitStatus {
+    /// The kind of wait, as a word for programs. `docs/operations.md` lists the kinds.
+    pub kind: String,
+    /// The partition that it concerns; none: it concerns the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partition: Option<u64>,
+    /// The thing that waits, such as `partition 3`.
+    pub subject: String,
+    /// The event that it waits for, such as `a leader`.
+    pub waits_for: String,
+    /// Time since the wait began, by the node's monotonic clock. A restart begins it again.
+    pub waited_ms: u64,
+    /// The command that ends the wait, without `--cluster`.
+    pub command: String,
 }
 
 /// One bounded queue, in the shard in which it is fullest.
@@ -265,4 +307,22 @@ pub struct PartitionStatus {
     /// explains.
     #[serde(default)]
     pub refused_messages: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_wait_is_in_one_piece_of_a_status() {
+        let piece = |first, next_partition| {
+            let waits = [Some(9), None, Some(0), Some(5)]
+                .map(|partition| WaitStatus { partition, ..WaitStatus::default() });
+            let mut status = NodeStatus { waits: waits.into(), next_partition, ..NodeStatus::default() };
+            status.trim_waits(first);
+            status.waits.iter().map(|wait| wait.partition).collect::<Vec<_>>()
+        };
+        assert_eq!(piece(0, Some(5)), [None, Some(0)]);
+        assert_eq!(piece(5, None), [Some(5), Some(9)]);
+    }
 }

@@ -31,6 +31,7 @@ mod serve;
 mod snapshots;
 mod transfer;
 pub(crate) mod waiters;
+pub(crate) mod waits;
 
 pub(crate) use apply::Machine;
 pub(crate) use attach::Start;

@@ -258,6 +258,7 @@ impl Shard {
                 }
             }
             cut_status(&mut status, usize::try_from(*partitions_max).unwrap_or(usize::MAX));
+            status.trim_waits(first.get());
             return Ok(Reply::Status(Box::new(status)));
         }
         if missing > 0 {
@@ -296,6 +297,7 @@ fn add_status(all: &mut NodeStatus, part: NodeStatus) {
         all.disk_trouble = part.disk_trouble;
     }
     super::queues::add_bounds(&mut all.bounds, part.bounds);
+    all.waits.extend(part.waits);
     all.scrub.extend(part.scrub);
     all.scrub.sort_by_key(|scrub| scrub.shard);
 }

@@ -2,7 +2,9 @@
 
 use super::Shard;
 use crate::node::space::Need;
-use crate::request::{FollowerStatus, NodeStatus, PartitionStatus, ScrubStatus, SnapshotProgress};
+use crate::request::{
+    FollowerStatus, NodeStatus, PartitionStatus, ScrubStatus, SnapshotProgress, WaitStatus,
+};
 use tidelog_consensus::{Peer, Replica};
 use tidelog_types::{NodeId, PartitionId, ShardId, filled};
 use tidelog_wal::ScrubStats;
@@ -78,7 +80,7 @@ impl Shard {
                 })
                 .collect()
         });
-        filled!(NodeStatus {
+        let mut status = filled!(NodeStatus {
             node: self.options.node.get(),
             address: self.node.address.map(|a| a.to_string()).unwrap_or_default(),
             shards: self.node.shards,
@@ -112,7 +114,25 @@ impl Shard {
             disk_trouble: self.space_trouble().unwrap_or_default(),
             bounds: if first == PartitionId(0) { self.bounds() } else { Vec::new() },
             scrub: self.life.iter().map(|life| scrub(self.options.shard, life.wal.scrubbed())).collect(),
-        })
+        });
+        status.waits = self.waits(&status);
+        status.trim_waits(first.get());
+        status
+    }
+
+    /// The waits of this shard that may not end by themselves. `status` has the replicas that were asked for.
+    fn waits(&self, status: &NodeStatus) -> Vec<WaitStatus> {
+        let mut waits = Vec::new();
+        for replica in &status.partitions {
+            let local = self
+                .life
+                .as_ref()
+                .and_then(|life| life.replicas.partitions.get(PartitionId(replica.partition)));
+            waits.extend(
+                local.and_then(|local| crate::replica::waits::of(local.replica(), replica, self.clock.now)),
+            );
+        }
+        waits
     }
 }
 

@@ -78,6 +78,7 @@ pub use tidelog_protocol::tail::{From, TailError, Tailed};
 pub use tidelog_protocol::{
     Appended, BusyReason, InvalidReason, Level, NoToken, NodeStatus, Outcome, PartitionStatus, Patience,
     Read, Record, Records, Reply, Request, RequestError, Token, TransferReason, UnavailableReason, Until,
+    WaitStatus,
 };
 pub use tidelog_types::{
     AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, Sequence,

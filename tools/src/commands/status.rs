@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::is_before_recovery;
-use tidelog::internal::request::{FollowerStatus, NodeStatus, PartitionStatus, Reply, SnapshotProgress};
+use tidelog::internal::request::{
+    FollowerStatus, NodeStatus, PartitionStatus, Reply, SnapshotProgress, WaitStatus,
+};
 use tidelog::internal::space::about;
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, RequestQueue, Target};
@@ -112,6 +114,7 @@ impl Asked {
         let next = status.next_partition;
         if self.line.reachable {
             self.line.status.partitions.extend(status.partitions);
+            self.line.status.waits.extend(status.waits);
         } else {
             let half = clock::now().since(self.sent) / 2;
             let here = i64::try_from((self.sent_wall + half).as_millis()).unwrap_or(i64::MAX);
@@ -385,10 +388,19 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
             out.line(format!("    {note}"))?;
         }
     }
+    for wait in &s.waits {
+        out.line(format!("  {}", wait_text(wait)))?;
+    }
     if let Some(error) = &line.error {
         out.line(format!("  further partitions are not shown: {error}"))?;
     }
     Ok(())
+}
+
+fn wait_text(wait: &WaitStatus) -> String {
+    let WaitStatus { subject, waits_for, waited_ms, command, .. } = wait;
+    let seconds = *waited_ms as f64 / 1000.0;
+    format!("WAIT: {subject} has waited {seconds:.0} s for {waits_for}. Way out: `{command}`")
 }
 
 /// How far a follower is behind its leader.

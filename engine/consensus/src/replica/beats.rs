@@ -189,6 +189,7 @@ impl Replica {
         let follows = matches!(self.state, State::Follower) && self.leader.is_some() && self.present;
         if follows && self.generation != self.ended && !self.is_vouched() {
             self.vouched = self.leader;
+            self.leaderless_since = super::NEVER;
             self.heard = self.heard.max(Some(now));
         }
     }

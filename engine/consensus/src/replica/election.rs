@@ -73,6 +73,7 @@ impl Replica {
 
     /// No leader was heard for the whole wait.
     pub(super) fn campaign(&mut self, clock: Clock, effects: &mut Effects) {
+        self.leaderless_since = self.leaderless_since.min(clock.now);
         if clock.now < self.pledged {
             let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX);
             let jitter = self.random.next_u64() % (timeout / PLEDGE_JITTER).max(1);

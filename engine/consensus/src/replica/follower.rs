@@ -145,6 +145,7 @@ impl Replica {
             self.await_leader(clock);
         }
         self.heard = Some(clock.now);
+        self.leaderless_since = super::NEVER;
         self.present = true;
         self.dismissals = Rare::default();
         self.election_deadline = clock.now.after(self.election_wait);

@@ -141,6 +141,7 @@ impl Replica {
         }));
         (self.leader, self.successor) = (Some(self.config.node), None);
         self.heard = None;
+        self.leaderless_since = super::NEVER;
         if let Some(reads) = self.follower_reads.used() {
             reads.refuse_all(effects);
         }

@@ -25,11 +25,15 @@ use crate::codec::NUMBER_MAX;
 use crate::effects::{Effects, Outgoing};
 use crate::membership::{Member, Membership, Reconfiguration};
 use crate::message::{Free, Message};
+use core::time::Duration;
 use std::sync::Arc;
-use tidelog_types::{Clock, Generation, Index, NodeId, Position, SessionId};
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, SessionId};
 
 /// So many generations stay unused: the lost replicas do not get there by elections of their own.
 pub const GENERATIONS_LEFT_OUT: u64 = SessionId::ERA_GENERATIONS;
+
+/// A partition with a working majority has a leader within so many election time-outs (invariant 18).
+const LEADERLESS_TIMEOUTS: u32 = 10;
 
 /// Whether a recovery lies between two generations. A recovery skips [`GENERATIONS_LEFT_OUT`] generations. The
 /// lost replicas may have held elections since, so half of that distance counts.
@@ -58,6 +62,16 @@ pub enum NoRecovery {
 }
 
 impl Replica {
+    /// For how long it has looked for a leader in vain, since its start at most.
+    pub fn leaderless_for(&self, now: Monotonic) -> Duration {
+        now.since(self.leaderless_since.min(now))
+    }
+
+    /// Whether it has had no leader for longer than elections take.
+    pub fn is_long_leaderless(&self, now: Monotonic) -> bool {
+        self.leaderless_for(now) >= self.config.election_timeout * LEADERLESS_TIMEOUTS
+    }
+
     fn may_recover(&self, clock: Clock, generation: Generation) -> Result<(), NoRecovery> {
         match self.leader.filter(|_| self.is_leader() || self.is_led(clock)) {
             Some(leader) => Err(NoRecovery::Led(leader)),

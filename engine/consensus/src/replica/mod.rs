@@ -83,6 +83,8 @@ use tidelog_types::{
 const PROMISES_MAX: usize = 8;
 /// The usual wait is divided by this for them.
 const HASTE: u64 = 5;
+/// A time that does not come.
+const NEVER: Monotonic = Monotonic(u64::MAX);
 
 /// The role of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -179,6 +181,8 @@ pub struct Replica {
     successor: Option<NodeId>,
     /// When a leader was heard last. While that is recent, no other gets this node's vote.
     heard: Option<Monotonic>,
+    /// Since when it has looked for a leader in vain; [`NEVER`] while it has one.
+    leaderless_since: Monotonic,
     /// The leader whose shard vouches for it: see [`beats`].
     vouched: Option<NodeId>,
     /// Number of the shard's next beat.
@@ -278,6 +282,7 @@ impl Replica {
             leader: None,
             successor: None,
             heard: None,
+            leaderless_since: clock.now,
             vouched: None,
             next_beat: 0,
             present: false,
