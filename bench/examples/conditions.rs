@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::{AppendOptions, Engine, Fence, Partition};
+use tidelog::{AppendOptions, Engine, Fence, Partition, ResourceId};
 use tidelog_bench::clock::now;
 
 /// The length of a turn, and the turns of each of a pair.
@@ -70,7 +70,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut fenced = Vec::new();
     for _ in 0..rounds {
         expecting.push(pair(|with| one_writer(&orders, with))?);
-        let fence = Fence { resource: 7, token: 3 };
+        let fence = Fence { resource: ResourceId::own(7), token: 3 };
         fenced.push(pair(|with| many(&engine, &orders, with.then_some(fence)))?);
     }
     for (name, mut pairs) in [("expected end, one writer", expecting), ("fence, 256 in flight", fenced)] {

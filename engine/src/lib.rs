@@ -68,8 +68,8 @@ pub use tidelog_protocol::{
     TransferReason, UnavailableReason, WaitStatus,
 };
 pub use tidelog_types::{
-    AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, Sequence,
-    SessionId, SessionKey, SessionRef,
+    AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, ResourceId,
+    Sequence, SessionId, SessionKey, SessionRef,
 };
 
 pub(crate) use tidelog_protocol as request;

@@ -6,7 +6,11 @@ use crate::groups::Assignment;
 use crate::map::Members;
 use crate::plan::Planned;
 use serde::{Deserialize, Serialize};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::{NodeId, PartitionId, ResourceId};
+
+/// Most items of a command's list that are carried out. A longer [`Command::Keep`] is refused. Of the nodes' own commands the
+/// rest is left out: their senders look at the state, and send again what is missing.
+pub const ITEMS_MAX: usize = 1024;
 
 /// A command to the core.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -131,7 +135,20 @@ impl Command {
         matches!(self, Command::Report(_) | Command::ReportDisk { .. })
     }
 
-    /// Its bytes: the payload of its record.
+    /// The part of the command that is carried out: see [`ITEMS_MAX`].
+    pub(crate) fn bounded(mut self) -> Command {
+        match &mut self {
+            Command::Report(items) => items.truncate(ITEMS_MAX),
+            Command::Plan(items) => items.truncate(ITEMS_MAX),
+            Command::Expire(items) => items.truncate(ITEMS_MAX),
+            Command::Assign(items) => items.truncate(ITEMS_MAX),
+            _ => {}
+        }
+        self
+    }
+
+    /// Its bytes: the payload of its record. [`Command::decode`] takes all of them. Limits are for `apply`, which answers with
+    /// the reason.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("commands are made of numbers, texts and lists")
     }
@@ -164,8 +181,8 @@ pub enum Outcome {
     Granted {
         /// The lease. This number is its token, too.
         lease: u64,
-        /// The number of the resource in fences; 0: it is a group.
-        resource: u64,
+        /// The number of the resource in fences. That of a group is not used: each of its tasks has one.
+        resource: ResourceId,
     },
     /// Nothing has changed: another program holds the resource.
     Held {

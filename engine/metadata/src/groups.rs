@@ -6,16 +6,14 @@
 //!
 //! Every task is a resource with tokens of its own: see [`crate::leases`].
 
-use crate::command::Outcome;
-use crate::leases::{Claim, Leases, key, member, numbered, token, untimely, unusable};
+use crate::command::{ITEMS_MAX, Outcome};
+use crate::leases::{Claim, Leases, free_key, key, member, resource_id, task_id, token, untimely, unusable};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::Position;
 
 /// Most tasks of a group, and most members.
 pub const TASKS_MAX: u32 = 1024;
-/// Most decisions in one command: with the longest names they fit a record.
-const ASSIGNED_MAX: usize = 1024;
 
 /// Part of the work of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -32,25 +30,20 @@ pub struct Task {
 pub(crate) struct Group {
     /// The token of the last change.
     pub(crate) changed: u64,
-    /// The number of its first task among all resources.
-    pub(crate) first: u64,
     pub(crate) tasks: Vec<Task>,
     /// The leases of its members, in ascending order.
     pub(crate) members: Vec<u64>,
 }
 
 impl Group {
-    /// The number of a task in fences.
-    pub(crate) fn number(&self, task: u32) -> u64 {
-        self.first + u64::from(task)
-    }
-
-    pub(crate) fn leave(&mut self, lease: u64, changed: u64) {
+    /// A member leaves. Returns how many are left.
+    pub(crate) fn leave(&mut self, lease: u64, changed: u64) -> usize {
         self.members.retain(|member| *member != lease);
         for task in self.tasks.iter_mut().filter(|task| task.lease == lease) {
             (task.lease, task.asked_back) = (0, false);
         }
         self.changed = changed;
+        self.members.len()
     }
 }
 
@@ -81,8 +74,8 @@ impl Leases {
             return refused;
         }
         let claim = Claim::Group(name.clone());
-        let (first, member) = (numbered(&claim), member(&name, &holder));
-        match self.groups.get(name.as_bytes()) {
+        let (resource, member) = (resource_id(&name), member(&name, &holder));
+        let (new, freed) = match self.groups.get(name.as_bytes()) {
             Some(group) => {
                 let has = group.tasks.len();
                 if tasks != 0 && tasks as usize != has {
@@ -91,50 +84,46 @@ impl Leases {
                 if let Some(id) = self.members.get(&member).copied() {
                     self.leases
                         .change(&key(id), |lease| (lease.kept, lease.time_ms) = (lease.kept + 1, time_ms));
-                    return Outcome::Granted { lease: id, resource: 0 };
+                    return Outcome::Granted { lease: id, resource };
                 }
                 if group.members.len() >= TASKS_MAX as usize {
                     return Outcome::Refused(format!("a group has at most {TASKS_MAX} members"));
                 }
+                (0, group.members.is_empty().then_some(group.changed))
             }
             None if !(1..=TASKS_MAX).contains(&tasks) => {
                 return Outcome::Refused(format!(
                     "there is no such group: a new one has 1 to {TASKS_MAX} tasks"
                 ));
             }
-            None => {
-                if let Some(refused) = self.has_no_place_for(first, tasks.into()) {
-                    return refused;
-                }
-            }
-        }
-        let id = match self.add(at, claim, holder, time_ms) {
+            None => (tasks.into(), None),
+        };
+        let id = match self.add(at, claim.clone(), holder, time_ms, new) {
             Ok(id) => id,
             Err(refused) => return refused,
         };
+        if let Some(changed) = freed {
+            self.free.remove(&free_key(changed, &claim));
+        }
         let name = name.into_bytes();
-        if self.groups.get(&name).is_none() {
-            self.numbers += u64::from(tasks);
-            // Their numbers are taken before anybody holds one of them.
-            (first..first + u64::from(tasks)).for_each(|number| self.granted.note(number, 0));
+        if new > 0 {
             let tasks = vec![Task::default(); tasks as usize];
-            self.groups.insert(name.clone(), Group { changed: id, first, tasks, members: vec![] });
+            self.groups.insert(name.clone(), Group { changed: id, tasks, members: vec![] });
         }
         self.members.insert(member, id);
         self.groups.change(&name, |group| {
             group.members.push(id);
             group.changed = id;
         });
-        Outcome::Granted { lease: id, resource: 0 }
+        Outcome::Granted { lease: id, resource }
     }
 
     /// Carries out what the core's leader has decided, as far as tasks are still as it has seen them.
     pub(crate) fn assign(&mut self, at: Position, all: &[Assignment]) {
         let new = token(at);
         for Assignment { group: name, task: number, token, to } in all {
-            let resource = self.groups.change(name.as_bytes(), |group| {
+            let given = self.groups.change(name.as_bytes(), |group| {
                 let is_member = to.is_none_or(|to| group.members.binary_search(&to).is_ok());
-                let resource = group.number(*number);
                 let task = group.tasks.get_mut(*number as usize)?;
                 tidelog_types::Branch::LateAssignment.mark_if(task.token != *token);
                 if task.token != *token || !is_member || to.is_some() != (task.lease == 0) {
@@ -146,17 +135,23 @@ impl Leases {
                     Some(to) => *task = Task { token: new, lease: *to, asked_back: false },
                     None => task.asked_back = true,
                 }
-                to.map(|_| resource)
+                *to
             });
-            resource.flatten().into_iter().for_each(|resource| self.granted.note(resource, new));
+            if given.flatten().is_some() {
+                self.granted.note(task_id(name, *number), new);
+            }
         }
     }
 
     /// A member gives a task back. If nobody holds the task under this token any more, nothing changes.
     pub(crate) fn give_back(&mut self, at: Position, name: &str, task: u32, held: u64) -> Outcome {
+        if let Some(refused) = unusable("group", name) {
+            return refused;
+        }
         let changed = token(at);
         let found = self.groups.change(name.as_bytes(), |group| {
-            if let Some(task) = group.tasks.get_mut(task as usize).filter(|task| task.token == held) {
+            let is_held = |task: &&mut Task| task.token == held && task.lease != 0;
+            if let Some(task) = group.tasks.get_mut(task as usize).filter(is_held) {
                 (task.lease, task.asked_back) = (0, false);
                 group.changed = changed;
                 tidelog_types::Branch::TaskGivenBack.mark();
@@ -173,7 +168,7 @@ impl Leases {
         let groups = self.groups.from(b"").filter(|(_, group)| !group.members.is_empty());
         groups
             .flat_map(|(name, group)| spread(&String::from_utf8_lossy(name), group, self.granted.since()))
-            .take(ASSIGNED_MAX)
+            .take(ITEMS_MAX)
             .collect()
     }
 }

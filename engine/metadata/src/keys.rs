@@ -6,7 +6,7 @@
 
 use crate::command::Outcome;
 use crate::history::{Change, History};
-use crate::pages::Pages;
+use crate::pages::{Page, Pages};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -92,7 +92,7 @@ impl Keys {
         let version = self.version + 1;
         for key in keys {
             if let Some(before) = self.values.remove(key) {
-                self.bytes -= size(key, &before.bytes);
+                self.bytes -= size(key, &before.1.bytes);
                 self.version = version;
                 self.history.add(Change { version, key: key.clone(), value: None });
             }
@@ -120,9 +120,9 @@ impl Keys {
     }
 
     /// Adds a page of a snapshot. False if it is none.
-    pub(crate) fn restore(&mut self, page: Vec<(Vec<u8>, Value)>) -> bool {
-        self.bytes += page.iter().map(|(key, value)| size(key, &value.bytes)).sum::<u64>();
-        let known = page.iter().all(|(_, value)| (1..=self.version).contains(&value.version));
+    pub(crate) fn restore(&mut self, page: Page<Value>) -> bool {
+        self.bytes += page.iter().map(|entry| size(&entry.0, &entry.1.bytes)).sum::<u64>();
+        let known = page.iter().all(|entry| (1..=self.version).contains(&entry.1.version));
         known && self.values.append(page)
     }
 }

@@ -9,13 +9,14 @@
 //! token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not know that its time is over
 //! changes nothing behind the next holder.
 
-use crate::command::Outcome;
-use crate::groups::{Group, TASKS_MAX};
+use crate::command::{ITEMS_MAX, Outcome};
+use crate::groups::Group;
 use crate::pages::Pages;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
-use tidelog_cluster::key_hash;
-use tidelog_types::{Fence, Generation, Position};
+use std::sync::Arc;
+use tidelog_types::{Generation, Position, ResourceId};
 
 /// Shortest and longest time of a lease, in milliseconds.
 pub const LEASE_TIME_MS: core::ops::RangeInclusive<u32> = 1000..=3_600_000;
@@ -48,17 +49,17 @@ pub(crate) struct Lease {
     pub(crate) time_ms: u32,
     /// How often it was kept.
     pub(crate) kept: u64,
-    /// The keys that go with it.
-    pub(crate) keys: BTreeSet<Vec<u8>>,
+    /// The keys that go with it. A lease that is kept while a snapshot is read does not copy them.
+    pub(crate) keys: Arc<BTreeSet<Vec<u8>>>,
 }
 
 /// A resource that was held, and is not forgotten.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Resource {
-    /// Its number in fences.
-    pub(crate) number: u64,
     /// Its lease; 0: nobody holds it.
     pub(crate) lease: u64,
+    /// The token of the entry that began or ended its last lease.
+    pub(crate) changed: u64,
 }
 
 /// The highest token that was granted of each resource that is not forgotten, by the resource's number. Copies cost little.
@@ -71,8 +72,8 @@ pub struct Granted {
 
 impl Granted {
     /// Of one resource; 0: none was, or it is forgotten.
-    pub fn newest(&self, resource: u64) -> u64 {
-        self.tokens.get(&key(resource)).copied().unwrap_or(0)
+    pub fn newest(&self, resource: ResourceId) -> u64 {
+        self.tokens.get(&resource.get().to_be_bytes()).copied().unwrap_or(0)
     }
 
     /// The highest token of all: it rises whenever one is granted.
@@ -89,14 +90,17 @@ impl Granted {
         &self.tokens
     }
 
-    pub(crate) fn from_pages(tokens: Pages<u64>, since: u64) -> Granted {
-        let last = tokens.from(b"").map(|(_, token)| *token).max().unwrap_or(0);
+    pub(crate) fn from_pages(tokens: Pages<u64>, last: u64, since: u64) -> Granted {
         Granted { tokens, last, since }
     }
 
-    pub(crate) fn note(&mut self, resource: u64, token: u64) {
-        self.tokens.insert(key(resource), token);
+    pub(crate) fn note(&mut self, resource: ResourceId, token: u64) {
+        self.tokens.insert(resource.get().to_be_bytes().to_vec(), token);
         self.last = self.last.max(token);
+    }
+
+    fn forget(&mut self, resource: ResourceId) {
+        self.tokens.remove(&resource.get().to_be_bytes());
     }
 }
 
@@ -112,20 +116,34 @@ pub(crate) struct Leases {
     pub(crate) granted: Granted,
     /// The lease of each member of a group, by the name of the group and that of the program.
     pub(crate) members: Pages<u64>,
+    /// Free resources and groups without members, by [`free_key`].
+    pub(crate) free: Pages<Claim>,
     /// Leases, and resources.
     pub(crate) count: u64,
     pub(crate) numbers: u64,
 }
 
-/// The number of a resource in fences follows from its name. So a resource that is made again, after the core has lost the end
-/// of its log, has its old number, and partitions still refuse its earlier holders. A group has one number for each task.
-pub(crate) fn numbered(claim: &Claim) -> u64 {
-    const TASK_BITS: u32 = TASKS_MAX.ilog2();
-    let hash = match claim {
-        Claim::Resource(name) => key_hash(name.as_bytes()),
-        Claim::Group(name) => key_hash(format!("{name}#").as_bytes()),
+/// The number of a resource in fences: the first 16 bytes of the SHA-256 of its name, with the highest bit set.
+///
+/// A resource that is made again, after the core has lost the end of its log, has its old number. So partitions still refuse
+/// its earlier holders. Nobody can find a name that has the number of another one.
+pub fn resource_id(name: &str) -> ResourceId {
+    let hash = Sha256::digest(name);
+    ResourceId::named(hash.iter().take(16).fold(0, |number, byte| number << 8 | u128::from(*byte)))
+}
+
+/// The number of a task in fences: that of its name, such as `jobs#3`. No other name has a `#`.
+pub fn task_id(group: &str, task: u32) -> ResourceId {
+    resource_id(&format!("{group}#{task}"))
+}
+
+/// Orders resources and groups by the token of the entry that made them free.
+pub(crate) fn free_key(changed: u64, claim: &Claim) -> Vec<u8> {
+    let (kind, name) = match claim {
+        Claim::Resource(name) => (0, name),
+        Claim::Group(name) => (1, name),
     };
-    Fence::NAMED_FROM | hash >> (1 + TASK_BITS) << TASK_BITS
+    [&changed.to_be_bytes()[..], &[kind], name.as_bytes()].concat()
 }
 
 /// A member of a group, as a key. Names have no control characters.
@@ -178,9 +196,10 @@ pub fn check_name(name: &str) -> Result<(), String> {
 }
 
 pub(crate) fn unusable(what: &str, name: &str) -> Option<Outcome> {
-    check_name(name)
-        .err()
-        .map(|why| Outcome::Refused(format!("the {what} {name:?} has no usable name: {why}")))
+    let why = check_name(name).err()?;
+    // The outcome has to fit a result, however long the name is.
+    let name = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
+    Some(Outcome::Refused(format!("the {what} {name:?} has no usable name: {why}")))
 }
 
 impl Leases {
@@ -213,7 +232,8 @@ impl Leases {
             return refused;
         }
         let known = self.resources.get(resource.as_bytes()).cloned();
-        if let Some(Resource { number, lease: id @ 1.. }) = known {
+        let number = resource_id(&resource);
+        if let Some(Resource { lease: id @ 1.., .. }) = known {
             let Some(lease) = self.leases.get(&key(id)) else {
                 return Outcome::Refused("no such lease".into());
             };
@@ -224,73 +244,62 @@ impl Leases {
             return Outcome::Granted { lease: id, resource: number };
         }
         let claim = Claim::Resource(resource.clone());
-        let number = numbered(&claim);
-        if known.is_none()
-            && let Some(refused) = self.has_no_place_for(number, 1)
-        {
-            return refused;
-        }
-        let id = match self.add(at, claim, holder, time_ms) {
+        let id = match self.add(at, claim.clone(), holder, time_ms, known.is_none().into()) {
             Ok(id) => id,
             Err(refused) => return refused,
         };
-        self.numbers += u64::from(known.is_none());
+        if let Some(known) = known {
+            self.free.remove(&free_key(known.changed, &claim));
+        }
         self.granted.note(number, id);
-        self.resources.insert(resource.into_bytes(), Resource { number, lease: id });
+        self.resources.insert(resource.into_bytes(), Resource { lease: id, changed: id });
         Outcome::Granted { lease: id, resource: number }
     }
 
-    /// Why there can be no new resource with this number, or a group with so many tasks.
-    pub(crate) fn has_no_place_for(&mut self, first: u64, tasks: u64) -> Option<Outcome> {
-        let next = self.granted.tokens.from(key(first)).map(|(other, _)| number(other)).next();
-        if next.is_some_and(|other| other < first + tasks) {
-            return Some(Outcome::Refused("another name leads to the same number: use another one".into()));
-        }
-        if self.numbers + tasks > RESOURCES_MAX {
-            self.forget_free();
-        }
-        (self.numbers + tasks > RESOURCES_MAX).then(|| {
-            Outcome::Refused(format!(
-                "programs hold {} resources, the tasks of groups included, and there can be {RESOURCES_MAX}: wait until some are free",
-                self.numbers
-            ))
-        })
-    }
-
-    /// Forgets those resources that nobody holds, and groups without members: half of them, in the order of their last tokens.
-    /// Whoever wants one of them later gets a higher token, because tokens rise over all resources.
-    fn forget_free(&mut self) {
-        let resources = self.resources.from(b"").filter(|(_, resource)| resource.lease == 0);
-        let resources =
-            resources.map(|(name, resource)| (self.granted.newest(resource.number), false, name.to_vec()));
-        let groups = self.groups.from(b"").filter(|(_, group)| group.members.is_empty());
-        let groups = groups.map(|(name, group)| {
-            (group.tasks.iter().map(|task| task.token).max().unwrap_or(0), true, name.to_vec())
-        });
-        // The highest token of all stays: it says how far a state of the core has come.
-        let mut free: Vec<_> =
-            resources.chain(groups).filter(|(token, ..)| *token < self.granted.last()).collect();
-        free.sort_unstable();
-        free.truncate(free.len().div_ceil(2));
-        for (_, is_group, name) in free {
-            let numbers = if is_group {
-                self.groups.remove(&name).map(|group| (group.first, group.tasks.len() as u64))
-            } else {
-                self.resources.remove(&name).map(|resource| (resource.number, 1))
+    /// Makes room for `more` resources. It forgets as few as it needs, those that were free for longest, so its work is bounded
+    /// by the tasks of two groups. A forgotten name gets a higher token later, because tokens rise over all resources.
+    fn make_room(&mut self, more: u64) -> Result<(), Outcome> {
+        let (mut left, mut forgotten) = (self.numbers, Vec::new());
+        let mut free = self.free.from(b"");
+        while left + more > RESOURCES_MAX {
+            let Some((key, claim)) = free.next() else {
+                return Err(Outcome::Refused(format!(
+                    "programs hold {left} resources, the tasks of groups included, and there can be {RESOURCES_MAX}: wait until some are free"
+                )));
             };
-            let (first, count) = numbers.unwrap_or_default();
-            (first..first + count).for_each(|number| _ = self.granted.tokens.remove(&key(number)));
-            self.numbers -= count;
+            left -= match claim {
+                Claim::Resource(_) => 1,
+                Claim::Group(name) => {
+                    self.groups.get(name.as_bytes()).map_or(0, |group| group.tasks.len() as u64)
+                }
+            };
+            forgotten.push(key.to_vec());
         }
+        drop(free);
+        for entry in forgotten.iter().filter_map(|key| self.free.remove(key)) {
+            match &entry.1 {
+                Claim::Resource(name) => {
+                    self.resources.remove(name.as_bytes());
+                    self.granted.forget(resource_id(name));
+                }
+                Claim::Group(name) => {
+                    let tasks = self.groups.remove(name.as_bytes()).map_or(0, |group| group.1.tasks.len());
+                    (0..).take(tasks).for_each(|task| self.granted.forget(task_id(name, task)));
+                }
+            }
+        }
+        self.numbers = left + more;
+        Ok(())
     }
 
-    /// Makes a lease, and returns its id.
+    /// Makes a lease, and returns its id. `new`: the resources that begin with it.
     pub(crate) fn add(
         &mut self,
         at: Position,
         claim: Claim,
         holder: String,
         time_ms: u32,
+        new: u64,
     ) -> Result<u64, Outcome> {
         if let Some(refused) = unusable("holder", &holder) {
             return Err(refused);
@@ -298,14 +307,41 @@ impl Leases {
         if self.count >= LEASES_MAX {
             return Err(Outcome::Refused(format!("there are {LEASES_MAX} leases, as many as there may be")));
         }
+        self.make_room(new)?;
         let id = token(at);
         self.count += 1;
-        self.leases.insert(key(id), Lease { claim, holder, time_ms, kept: 0, keys: BTreeSet::new() });
+        self.leases.insert(key(id), Lease { claim, holder, time_ms, kept: 0, keys: Arc::default() });
         Ok(id)
+    }
+
+    /// Derives the counts and indexes that a snapshot leaves out.
+    pub(crate) fn derive(&mut self) {
+        for (id, lease) in self.leases.from(b"") {
+            self.count += 1;
+            if let Claim::Group(group) = &lease.claim {
+                self.members.insert(member(group, &lease.holder), number(id));
+            }
+        }
+        let text = |name| String::from_utf8_lossy(name).into_owned();
+        let resources = self.resources.from(b"").map(|(name, resource)| {
+            (Claim::Resource(text(name)), 1, (resource.lease == 0).then_some(resource.changed))
+        });
+        let groups = self.groups.from(b"").map(|(name, group)| {
+            (Claim::Group(text(name)), group.tasks.len(), group.members.is_empty().then_some(group.changed))
+        });
+        for (claim, numbers, freed) in resources.chain(groups) {
+            self.numbers += numbers as u64;
+            if let Some(changed) = freed {
+                self.free.insert(free_key(changed, &claim), claim);
+            }
+        }
     }
 
     /// Holders say that they are there. Those leases are named that have ended.
     pub(crate) fn keep(&mut self, ids: &[u64]) -> Outcome {
+        if ids.len() > ITEMS_MAX {
+            return Outcome::Refused(format!("one command keeps at most {ITEMS_MAX} leases: send several"));
+        }
         let mut lost = Vec::new();
         for id in ids {
             if self.is_over(*id) || self.leases.change(&key(*id), |lease| lease.kept += 1).is_none() {
@@ -323,17 +359,23 @@ impl Leases {
             tidelog_types::Branch::LateExpiry.mark();
             return None;
         }
-        let lease = self.leases.remove(&key(id))?;
+        let (_, lease) = Arc::unwrap_or_clone(self.leases.remove(&key(id))?);
         self.count -= 1;
         tidelog_types::Branch::LeaseExpired.mark_if(kept.is_some());
         tidelog_types::Branch::LeaseEndsWithKeys.mark_if(lease.keys.len() > 1);
-        match &lease.claim {
-            Claim::Resource(name) => _ = self.resources.change(name.as_bytes(), |known| known.lease = 0),
+        let changed = token(at);
+        let is_free = match &lease.claim {
+            Claim::Resource(name) => {
+                self.resources.change(name.as_bytes(), |known| *known = Resource { lease: 0, changed });
+                true
+            }
             Claim::Group(name) => {
                 self.members.remove(&member(name, &lease.holder));
-                let changed = token(at);
-                _ = self.groups.change(name.as_bytes(), |group| group.leave(id, changed));
+                self.groups.change(name.as_bytes(), |group| group.leave(id, changed)) == Some(0)
             }
+        };
+        if is_free {
+            self.free.insert(free_key(changed, &lease.claim), lease.claim.clone());
         }
         Some(lease)
     }
@@ -350,25 +392,25 @@ impl Leases {
                 "a lease has at most {ATTACHED_MAX} keys, of {ATTACHED_BYTES_MAX} bytes together"
             )));
         }
-        self.leases.change(&key(id), |lease| lease.keys.insert(name.to_vec()));
+        self.leases.change(&key(id), |lease| Arc::make_mut(&mut lease.keys).insert(name.to_vec()));
         Ok(())
     }
 
     /// A key does not go with this lease any more.
     pub(crate) fn detach(&mut self, id: u64, name: &[u8]) {
-        self.leases.change(&key(id), |lease| lease.keys.remove(name));
+        self.leases.change(&key(id), |lease| Arc::make_mut(&mut lease.keys).remove(name));
     }
 
-    /// The number of a resource in fences, its newest token and its lease. A task is named by its group and its number,
+    /// The number of a resource in fences, and its lease. A task is named by its group and its number,
     /// as in `jobs#3`.
-    pub(crate) fn resource(&self, name: &str) -> Option<(u64, u64)> {
+    pub(crate) fn resource(&self, name: &str) -> Option<(ResourceId, u64)> {
         if let Some(known) = self.resources.get(name.as_bytes()) {
-            return Some((known.number, known.lease));
+            return Some((resource_id(name), known.lease));
         }
-        let (group, task) = name.rsplit_once('#')?;
-        let group = self.groups.get(group.as_bytes())?;
+        let (name, task) = name.rsplit_once('#')?;
+        let group = self.groups.get(name.as_bytes())?;
         let task: u32 = task.parse().ok()?;
-        Some((group.number(task), group.tasks.get(task as usize)?.lease))
+        Some((task_id(name, task), group.tasks.get(task as usize)?.lease))
     }
 
     /// Every lease behind this one, in order.
@@ -381,6 +423,13 @@ impl Leases {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The numbers are part of the format. `printf printer | sha256sum` gives the first, but for its highest bit.
+    #[test]
+    fn numbers_are_hashes_of_names() {
+        assert_eq!(resource_id("printer").get(), 0xba70_e1da_cc17_e1a7_7072_ce97_05bc_be3b);
+        assert_eq!(task_id("jobs", 3).get(), 0xa936_987b_3b20_7ce2_7d3c_5abe_c5a4_a703);
+    }
 
     /// The era overflowed its 16 bits, and tokens began again at 0.
     #[test]

@@ -16,7 +16,7 @@
 //! | `command`, `query` | what goes into the core's log, and what can be asked |
 //!
 //! - **Promises.** Applying a command never fails, whatever its bytes are: a command that makes no sense changes
-//!   nothing, and is answered with the reason. Plans are made by the core's leader alone. `apply` only stores
+//!   nothing, and is answered with the reason. Its work is bounded, however large the state is. Plans are made by the core's leader alone. `apply` only stores
 //!   them, so nodes with programs of different versions agree.
 //! - **Not known here.** Which nodes are up, clocks, and how orders are carried out.
 //!
@@ -36,14 +36,14 @@ mod query;
 mod seats;
 mod strays;
 
-pub use command::{Command, Outcome};
+pub use command::{Command, ITEMS_MAX, Outcome};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
 pub use history::Change;
 pub use keys::{KEY_BYTES_MAX, SPACE_BYTES_MAX, VALUE_BYTES_MAX};
 pub use leases::{
     ATTACHED_BYTES_MAX, ATTACHED_MAX, Claim, Granted, LEASE_TIME_MS, LEASES_MAX, NAME_BYTES_MAX,
-    RESOURCES_MAX, check_name,
+    RESOURCES_MAX, check_name, resource_id, task_id,
 };
 pub use map::{Held, Map, Members, NodeMarks, ZONE_BYTES_MAX};
 pub use order::{Order, Reason, Step};
@@ -56,7 +56,6 @@ use keys::Keys;
 use leases::Leases;
 use pages::Pages;
 use std::io::{self, Cursor, Read};
-use std::sync::Arc;
 use tidelog_types::{NodeId, PartitionId, Position};
 
 /// The version of a snapshot's format.
@@ -92,11 +91,6 @@ impl Core {
         self.leases.behind(0).map(|(id, lease)| (id, lease.kept, lease.time_ms))
     }
 
-    /// How many keys go with a lease.
-    pub fn attached(&self, lease: u64) -> usize {
-        self.leases.leases.get(&leases::key(lease)).map_or(0, |lease| lease.keys.len())
-    }
-
     /// What its leader is to do next about the tasks of groups.
     pub fn assignments(&self) -> Vec<Assignment> {
         self.leases.assignments()
@@ -108,7 +102,7 @@ impl Core {
         self.map.rise_above(floor);
         self.keys.rise_above(floor);
         self.leases.rise_above(floor);
-        match Command::decode(command) {
+        match Command::decode(command).map(Command::bounded) {
             Some(Command::Put { key, value, expected, lease }) => self.put(key, value, expected, lease),
             Some(Command::Delete { key, expected }) => {
                 let before = self.keys.lease_of(&key);
@@ -133,7 +127,7 @@ impl Core {
             }
             Some(Command::GiveBack { group, task, token }) => self.leases.give_back(at, &group, task, token),
             Some(Command::Expire(over)) => {
-                over.iter().for_each(|(id, kept)| self.end_lease(at, *id, Some(*kept)));
+                self.expire(at, &over);
                 Outcome::Done { version: self.keys.version }
             }
             Some(Command::Assign(decided)) => {
@@ -169,6 +163,18 @@ impl Core {
         }
     }
 
+    /// Ends leases, as long as no more keys go with them than one lease may have. The leader names the others again.
+    fn expire(&mut self, at: Position, over: &[(u64, u64)]) {
+        let mut keys = 0;
+        for (id, kept) in over {
+            keys += self.leases.leases.get(&leases::key(*id)).map_or(0, |lease| lease.keys.len());
+            if keys > ATTACHED_MAX {
+                break;
+            }
+            self.end_lease(at, *id, Some(*kept));
+        }
+    }
+
     /// A lease ends, and its keys with it.
     fn end_lease(&mut self, at: Position, id: u64, kept: Option<u64>) {
         if let Some(lease) = self.leases.end(at, id, kept) {
@@ -188,7 +194,7 @@ impl Core {
         add_piece(&mut head, &self.keys.version);
         let history = self.keys.history.clone();
         let leases = &self.leases;
-        let numbers = (leases.numbers, leases.granted.since());
+        let numbers = (leases.granted.last(), leases.granted.since());
         let rest = std::iter::once_with(move || piece(&history))
             .chain(pages(&self.keys.values))
             .chain(std::iter::once_with(move || piece(&numbers)))
@@ -226,25 +232,16 @@ impl Core {
                 return Err(wrong("not a state of the core: its keys are not in order".into()));
             }
         }
-        let (numbers, since) = take_piece(saved)?.ok_or_else(none)?;
-        let mut leases = Leases { numbers, ..Leases::default() };
-        leases.leases = take_pages(saved)?;
+        let (last, since) = take_piece(saved)?.ok_or_else(none)?;
+        let mut leases = Leases { leases: take_pages(saved)?, ..Leases::default() };
         leases.resources = take_pages(saved)?;
         leases.groups = take_pages(saved)?;
-        leases.granted = Granted::from_pages(take_pages(saved)?, since);
-        leases.count = leases.leases.from(b"").count() as u64;
-        for (id, lease) in leases.leases.from(b"") {
-            if let Claim::Group(group) = &lease.claim {
-                leases.members.insert(leases::member(group, &lease.holder), leases::number(id));
-            }
-        }
+        leases.granted = Granted::from_pages(take_pages(saved)?, last, since);
+        leases.derive();
         (self.map, self.keys, self.leases) = (map, keys, leases);
         Ok(())
     }
 }
-
-/// Most bytes of a piece of the state.
-const PIECE_BYTES_MAX: usize = 64 << 20;
 
 fn wrong(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
@@ -267,10 +264,7 @@ fn piece(part: &impl serde::Serialize) -> Vec<u8> {
 fn pages<V: Clone + serde::Serialize + Send + Sync + 'static>(
     map: &Pages<V>,
 ) -> impl Iterator<Item = Vec<u8>> + Send + use<V> {
-    map.shared()
-        .into_iter()
-        .map(|page: Arc<Vec<(Vec<u8>, V)>>| piece(&*page))
-        .chain([0u32.to_le_bytes().to_vec()])
+    map.shared().into_iter().map(|page| piece(&*page)).chain([0u32.to_le_bytes().to_vec()])
 }
 
 /// A map, from its pages.
@@ -292,9 +286,7 @@ fn take_piece<T: serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Resul
     if length == 0 {
         return Ok(None);
     }
-    if length > PIECE_BYTES_MAX {
-        return Err(wrong(format!("not a state of the core: a part has {length} bytes")));
-    }
+    // A wrong length takes no more memory than there are bytes.
     let mut bytes = Vec::new();
     saved.take(length as u64).read_to_end(&mut bytes)?;
     let part =

@@ -1,18 +1,17 @@
 //! [`Pages`]: an ordered map that is copied in no time.
 //!
 //! A snapshot is read piece by piece while commands go on. A copy of the map shares its pages with it, and only pages
-//! that change are copied.
+//! that change are copied. The copy of a page shares the entries, so its cost does not depend on their size.
 
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// A page with more entries than this becomes two.
 const ENTRIES_MAX: usize = 128;
 
-type Page<V> = Vec<(Vec<u8>, V)>;
+pub(crate) type Page<V> = Vec<Arc<(Vec<u8>, V)>>;
 
 /// Values by keys, in the order of the keys' bytes.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub(crate) struct Pages<V> {
     /// None of them is empty.
     pages: Vec<Arc<Page<V>>>,
@@ -24,6 +23,15 @@ impl<V> Default for Pages<V> {
     }
 }
 
+/// Maps with the same entries are equal, wherever their pages end.
+impl<V: Clone + PartialEq> PartialEq for Pages<V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.from(b"").eq(other.from(b""))
+    }
+}
+
+impl<V: Clone + Eq> Eq for Pages<V> {}
+
 impl<V: Clone> Pages<V> {
     /// The page that has the key, or would have it.
     fn page_of(&self, key: &[u8]) -> usize {
@@ -32,26 +40,24 @@ impl<V: Clone> Pages<V> {
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
         let page = self.pages.get(self.page_of(key))?;
-        let at = page.binary_search_by(|(known, _)| known.as_slice().cmp(key)).ok()?;
+        let at = page.binary_search_by(|entry| entry.0.as_slice().cmp(key)).ok()?;
         Some(&page[at].1)
     }
 
-    /// Returns the value that the key had.
-    pub(crate) fn insert(&mut self, key: Vec<u8>, value: V) -> Option<V> {
+    pub(crate) fn insert(&mut self, key: Vec<u8>, value: V) {
         let page = self.page_of(&key);
         let Some(entries) = self.pages.get_mut(page).map(Arc::make_mut) else {
-            self.pages.push(Arc::new(vec![(key, value)]));
-            return None;
+            self.pages.push(Arc::new(vec![Arc::new((key, value))]));
+            return;
         };
-        match entries.binary_search_by(|(known, _)| known.cmp(&key)) {
-            Ok(at) => Some(std::mem::replace(&mut entries[at].1, value)),
+        match entries.binary_search_by(|entry| entry.0.cmp(&key)) {
+            Ok(at) => entries[at] = Arc::new((key, value)),
             Err(at) => {
-                entries.insert(at, (key, value));
+                entries.insert(at, Arc::new((key, value)));
                 if entries.len() > ENTRIES_MAX {
                     let rest = entries.split_off(ENTRIES_MAX / 2);
                     self.pages.insert(page + 1, Arc::new(rest));
                 }
-                None
             }
         }
     }
@@ -59,20 +65,34 @@ impl<V: Clone> Pages<V> {
     /// Changes a value. None: the key is not there.
     pub(crate) fn change<R>(&mut self, key: &[u8], change: impl FnOnce(&mut V) -> R) -> Option<R> {
         let page = self.page_of(key);
-        let at = self.pages.get(page)?.binary_search_by(|(known, _)| known.as_slice().cmp(key)).ok()?;
-        Some(change(&mut Arc::make_mut(&mut self.pages[page])[at].1))
+        let at = self.pages.get(page)?.binary_search_by(|entry| entry.0.as_slice().cmp(key)).ok()?;
+        let entries = Arc::make_mut(&mut self.pages[page]);
+        Some(change(&mut Arc::make_mut(&mut entries[at]).1))
     }
 
-    /// Returns the value that the key had.
-    pub(crate) fn remove(&mut self, key: &[u8]) -> Option<V> {
+    /// Returns the entry that the key had.
+    pub(crate) fn remove(&mut self, key: &[u8]) -> Option<Arc<(Vec<u8>, V)>> {
         let page = self.page_of(key);
-        let at = self.pages.get(page)?.binary_search_by(|(known, _)| known.as_slice().cmp(key)).ok()?;
+        let at = self.pages.get(page)?.binary_search_by(|entry| entry.0.as_slice().cmp(key)).ok()?;
         let entries = Arc::make_mut(&mut self.pages[page]);
-        let (_, value) = entries.remove(at);
+        let entry = entries.remove(at);
         if entries.is_empty() {
             self.pages.remove(page);
+        } else {
+            self.merge(page);
         }
-        Some(value)
+        self.merge(page.saturating_sub(1));
+        Some(entry)
+    }
+
+    /// Makes one page of this one and the next, if they are small. Otherwise a copy of the map could cost as much as its entries.
+    fn merge(&mut self, page: usize) {
+        if let Some([first, second]) = self.pages.get_mut(page..page + 2)
+            && first.len() + second.len() <= ENTRIES_MAX / 2
+        {
+            Arc::make_mut(first).extend(second.iter().cloned());
+            self.pages.remove(page + 1);
+        }
     }
 
     /// The entries from this key on, in order.
@@ -80,8 +100,8 @@ impl<V: Clone> Pages<V> {
         let pages = self.pages.iter().skip(self.page_of(key.as_ref()));
         let entries = pages.flat_map(|page| page.iter());
         entries
-            .skip_while(move |(known, _)| known.as_slice() < key.as_ref())
-            .map(|(key, value)| (key.as_slice(), value))
+            .skip_while(move |entry| entry.0.as_slice() < key.as_ref())
+            .map(|entry| (entry.0.as_slice(), &entry.1))
     }
 
     /// The pages, for a snapshot.
@@ -91,8 +111,8 @@ impl<V: Clone> Pages<V> {
 
     /// Appends a page of a snapshot. False if its keys are not in order, or not behind those that are there.
     pub(crate) fn append(&mut self, page: Page<V>) -> bool {
-        let last = self.pages.last().and_then(|page| page.last()).map(|(key, _)| key);
-        let follows = page.first().is_some_and(|(key, _)| last.is_none_or(|last| last < key));
+        let last = self.pages.last().and_then(|page| page.last()).map(|entry| &entry.0);
+        let follows = page.first().is_some_and(|entry| last.is_none_or(|last| *last < entry.0));
         let good = follows && page.is_sorted_by(|a, b| a.0 < b.0);
         if good {
             self.pages.push(Arc::new(page));
@@ -106,6 +126,17 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
+
+    #[test]
+    fn small_pages_are_merged() {
+        let mut pages = Pages::default();
+        (0..6400u16).for_each(|number| pages.insert(number.to_be_bytes().to_vec(), number));
+        for number in (0..6400u16).filter(|number| number % 64 != 0) {
+            pages.remove(&number.to_be_bytes());
+        }
+        assert!(pages.from(b"").map(|(_, number)| *number).eq((0..6400).step_by(64)));
+        assert!(pages.shared().len() <= 4, "{} pages", pages.shared().len());
+    }
 
     proptest! {
         /// It does what a map of the standard library does, and a copy does not change.
@@ -122,9 +153,10 @@ mod tests {
                     let changed = map.get_mut(&key(number)).map(|value| std::mem::replace(value, at));
                     prop_assert_eq!(pages.change(&key(number), |value| std::mem::replace(value, at)), changed);
                 } else if inserts {
-                    prop_assert_eq!(pages.insert(key(number), at), map.insert(key(number), at));
+                    pages.insert(key(number), at);
+                    map.insert(key(number), at);
                 } else {
-                    prop_assert_eq!(pages.remove(&key(number)), map.remove(&key(number)));
+                    prop_assert_eq!(pages.remove(&key(number)).map(|entry| entry.1), map.remove(&key(number)));
                 }
                 prop_assert_eq!(pages.get(&key(number)), map.get(&key(number)));
             }
@@ -139,7 +171,7 @@ mod tests {
                     prop_assert!(again.append(page.to_vec()));
                 }
                 prop_assert_eq!(&again, &pages);
-                prop_assert!(!again.append(vec![(vec![], 0)]) || map.is_empty());
+                prop_assert!(!again.append(vec![Arc::new((vec![], 0))]) || map.is_empty());
             }
         }
     }

@@ -8,7 +8,7 @@ use crate::map::{Map, Members};
 use crate::order::Order;
 use serde::{Deserialize, Serialize};
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::{NodeId, PartitionId, ResourceId};
 
 /// Most bytes of an answer.
 pub const ANSWER_BYTES_MAX: usize = RESULT_BYTES_MAX;
@@ -106,8 +106,8 @@ pub enum Answer {
     },
     /// A resource.
     Resource {
-        /// Its number in fences; 0: nobody ever held it, or it is forgotten.
-        number: u64,
+        /// Its number in fences; none: nobody ever held it, or it is forgotten.
+        number: Option<ResourceId>,
         /// Its lease; 0: nobody holds it.
         lease: u64,
     },
@@ -122,8 +122,6 @@ pub enum Answer {
 pub struct GroupView {
     /// A number that rises with each change.
     pub changed: u64,
-    /// The number of the first task in fences.
-    pub first: u64,
     /// In order.
     pub tasks: Vec<Task>,
 }
@@ -246,8 +244,8 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
         version: value.version,
     };
     let resource = |name: &str| {
-        let (number, lease) = leases.resource(name).unwrap_or_default();
-        Answer::Resource { number, lease }
+        let (number, lease) = leases.resource(name).unzip();
+        Answer::Resource { number, lease: lease.unwrap_or(0) }
     };
     Some(match query {
         Query::Changes { prefix, from } => return changes(space, prefix, *from),
@@ -269,11 +267,9 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
         },
         Query::Group { name, seen } => match leases.groups.get(name.as_bytes()) {
             Some(group) if group.changed <= *seen => return None,
-            group => Answer::Group(group.map(|group| GroupView {
-                changed: group.changed,
-                first: group.first,
-                tasks: group.tasks.clone(),
-            })),
+            group => Answer::Group(
+                group.map(|group| GroupView { changed: group.changed, tasks: group.tasks.clone() }),
+            ),
         },
         Query::Get(key) => {
             let keys = space.values.get(key).map(|value| view((key, value))).into_iter().collect();

@@ -1,7 +1,7 @@
 use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tidelog_types::{Generation, Index};
+use tidelog_types::{Generation, Index, ResourceId};
 
 fn core() -> Core {
     Core::founded(vec![[1, 2, 3].map(NodeId).to_vec(); 4], 3)
@@ -89,7 +89,7 @@ fn a_resource_has_one_holder_and_rising_tokens() {
     assert_eq!(log.apply(&Command::Keep(vec![first])), Outcome::Lost(vec![first]));
     let Outcome::Granted { lease: second, resource: same } = log.grant("disk", "b") else { panic!() };
     assert!(second > first && same == resource && log.0.granted().newest(resource) == second);
-    assert_eq!(log.0.granted().newest(resource + 1), 0);
+    assert_eq!(log.0.granted().newest(resource_id("other")), 0);
     for number in ["17", "+17", "", "007"] {
         assert!(matches!(log.grant(number, "b"), Outcome::Refused(why) if why.contains("is no number")));
     }
@@ -197,7 +197,7 @@ fn free_resources_are_forgotten_when_there_is_no_room() {
         log.apply(&Command::Revoke(lease));
     }
     assert_eq!(log.0.granted().newest(resource), kept, "what is held is not forgotten");
-    assert!(log.0.granted().newest(resource + 1) == 0 && log.0.granted().last() > kept);
+    assert!(log.0.granted().newest(task_id("mistyped 0", 7)) == 0 && log.0.granted().last() > kept);
     let mut restored = core();
     restored.restore(&mut log.0.save()).unwrap();
     assert_eq!(restored, log.0);
@@ -215,18 +215,66 @@ fn free_resources_are_forgotten_when_there_is_no_room() {
     assert!(held + 8 > LEASES_MAX, "{held}");
 }
 
-/// Names that lead to one number would take each other's tokens for their own.
+/// The tasks of this group had the last 1,024 numbers, and counting them overflowed on every node.
 #[test]
-fn resources_and_tasks_share_no_number() {
-    let mut log = Log::new();
-    let Outcome::Granted { resource, .. } = log.grant("disk", "a") else { panic!() };
-    assert_eq!(log.0.leases.has_no_place_for(resource + 1, 1), None);
-    let taken =
-        |refused| matches!(refused, Some(Outcome::Refused(why)) if str::contains(&why, "another name"));
-    assert!(taken(log.0.leases.has_no_place_for(resource, 1)));
-    assert!(taken(log.0.leases.has_no_place_for(resource - 3, 4)));
-    let join = Command::Join { group: "disk".into(), tasks: 1024, holder: "a".into(), time_ms: 5000 };
+fn no_name_of_a_group_overflows_the_numbers_of_its_tasks() {
+    let (mut log, name) = (Log::new(), "jobs065-OqDsqVvp");
+    let Outcome::Granted { lease, resource } = log.grant(name, "a") else { panic!() };
+    let join = Command::Join { group: name.into(), tasks: TASKS_MAX, holder: "a".into(), time_ms: 5000 };
     assert!(matches!(log.apply(&join), Outcome::Granted { .. }), "a group may have the name of a resource");
+    log.apply(&Command::Assign(log.0.assignments()));
+    assert!((0..TASKS_MAX).all(|task| log.0.granted().newest(task_id(name, task)) == log.1));
+    assert_eq!(log.0.granted().newest(resource), lease);
+    let last = log.0.answer(&Query::Resource(format!("{name}#1023")));
+    assert_eq!(last, Some(Answer::Resource { number: Some(task_id(name, 1023)), lease: lease + 1 }));
+}
+
+/// One more name made the core forget 32,768 others in one command, and every node stood still for half a second.
+#[test]
+fn a_new_name_takes_the_place_of_the_one_that_was_free_for_longest() {
+    let mut log = Log::new();
+    let use_once = |log: &mut Log, name: &str| {
+        let Outcome::Granted { lease, .. } = log.grant(name, "a") else { panic!("not granted") };
+        log.apply(&Command::Revoke(lease));
+    };
+    (0..RESOURCES_MAX).for_each(|number| use_once(&mut log, &format!("job-{number}")));
+    let forgotten = |log: &Log| -> Vec<u64> {
+        (0..RESOURCES_MAX)
+            .filter(|number| log.0.leases.resources.get(format!("job-{number}").as_bytes()).is_none())
+            .collect()
+    };
+    use_once(&mut log, "job-0");
+    use_once(&mut log, "one more");
+    assert_eq!(forgotten(&log), [1]);
+    log.apply(&Command::Join { group: "jobs".into(), tasks: 3, holder: "a".into(), time_ms: 5000 });
+    assert_eq!(forgotten(&log), [1, 2, 3, 4]);
+    assert_eq!(log.0.granted().newest(resource_id("job-4")), 0);
+}
+
+#[test]
+fn long_lists_are_not_carried_out_at_once() {
+    let mut log = Log::new();
+    let leases: Vec<u64> = (0..ITEMS_MAX + 3)
+        .map(|number| match log.grant(&format!("r{number}"), "a") {
+            Outcome::Granted { lease, .. } => lease,
+            other => panic!("{other:?}"),
+        })
+        .collect();
+    assert!(
+        matches!(log.apply(&Command::Keep(leases.clone())), Outcome::Refused(why) if why.contains("at most 1024"))
+    );
+    for lease in &leases[ITEMS_MAX..] {
+        (0..ATTACHED_MAX / 2).for_each(|key| _ = log.put(&format!("{lease}/{key}"), *lease));
+    }
+    let mut left_by_expiry = || {
+        log.apply(&Command::Expire(log.0.leases().map(|lease| (lease.0, 0)).collect()));
+        log.0.leases().count()
+    };
+    assert_eq!(
+        [(); 3].map(|()| left_by_expiry()),
+        [3, 1, 0],
+        "first the list is too long, then there are too many keys"
+    );
 }
 
 #[test]
@@ -419,7 +467,7 @@ proptest! {
     #[test]
     fn holdings_follow_each_other(steps in proptest::collection::vec((commands(), any::<bool>()), 0..80)) {
         let mut log = Log::new();
-        let mut tokens: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut tokens: BTreeMap<ResourceId, u64> = BTreeMap::new();
         for (command, assigns) in steps {
             log.apply(&command);
             if assigns {
@@ -427,10 +475,11 @@ proptest! {
             }
             let Core { keys, leases, .. } = &log.0;
             let live = |lease: u64| lease == 0 || leases.leases.get(&lease.to_be_bytes()).is_some();
-            let mut held: Vec<(u64, u64, u64)> =
-                leases.resources.from(b"").map(|(_, r)| (r.number, r.lease, r.lease)).collect();
-            for (_, group) in leases.groups.from(b"") {
-                held.extend((0..).zip(&group.tasks).map(|(n, task)| (group.number(n), task.lease, task.token)));
+            let text = |name| str::from_utf8(name).unwrap();
+            let mut held: Vec<(ResourceId, u64, u64)> =
+                leases.resources.from(b"").map(|(name, r)| (resource_id(text(name)), r.lease, r.lease)).collect();
+            for (name, group) in leases.groups.from(b"") {
+                held.extend((0..).zip(&group.tasks).map(|(n, task)| (task_id(text(name), n), task.lease, task.token)));
                 prop_assert!(group.members.iter().all(|member| live(*member)));
                 prop_assert!(group.tasks.iter().all(|t| t.lease == 0 || group.members.contains(&t.lease)));
             }

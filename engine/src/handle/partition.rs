@@ -137,8 +137,8 @@ impl Partition {
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// # let orders = engine.partition(b"orders");
-    /// use tidelog::{AppendOptions, Fence, RequestError};
-    /// let held = |token| AppendOptions::new().fence(Fence { resource: 7, token });
+    /// use tidelog::{AppendOptions, Fence, ResourceId, RequestError};
+    /// let held = |token| AppendOptions::new().fence(Fence { resource: ResourceId::own(7), token });
     /// orders.append_with(held(1), "by the first holder").wait()?;
     /// orders.append_with(held(2), "by the second holder").wait()?;
     /// let late = orders.append_with(held(1), "by the first holder").wait();

@@ -61,9 +61,9 @@ pub(super) enum Standing {
 fn standing(fence: Fence, known: u64, floor: u64, granted: Option<&Granted>) -> Standing {
     let Fence { resource, token } = fence;
     let may_be_forgotten = known == 0 && token <= floor;
-    let Some(granted) = granted.filter(|_| resource >= Fence::NAMED_FROM) else {
+    let Some(granted) = granted.filter(|_| resource.is_named()) else {
         // Without the core, nobody can say which token is the newest.
-        let good = resource < Fence::NAMED_FROM || !may_be_forgotten;
+        let good = !resource.is_named() || !may_be_forgotten;
         return if good { Standing::Good } else { Standing::Unheard };
     };
     let newest = granted.newest(resource);
@@ -220,7 +220,7 @@ mod tests {
                     }
                     Step::Forget(who) => {
                         let limit = granted[who % granted.len()].token;
-                        let goes = |_: &u64, token: &mut u64| *token <= limit;
+                        let goes = |_: &_, token: &mut u64| *token <= limit;
                         floor = tokens.extract_if(.., goes).map(|(_, token)| token).fold(floor, u64::max);
                     }
                     Step::Recover(lost) => {

@@ -1,20 +1,103 @@
 //! The conditions of appends: an expected end of the log, and fences.
 
 use crate::{Generation, Index, Position, SessionRef};
+use core::num::NonZeroU128;
+
+/// The number of a resource in fences. Numbers from 2^127 on are hashes of the names that the consistent core knows.
+/// Programs number their own resources below that. There is no arithmetic on these numbers.
+///
+/// # Examples
+/// ```
+/// use tidelog_types::ResourceId;
+/// assert_eq!(ResourceId::new(7), Some(ResourceId::own(7)));
+/// assert!(!ResourceId::own(7).is_named() && ResourceId::named(7).is_named());
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(from = "NonZeroU128", into = "NonZeroU128")]
+#[repr(C, packed(8))]
+pub struct ResourceId(NonZeroU128);
+
+// Every entry has a place for a fence, so its size and alignment count for appends without one.
+const _: () = assert!(size_of::<Option<Fence>>() == 24 && align_of::<Fence>() <= 8);
+
+impl ResourceId {
+    /// The lowest number of a resource of the consistent core.
+    pub const NAMED_FROM: ResourceId = ResourceId::named(0);
+
+    /// The resource with this number; none for 0.
+    pub const fn new(number: u128) -> Option<ResourceId> {
+        match NonZeroU128::new(number) {
+            Some(number) => Some(ResourceId(number)),
+            None => None,
+        }
+    }
+
+    /// A resource that the program numbers itself.
+    ///
+    /// # Panics
+    /// If the number is 0.
+    pub const fn own(number: u64) -> ResourceId {
+        ResourceId::new(number as u128).expect("resources are numbered from 1")
+    }
+
+    /// A resource of the consistent core, by the hash of its name.
+    pub const fn named(hash: u128) -> ResourceId {
+        ResourceId::new(hash | 1 << 127).expect("a bit is set")
+    }
+
+    /// From the low and the high half of its number; none if both are 0.
+    pub const fn from_halves([low, high]: [u64; 2]) -> Option<ResourceId> {
+        ResourceId::new((high as u128) << 64 | low as u128)
+    }
+
+    /// The low and the high half of its number, as formats have them.
+    pub const fn halves(self) -> [u64; 2] {
+        [self.get() as u64, (self.get() >> 64) as u64]
+    }
+
+    /// The bare number.
+    pub const fn get(self) -> u128 {
+        self.0.get()
+    }
+
+    /// Whether the consistent core grants its tokens.
+    pub const fn is_named(self) -> bool {
+        self.get() >= ResourceId::NAMED_FROM.get()
+    }
+}
+
+impl From<NonZeroU128> for ResourceId {
+    fn from(number: NonZeroU128) -> ResourceId {
+        ResourceId(number)
+    }
+}
+
+impl From<ResourceId> for NonZeroU128 {
+    fn from(resource: ResourceId) -> NonZeroU128 {
+        resource.0
+    }
+}
+
+impl core::fmt::Debug for ResourceId {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        write!(f, "ResourceId({self})")
+    }
+}
+
+impl core::fmt::Display for ResourceId {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        write!(f, "{}", self.get())
+    }
+}
 
 /// A resource that its writer holds, and the token of that holding. Later holders have higher tokens. A log takes
 /// no entry whose token is below the highest that it has of the same resource.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Fence {
-    /// The number of the resource, from 1.
-    pub resource: u64,
+    /// The resource.
+    pub resource: ResourceId,
     /// The token, from 1.
     pub token: u64,
-}
-
-impl Fence {
-    /// Resources of the consistent core have numbers from here on. Programs number their own resources below.
-    pub const NAMED_FROM: u64 = 1 << 63;
 }
 
 /// The end that a log has to have for an entry to be appended.
@@ -57,8 +140,9 @@ impl From<Index> for Expect {
 ///
 /// # Examples
 /// ```
-/// use tidelog_types::{AppendOptions, Fence, Index};
-/// let options = AppendOptions::new().expect(Index(7)).fence(Fence { resource: 3, token: 12 });
+/// use tidelog_types::{AppendOptions, Fence, Index, ResourceId};
+/// let fence = Fence { resource: ResourceId::own(3), token: 12 };
+/// let options = AppendOptions::new().expect(Index(7)).fence(fence);
 /// assert_eq!(options.expected.map(|end| end.index), Some(Index(7)));
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -20,7 +20,7 @@ pub mod record;
 
 pub use checksum::{checksum, copy_and_check};
 pub use clock::{Clock, Monotonic, ReplicatedMs, WallMs};
-pub use conditions::{AppendOptions, Expect, Fence};
+pub use conditions::{AppendOptions, Expect, Fence, ResourceId};
 pub use coverage::Branch;
 pub use hash::{FixedMap, FixedSet};
 pub use ids::{

@@ -11,7 +11,8 @@
 
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
-    Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, Sequence, SessionId, SessionKey,
+    Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId,
+    SessionKey,
 };
 
 /// Length of the header, and of the extension.
@@ -165,9 +166,9 @@ pub struct Extension {
     pub a: u64,
     /// `Data`: sequence. `SessionOpen`: high half of the session's key.
     pub b: u64,
-    /// `Data`: number of the resource that the writer holds (0: no fence). `SessionOpen`: ms of replicated time without
-    /// use after which the session expires (0: never).
-    pub fence_resource: u64,
+    /// `Data`: the low and the high half of the resource that the writer holds (0: no fence). `SessionOpen`: the first
+    /// has the ms of replicated time without use after which the session expires (0: never).
+    pub fence_resource: [u64; 2],
     /// `Data` with a fence: the token of that holding.
     pub fence_token: u64,
 }
@@ -328,8 +329,9 @@ impl RecordHeader {
         if let Some(x) = &self.extension {
             put(out, 64, &x.a.to_le_bytes());
             put(out, 72, &x.b.to_le_bytes());
-            put(out, 80, &x.fence_resource.to_le_bytes());
-            put(out, 88, &x.fence_token.to_le_bytes());
+            put(out, 80, &x.fence_resource[0].to_le_bytes());
+            put(out, 88, &x.fence_resource[1].to_le_bytes());
+            put(out, 96, &x.fence_token.to_le_bytes());
         }
         let crc = crc32c::crc32c(&out[4..head]);
         put(out, 0, &crc.to_le_bytes());
@@ -365,14 +367,14 @@ impl RecordHeader {
         let extension = if extended {
             let x: &[u8; HEADER_BYTES] =
                 bytes.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).ok_or(short(head))?;
-            if x[32..].iter().any(|b| *b != 0) {
+            if x[40..].iter().any(|b| *b != 0) {
                 return Err(RecordError::Reserved);
             }
             Some(Extension {
                 a: u64_at(x, 0),
                 b: u64_at(x, 8),
-                fence_resource: u64_at(x, 16),
-                fence_token: u64_at(x, 24),
+                fence_resource: [u64_at(x, 16), u64_at(x, 24)],
+                fence_token: u64_at(x, 32),
             })
         } else {
             None
@@ -428,8 +430,8 @@ impl RecordHeader {
     /// The fence under which this entry was appended.
     pub fn fence(&self) -> Option<Fence> {
         match (self.kind, self.extension) {
-            (RecordKind::Data, Some(x)) if x.fence_resource != 0 => {
-                Some(Fence { resource: x.fence_resource, token: x.fence_token })
+            (RecordKind::Data, Some(x)) => {
+                Some(Fence { resource: ResourceId::from_halves(x.fence_resource)?, token: x.fence_token })
             }
             _ => None,
         }
@@ -446,7 +448,7 @@ impl RecordHeader {
     /// After how many ms without use the session that this entry opens expires; 0: never.
     pub fn session_expiry_ms(&self) -> u64 {
         match (self.kind, self.extension) {
-            (RecordKind::SessionOpen, Some(x)) => x.fence_resource,
+            (RecordKind::SessionOpen, Some(x)) => x.fence_resource[0],
             _ => 0,
         }
     }
@@ -482,13 +484,13 @@ impl RecordHeader {
             (session, None, None) if session.is_some() || meta.fence.is_some() => Some(Extension {
                 a: session.map_or(0, |s| s.session.0),
                 b: session.map_or(0, |s| s.sequence.0),
-                fence_resource: meta.fence.map_or(0, |fence| fence.resource),
+                fence_resource: meta.fence.map_or([0; 2], |fence| fence.resource.halves()),
                 fence_token: meta.fence.map_or(0, |fence| fence.token),
             }),
             (_, Some(key), _) => Some(Extension {
                 a: key.0 as u64,
                 b: (key.0 >> 64) as u64,
-                fence_resource: meta.session_expiry_ms,
+                fence_resource: [meta.session_expiry_ms, 0],
                 ..Extension::default()
             }),
             (_, None, Some(first)) => Some(Extension { a: first.0, ..Extension::default() }),

@@ -5,7 +5,7 @@ use crate::leases::{Lease, milliseconds};
 use crate::{ClientError, Held};
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_metadata::{Answer, Command, GroupView, Query};
+use tidelog_metadata::{Answer, Command, GroupView, Query, task_id};
 use tidelog_types::Fence;
 
 /// Longest that one question waits for a change.
@@ -166,13 +166,13 @@ impl Membership {
     fn see(&mut self, group: &GroupView) {
         self.seen = group.changed;
         for (number, now) in (0..).zip(&group.tasks) {
-            let fence = Fence { resource: group.first + u64::from(number), token: now.token };
-            let task = HeldTask { number, fence };
             if now.lease != self.lease.token() {
                 self.given_back.remove(&number);
                 self.ended |= self.tasks.remove(&number).is_some();
                 continue;
             }
+            let fence = Fence { resource: task_id(&self.group, number), token: now.token };
+            let task = HeldTask { number, fence };
             if self.given_back.get(&number) == Some(&task) {
                 continue;
             }

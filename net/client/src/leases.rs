@@ -15,17 +15,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
 use tidelog_io::wait_on_this_thread;
-use tidelog_metadata::{Answer, Command, LeaseView, Outcome, Query};
+use tidelog_metadata::{Answer, Command, ITEMS_MAX, LeaseView, Outcome, Query};
 use tidelog_protocol::{Level, Reply};
-use tidelog_types::{Fence, Monotonic, PartitionId};
+use tidelog_types::{Fence, Monotonic, PartitionId, ResourceId};
 
 /// A holder counts its lease as over by this part of the lease's time earlier than it would be by its own clock: clocks of
 /// two hosts do not run equally fast.
 const DRIFT: u32 = 100;
 /// A lease is kept after this part of its time.
 const KEPT_AFTER: u32 = 3;
-/// Most leases that are kept by one request.
-const KEPT_MAX: usize = 1024;
 /// A lease that nobody needs any more is revoked again after this time, until that is acknowledged.
 const REVOKED_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Shortest time between two tries to keep a lease.
@@ -147,7 +145,7 @@ impl Keeper {
             // Those that are due soon go with them.
             let soon =
                 |lease: &Keeping| !lease.released && lease.next <= now.after(lease.time / (2 * KEPT_AFTER));
-            for (id, lease) in leases.iter_mut().filter(|(_, lease)| soon(lease)).take(KEPT_MAX) {
+            for (id, lease) in leases.iter_mut().filter(|(_, lease)| soon(lease)).take(ITEMS_MAX) {
                 due.push(*id);
                 lease.next = now.after(AGAIN_AFTER.max(lease.time / 10));
             }
@@ -275,7 +273,7 @@ impl ConsistentCore {
     /// Sends a command that grants a lease. Returns the number of the resource, and the lease. Nobody keeps it.
     ///
     /// The same command gets the same lease, so it is sent again if its outcome is unknown.
-    async fn granted(&self, command: Command) -> Result<Result<(u64, u64), Held>, ClientError> {
+    async fn granted(&self, command: Command) -> Result<Result<(ResourceId, u64), Held>, ClientError> {
         match self.outcome(command).await? {
             Outcome::Granted { lease, resource } => Ok(Ok((resource, lease))),
             Outcome::Held { holder } => Ok(Err(Held { holder })),
@@ -303,10 +301,14 @@ impl ConsistentCore {
     pub fn keep(&self, tokens: impl Into<Vec<u64>>) -> Steps<Vec<u64>> {
         let (core, tokens) = (self.clone(), tokens.into());
         Steps::new(async move {
-            match core.outcome(Command::Keep(tokens)).await? {
-                Outcome::Lost(lost) => Ok(lost),
-                _ => Err(mismatched()),
+            let mut ended = Vec::new();
+            for tokens in tokens.chunks(ITEMS_MAX) {
+                match core.outcome(Command::Keep(tokens.to_vec())).await? {
+                    Outcome::Lost(lost) => ended.extend(lost),
+                    _ => return Err(mismatched()),
+                }
             }
+            Ok(ended)
         })
     }
 
@@ -329,13 +331,13 @@ impl ConsistentCore {
     /// The number of a resource in fences, by its name; none if the core does not know it. `jobs#3` is task 3 of the group `jobs`.
     ///
     /// A node that knows the name answers alone, also while the core has no leader: numbers never change.
-    pub fn resource(&self, name: impl Into<String>) -> Steps<Option<u64>> {
+    pub fn resource(&self, name: impl Into<String>) -> Steps<Option<ResourceId>> {
         let (client, query) = (self.client.clone(), Query::Resource(name.into()));
         Steps::new(async move {
             for level in [Level::Local, Level::Linearizable] {
                 match ask_at(&client, &query, level).await? {
-                    Answer::Resource { number: 0, .. } => {}
-                    Answer::Resource { number, .. } => return Ok(Some(number)),
+                    Answer::Resource { number: None, .. } => {}
+                    Answer::Resource { number, .. } => return Ok(number),
                     _ => return Err(mismatched()),
                 }
             }

@@ -81,7 +81,7 @@ pub use tidelog_protocol::{
     WaitStatus,
 };
 pub use tidelog_types::{
-    AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, Sequence,
-    SessionId, SessionKey, SessionRef,
+    AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, ResourceId,
+    Sequence, SessionId, SessionKey, SessionRef,
 };
 pub use watch::{Watch, WatchError};

@@ -18,7 +18,7 @@ use tidelog_io::{Completion, Io, Wait};
 use tidelog_net::client::Done;
 use tidelog_net::{ClientCore, ClientError, ClientOptions, ClientRequest, Target};
 use tidelog_sim::{Random, SimIo, World};
-use tidelog_types::{Fence, Monotonic, NodeId, PartitionId};
+use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 /// Acknowledged sequences of a session that may be asked for again.
 const REPEATS_KEPT: usize = 64;
@@ -380,7 +380,7 @@ impl Client {
             }
             (Asked::Append(append, _), Ok(Reply::Appended { position, result })) => {
                 if believed {
-                    let granted = append.fence.filter(|fence| fence.resource >= Fence::NAMED_FROM);
+                    let granted = append.fence.filter(|fence| fence.resource.is_named());
                     granted.map_or(Ok(()), |fence| checkers.holders.acked(fence))?;
                     let (history, commits) = checkers.clients();
                     history.acked(&append, &Appended::new(position, result), commits)?;

@@ -8,7 +8,7 @@ use crate::members::Members;
 use crate::payload::Ident;
 use std::sync::Arc;
 use tidelog_sim::World;
-use tidelog_types::Fence;
+use tidelog_types::{Fence, ResourceId};
 
 const PAGE: usize = 4096;
 const HEAD: usize = 64;
@@ -249,8 +249,10 @@ pub(crate) fn record(bytes: &[u8]) -> Result<(Record, usize), String> {
     }
     let session = (kind == kind::DATA && extended && u64_at(head, 64) != 0)
         .then(|| (u64_at(head, 64), u64_at(head, 72)));
-    let fence = (kind == kind::DATA && extended && u64_at(head, 80) != 0)
-        .then(|| Fence { resource: u64_at(head, 80), token: u64_at(head, 88) });
+    let fence = (kind == kind::DATA && extended)
+        .then(|| u128::from(u64_at(head, 88)) << 64 | u128::from(u64_at(head, 80)))
+        .and_then(ResourceId::new)
+        .map(|resource| Fence { resource, token: u64_at(head, 96) });
     let log_start = if kind == kind::LOG_START && extended { u64_at(head, 64) } else { 0 };
     let len = (head_len + payload_len).next_multiple_of(HEAD);
     let record = Record {

@@ -22,8 +22,8 @@ use tidelog::internal::request::{Reply, RequestError};
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, Completed, RequestQueue};
 use tidelog_types::{
-    AppendOptions, Expect, Fence, Generation, Index, PartitionId, Position, RecordHeader, Sequence,
-    SessionId, SessionKey, SessionRef,
+    AppendOptions, Expect, Fence, Generation, Index, PartitionId, Position, RecordHeader, ResourceId,
+    Sequence, SessionId, SessionKey, SessionRef,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -93,7 +93,8 @@ pub(crate) struct Fenced {
 fn fence(text: &str) -> Result<Fenced, String> {
     let parts = text.rsplit_once(':').and_then(|(resource, token)| {
         let token = token.parse().ok().filter(|token| *token > 0)?;
-        (!resource.is_empty() && resource != "0").then(|| Fenced { resource: resource.into(), token })
+        (!resource.is_empty() && resource.parse() != Ok(0u128))
+            .then(|| Fenced { resource: resource.into(), token })
     });
     parts.ok_or_else(|| {
         "write RESOURCE:TOKEN, such as printer:4711. The token is a number from 1 on, and so is a resource of your own".into()
@@ -104,8 +105,8 @@ impl Fenced {
     /// With the number of the resource, which the consistent core knows.
     fn numbered(&self, client: &Client) -> Result<Fence, Failure> {
         let Fenced { resource, token } = self;
-        let number = match resource.parse() {
-            Ok(number) if !resource.starts_with('+') => number,
+        let number = match resource.parse().ok().and_then(ResourceId::new) {
+            Some(number) if !resource.starts_with('+') => number,
             _ => {
                 let known =
                     client.consistent_core().resource(resource.as_str()).wait().map_err(Failure::failed)?;

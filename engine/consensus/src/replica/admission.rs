@@ -10,9 +10,7 @@ use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::proposal::{Admitted, Proposal, Refused};
 use crate::state::sessions::{Barred, Full, Standing};
-use tidelog_types::{
-    Clock, Fence, Generation, Index, Position, RecordKind, ReplicatedMs, SessionId, SessionRef,
-};
+use tidelog_types::{Clock, Generation, Index, Position, RecordKind, ReplicatedMs, SessionId, SessionRef};
 
 impl Replica {
     /// A client's proposal. [`Admitted::New`] comes with its [`crate::effects::LogOp`].
@@ -56,7 +54,7 @@ impl Replica {
             Ok(()) => {}
             Err(Barred::Newer(newest)) => return Err(Refused::TokenTooOld { newest }),
             // Those of the core's are forgotten as soon as they are committed.
-            Err(Barred::Full) if fence.is_some_and(|fence| fence.resource >= Fence::NAMED_FROM) => {
+            Err(Barred::Full) if fence.is_some_and(|fence| fence.resource.is_named()) => {
                 return Err(Refused::Busy);
             }
             Err(Barred::Full) => return Err(Refused::FencesFull),

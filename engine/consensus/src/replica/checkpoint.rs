@@ -197,7 +197,9 @@ mod tests {
     use super::*;
     use crate::state::damage::DamagedRange;
     use proptest::prelude::*;
-    use tidelog_types::{EntryMeta, Fence, RecordKind, Sequence, SessionId, SessionKey, SessionRef};
+    use tidelog_types::{
+        EntryMeta, Fence, RecordKind, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+    };
 
     fn save(restored: &Restored) -> Vec<u8> {
         let mut out = Vec::new();
@@ -214,7 +216,7 @@ mod tests {
             kind: RecordKind::Data,
             session: None,
             fence: (what.is_multiple_of(2))
-                .then_some(Fence { resource: 1 + number % 3, token: last.index.next().0 }),
+                .then_some(Fence { resource: ResourceId::own(1 + number % 3), token: last.index.next().0 }),
             session_key: None,
             session_expiry_ms: 0,
             log_start: None,

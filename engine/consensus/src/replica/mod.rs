@@ -531,7 +531,7 @@ impl Replica {
     }
 
     /// The highest token of a resource in the log; 0: there is none.
-    pub fn newest_token(&self, resource: u64) -> u64 {
+    pub fn newest_token(&self, resource: tidelog_types::ResourceId) -> u64 {
         self.sessions.newest_token(resource)
     }
 

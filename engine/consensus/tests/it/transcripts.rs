@@ -9,7 +9,7 @@ use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog_consensus::{ChangeRefused, Disk, Health, ReadOutcome, Refused, Retention, Role};
 use tidelog_types::{
-    Expect, Fence, Generation, Index, Position, Sequence, SessionId, SessionKey, SessionRef,
+    Expect, Fence, Generation, Index, Position, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 
 struct Script {
@@ -260,7 +260,7 @@ impl Script {
             }
             ["propose", node, payload, "fence", fence] => {
                 let (resource, token) = fence.split_once(':').ok_or("a fence is RESOURCE:TOKEN")?;
-                let fence = Fence { resource: number(resource)?, token: number(token)? };
+                let fence = Fence { resource: ResourceId::own(number(resource)?), token: number(token)? };
                 self.world.conditions = (Some(fence), None);
                 self.world.propose(number(node)?, payload, None, None);
             }

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::net::SocketAddr;
 use tidelog_types::{
-    Expect, Fence, Generation, Index, NodeId, PartitionId, Position, Sequence, SessionId, SessionKey,
-    SessionRef,
+    Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ResourceId, Sequence, SessionId,
+    SessionKey, SessionRef,
 };
 
 /// A request and the client's number for it.
@@ -108,7 +108,10 @@ pub fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
         None => [1, end.index.0, 0],
         Some(generation) => [2, end.index.0, generation.0],
     });
-    let fence = conditions.fence.map_or([0; 2], |fence| [fence.resource, fence.token]);
+    let fence = conditions.fence.map_or([0; 3], |fence| {
+        let [low, high] = fence.resource.halves();
+        [low, high, fence.token]
+    });
     let mut out = [0; CONDITIONS_BYTES];
     for (to, number) in out.as_chunks_mut::<8>().0.iter_mut().zip(expected.into_iter().chain(fence)) {
         *to = number.to_le_bytes();
@@ -119,7 +122,7 @@ pub fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
 fn decode_conditions(bytes: &[u8], crc: u64) -> Result<Conditions, WireError> {
     const WRONG: WireError = WireError::Field("conditions of an append");
     let numbers: Vec<u64> = bytes.as_chunks::<8>().0.iter().map(|n| u64::from_le_bytes(*n)).collect();
-    let [expects, index, generation, resource, token, 0, 0, 0] = numbers[..] else { return Err(WRONG) };
+    let [expects, index, generation, low, high, token, 0, 0] = numbers[..] else { return Err(WRONG) };
     if u64::from(tidelog_types::checksum(bytes)) != crc {
         return Err(WRONG);
     }
@@ -129,9 +132,9 @@ fn decode_conditions(bytes: &[u8], crc: u64) -> Result<Conditions, WireError> {
         (2, index, generation) => Some(Expect::from(Position::new(Index(index), Generation(generation)))),
         _ => return Err(WRONG),
     };
-    let fence = match (resource, token) {
-        (0, 0) => None,
-        (1.., 1..) => Some(Fence { resource, token }),
+    let fence = match (ResourceId::from_halves([low, high]), token) {
+        (None, 0) => None,
+        (Some(resource), 1..) => Some(Fence { resource, token }),
         _ => return Err(WRONG),
     };
     if expected.is_none() && fence.is_none() { Err(WRONG) } else { Ok(Conditions { expected, fence }) }

@@ -13,8 +13,8 @@ use tidelog_protocol::{
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
-    Expect, Fence, Generation, Index, NodeId, PartitionId, Position, Sequence, SessionId, SessionKey,
-    SessionRef,
+    Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ResourceId, Sequence, SessionId,
+    SessionKey, SessionRef,
 };
 
 /// CRC32C bit by bit.
@@ -208,7 +208,7 @@ fn request() -> impl Strategy<Value = Request> {
     let partition = any::<u64>().prop_map(PartitionId);
     let session = prop::option::of((1u64.., 1u64..));
     let expected = prop::option::of((any::<u64>(), prop::option::of(any::<u64>())));
-    let fence = prop::option::of((1u64.., 1u64..));
+    let fence = prop::option::of(((1u128..).prop_filter_map("not 0", ResourceId::new), 1u64..));
     let conditions = (expected, fence).prop_map(|(expected, fence)| Conditions {
         expected: expected.map(|(i, g)| Expect { index: Index(i), generation: g.map(Generation) }),
         fence: fence.map(|(resource, token)| Fence { resource, token }),

@@ -10,16 +10,11 @@ use crate::replica::LocalReplica;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_io::Io;
-use tidelog_metadata::{ATTACHED_MAX, Command, Core, Granted};
+use tidelog_metadata::{Command, Core, Granted, ITEMS_MAX};
 use tidelog_types::{Generation, Monotonic, PartitionId};
 
 /// A leader that did not look for so long stood still: what holders have sent may still wait for it.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Most leases that end by one command.
-const ENDED_MAX: usize = 1024;
-/// Most keys that are deleted with them: whoever watches the key space hears of them before they are forgotten. The other leases
-/// end by the next command.
-const DELETED_MAX: usize = ATTACHED_MAX;
 
 /// How often each lease was kept, and when that was seen first.
 #[derive(Debug, Default)]
@@ -52,7 +47,7 @@ impl Times {
             let since = before.next_if(|known| known.0 == id).filter(|known| known.1 == kept);
             let since = since.map_or(now, |known| known.2);
             self.known.push((id, kept, since));
-            if now.since(since) >= Duration::from_millis(u64::from(time_ms)) && over.len() < ENDED_MAX {
+            if now.since(since) >= Duration::from_millis(u64::from(time_ms)) && over.len() < ITEMS_MAX {
                 over.push((id, kept));
             }
         }
@@ -86,12 +81,7 @@ impl Shard {
         let mut commands = Vec::new();
         match self.led_core(core) {
             Some((generation, state)) => {
-                let mut over = times.look(self.clock.now, generation, state.leases());
-                let mut keys = 0;
-                over.retain(|(id, _)| {
-                    keys += state.attached(*id);
-                    keys <= DELETED_MAX
-                });
+                let over = times.look(self.clock.now, generation, state.leases());
                 if !over.is_empty() {
                     tracing::info!(leases = ?over, "leases end that were not kept");
                     commands.push(Command::Expire(over));

@@ -50,7 +50,7 @@ fn a_log_start_carries_its_first_index() {
 
 #[test]
 fn a_session_opening_carries_its_key_and_its_expiry() {
-    let extension = Extension { a: 7, b: 1 << 60, fence_resource: 3_600_000, ..Extension::default() };
+    let extension = Extension { a: 7, b: 1 << 60, fence_resource: [3_600_000, 0], ..Extension::default() };
     let header = RecordHeader {
         index: Index(90),
         extension: Some(extension),
@@ -102,4 +102,14 @@ proptest! {
         header.encode(&mut bytes);
         prop_assert_eq!(RecordHeader::decode(&bytes[..header.head_bytes()]), Ok(header));
     }
+}
+
+#[test]
+fn a_fence_has_all_bits_of_its_resource() {
+    let fence = Fence { resource: ResourceId::named(5 << 64), token: 9 };
+    let meta = EntryMeta { fence: Some(fence), ..RecordHeader::new(RecordKind::Data, PartitionId(1)).meta() };
+    let mut bytes = [0; 2 * HEADER_BYTES];
+    RecordHeader::of_meta(&meta, PartitionId(1), 0).encode(&mut bytes);
+    assert_eq!(bytes[80..104], *[0, 1 << 63 | 5, 9].map(u64::to_le_bytes).as_flattened());
+    assert_eq!(RecordHeader::decode(&bytes).unwrap().fence(), Some(fence));
 }

@@ -28,7 +28,7 @@ fn session_entry() -> (RecordHeader, Vec<u8>) {
         cluster: 0xc1a5_7e12,
         payload_len: 5,
         payload_crc: crc32c::crc32c(&payload),
-        extension: Some(Extension { a: 4, b: 9, fence_resource: 0, fence_token: 0 }),
+        extension: Some(Extension { a: 4, b: 9, fence_resource: [0; 2], fence_token: 0 }),
         ..RecordHeader::new(RecordKind::Data, PartitionId(3))
     };
     (header, payload)

@@ -9,7 +9,7 @@ use tidelog::internal::identity::Identity;
 use tidelog::internal::openings::Opening;
 use tidelog::internal::request::{Request, RequestError, UnavailableReason};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, HEADER_BYTES, encode_answer, encode_request};
-use tidelog_types::{AppendOptions, ClusterId, Fence, Incarnation, Index, NodeId, PartitionId};
+use tidelog_types::{AppendOptions, ClusterId, Fence, Incarnation, Index, NodeId, PartitionId, ResourceId};
 
 fn main() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
@@ -30,7 +30,7 @@ fn main() {
         encode_answer(&mut answers, 7, &Err(error));
     }
     write("frame/answers".into(), &frame(FrameKind::Answers, &answers, 0));
-    let fence = Fence { resource: 7, token: 3 };
+    let fence = Fence { resource: ResourceId::own(7), token: 3 };
     let conditional = AppendOptions::new().expect(Index(17)).fence(fence);
     for (name, options) in [("frame/append", AppendOptions::new()), ("frame/append-if", conditional)] {
         let request = Request::append(PartitionId(3), options, Bytes::from_static(b"hello"));

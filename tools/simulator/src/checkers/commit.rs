@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidelog::RequestError;
 use tidelog_consensus::Replica;
-use tidelog_types::{Fence, Generation, Index, Position};
+use tidelog_types::{Fence, Generation, Index, Position, ResourceId};
 
 /// A committed entry.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +49,7 @@ struct Log {
 }
 
 impl Log {
-    fn token(fences: &BTreeSet<Fence>, resource: u64) -> u64 {
+    fn token(fences: &BTreeSet<Fence>, resource: ResourceId) -> u64 {
         let of_it = Fence { resource, token: 0 }..=Fence { resource, token: u64::MAX };
         fences.range(of_it).next_back().map_or(0, |fence| fence.token)
     }
@@ -116,7 +116,7 @@ impl Commits {
     }
 
     /// The highest committed token of a resource.
-    fn token(&self, partition: u64, resource: u64) -> u64 {
+    fn token(&self, partition: u64, resource: ResourceId) -> u64 {
         let log = self.logs.get(&partition);
         log.map_or(0, |log| Log::token(&log.fences, resource))
     }
@@ -136,7 +136,7 @@ impl Commits {
                 })
             }
             RequestError::TokenTooOld { newest: 0 } => {
-                ensure(21, fence.is_some_and(|fence| fence.resource >= Fence::NAMED_FROM), || {
+                ensure(21, fence.is_some_and(|fence| fence.resource.is_named()), || {
                     format!("partition {partition}: {fence:?} was told that its lease is over")
                 })
             }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tidelog::Appended;
 use tidelog::internal::request::Records;
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::{AppendOptions, Expect, Fence, Index};
+use tidelog_types::{AppendOptions, Expect, Fence, Index, ResourceId};
 
 /// An append that a client is waiting for.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,10 @@ impl Appending {
     pub(crate) fn draw_conditions(&mut self) {
         let (luck, floor) = (self.ident.random, self.floor);
         let old = u64::from(luck / 32 % 8 == 0);
-        let fence = Fence { resource: 1 + luck / 8 % 3, token: (2 + floor / 64).saturating_sub(old) };
+        let fence = Fence {
+            resource: ResourceId::own(1 + luck / 8 % 3),
+            token: (2 + floor / 64).saturating_sub(old),
+        };
         self.expected = (luck % 8 < 2).then(|| Index(floor).into());
         self.fence = (1..4).contains(&(luck % 8)).then_some(fence);
     }

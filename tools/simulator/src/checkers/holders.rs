@@ -5,7 +5,7 @@
 
 use super::{Verdict, ensure};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_types::Fence;
+use tidelog_types::{Fence, ResourceId};
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub(crate) struct Holders {
     /// Clocks run wrong beyond the bound: two clients may hold a resource at a time. Tokens rise all the same.
     wild_clocks: bool,
     /// By resource: who holds it last, with what token, and until what true time.
-    held: BTreeMap<u64, (u64, u64, u64)>,
+    held: BTreeMap<ResourceId, (u64, u64, u64)>,
     granted: BTreeSet<Fence>,
     /// Leases that clients were told of for the first time.
     pub(crate) grants: u64,
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn two_holders_at_a_time_are_found() {
-        let fence = |token| Fence { resource: 1 << 63, token };
+        let fence = |token| Fence { resource: ResourceId::NAMED_FROM, token };
         let mut holders = Holders::default();
         holders.holds(1, fence(5), 100, 200).unwrap();
         holders.holds(1, fence(5), 150, 250).unwrap();

@@ -77,7 +77,6 @@ mod tests {
     fn judged(gives_back: bool, (changed, token, lease): (u64, u64, u64), now: u64) -> Verdict {
         let view = |changed, token, lease| GroupView {
             changed,
-            first: 0,
             tasks: vec![Task { token, lease, asked_back: false }],
         };
         let (mut tasks, mut tenures) = (Tasks::default(), Tenures::new(false));

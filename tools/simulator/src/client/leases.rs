@@ -6,7 +6,7 @@ use core::time::Duration;
 use tidelog_io::Io;
 use tidelog_metadata::{Command, Outcome};
 use tidelog_net::ClientRequest;
-use tidelog_types::{Fence, Monotonic, PartitionId};
+use tidelog_types::{Fence, Monotonic, PartitionId, ResourceId};
 
 /// A holder counts this part of the time less, as the client library does.
 const DRIFT: u32 = 100;
@@ -97,7 +97,9 @@ impl Client {
     /// A fence for an append: its own, an earlier one, or one that nobody was granted.
     pub(super) fn draw_fence(&mut self) -> Option<Fence> {
         match self.random.below(40) {
-            0 => Some(Fence { resource: Fence::NAMED_FROM + self.random.below(3), token: u64::MAX - 7 }),
+            0 => {
+                Some(Fence { resource: ResourceId::named(self.random.below(3).into()), token: u64::MAX - 7 })
+            }
             1..=9 => self.holding.map(|holding| holding.fence),
             _ => None,
         }

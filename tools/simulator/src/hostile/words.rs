@@ -617,7 +617,7 @@ impl Words<'_> {
         let of = match kind {
             RecordKind::SessionOpen => {
                 let (a, b) = (any(self.random), any(self.random));
-                Extension { a, b, fence_resource: any(self.random), fence_token: 0 }
+                Extension { a, b, fence_resource: [any(self.random), 0], fence_token: 0 }
             }
             RecordKind::LogStart => {
                 let first = self.random.below(index.0.saturating_add(2).max(1));

@@ -16,9 +16,9 @@ use super::Fault;
 use crate::codec::{DecodeError, Input, put};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::memory::Unused;
-use tidelog_types::{Fence, Index};
+use tidelog_types::{Fence, Index, ResourceId};
 
-/// Most resources of one partition: each takes 16 bytes in every base of the log, which is one record.
+/// Most resources of one partition: each takes 24 bytes in every base of the log, which is one record.
 pub const FENCES_MAX: usize = 16 << 10;
 /// Most of them that programs number themselves: they cannot take the place of the consistent core's.
 pub const OWN_FENCES_MAX: usize = FENCES_MAX / 2;
@@ -30,7 +30,7 @@ const WRONG: DecodeError = DecodeError::Contradiction("fences");
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Raise {
     index: Index,
-    resource: u64,
+    resource: ResourceId,
     /// The token before; 0: there was none.
     before: u64,
 }
@@ -38,7 +38,7 @@ struct Raise {
 /// The tokens of a log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Fences {
-    tokens: BTreeMap<u64, u64>,
+    tokens: BTreeMap<ResourceId, u64>,
     /// The newest changes, in the order of the log.
     raises: VecDeque<Raise>,
     /// The highest token that was forgotten; 0: none was.
@@ -51,7 +51,7 @@ impl Unused for Fences {
 
 impl Fences {
     /// The highest token of a resource; 0: there is none.
-    pub(super) fn newest(&self, resource: u64) -> u64 {
+    pub(super) fn newest(&self, resource: ResourceId) -> u64 {
         self.tokens.get(&resource).copied().unwrap_or(0)
     }
 
@@ -67,24 +67,24 @@ impl Fences {
             return;
         }
         let raised = self.raises.iter().filter(|raise| raise.index > high_water);
-        let stay: BTreeSet<u64> = raised.map(|raise| raise.resource).collect();
-        let named = self.tokens.range(Fence::NAMED_FROM..).filter(|(resource, _)| !stay.contains(resource));
+        let stay: BTreeSet<ResourceId> = raised.map(|raise| raise.resource).collect();
+        let named =
+            self.tokens.range(ResourceId::NAMED_FROM..).filter(|(resource, _)| !stay.contains(resource));
         let mut tokens: Vec<u64> = named.map(|(_, token)| *token).collect();
         if !tokens.is_empty() {
             let half = tokens.len() / 2;
             self.floor = self.floor.max(*tokens.select_nth_unstable(half).1);
             let (tokens, floor) = (&mut self.tokens, self.floor);
-            tokens.retain(|resource, token| {
-                *resource < Fence::NAMED_FROM || *token > floor || stay.contains(resource)
-            });
+            tokens
+                .retain(|resource, token| !resource.is_named() || *token > floor || stay.contains(resource));
             self.raises.retain(|raise| tokens.contains_key(&raise.resource));
         }
     }
 
     /// Whether the log takes no token of a new resource with this number.
-    pub(super) fn is_full(&self, resource: u64) -> bool {
-        let is_own = resource < Fence::NAMED_FROM;
-        let own_are_full = || self.tokens.range(..Fence::NAMED_FROM).nth(OWN_FENCES_MAX - 1).is_some();
+    pub(super) fn is_full(&self, resource: ResourceId) -> bool {
+        let is_own = !resource.is_named();
+        let own_are_full = || self.tokens.range(..ResourceId::NAMED_FROM).nth(OWN_FENCES_MAX - 1).is_some();
         self.tokens.len() >= FENCES_MAX || is_own && self.tokens.len() >= OWN_FENCES_MAX && own_are_full()
     }
 
@@ -134,7 +134,7 @@ impl Fences {
 
     /// The next change of the resource behind the entry `index`, with its place and the token that it led to, and
     /// the token before it.
-    fn around(&self, index: Index, resource: u64) -> (Option<(usize, u64)>, u64) {
+    fn around(&self, index: Index, resource: ResourceId) -> (Option<(usize, u64)>, u64) {
         let mut changes = self.changes().into_iter().enumerate();
         let next = changes.find(|(_, (raise, _))| raise.resource == resource && raise.index > index);
         let then = next.map_or(self.newest(resource), |(_, (raise, _))| raise.before);
@@ -189,7 +189,7 @@ impl Fences {
         for (resource, token) in settled {
             // These may have forgotten a higher one. The later ones have forgotten nothing that is not known here: while there
             // were unknown entries, they forgot nothing.
-            let is_sure = resource < Fence::NAMED_FROM || token > self.floor;
+            let is_sure = !resource.is_named() || token > self.floor;
             if is_sure && token > self.newest(resource) {
                 self.tokens.insert(resource, token);
             }
@@ -203,7 +203,7 @@ impl Fences {
 
     /// Length of the bytes that [`Self::encode`] appends.
     pub(super) fn bytes(&self) -> usize {
-        if self.is_empty() { 0 } else { 8 * (3 + 2 * self.tokens.len() + 3 * self.raises.len()) }
+        if self.is_empty() { 0 } else { 8 * (3 + 3 * self.tokens.len() + 4 * self.raises.len()) }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -217,12 +217,14 @@ impl Fences {
         }
         put(out, self.tokens.len() as u64);
         for (resource, token) in &self.tokens {
-            put(out, *resource);
+            put_resource(out, *resource);
             put(out, *token);
         }
         put(out, self.raises.len() as u64);
         for raise in &self.raises {
-            [raise.index.0, raise.resource, raise.before].iter().for_each(|number| put(out, *number));
+            put(out, raise.index.0);
+            put_resource(out, raise.resource);
+            put(out, raise.before);
         }
     }
 
@@ -239,16 +241,16 @@ impl Fences {
             }
         }
         let mut before = None;
-        for _ in 0..input.count(16)? {
-            let (resource, token) = (input.number()?, input.number()?);
-            if before >= Some(resource) || resource == 0 || token == 0 {
+        for _ in 0..input.count(24)? {
+            let (resource, token) = (take_resource(input)?, input.number()?);
+            if before >= Some(resource) || token == 0 {
                 return Err(WRONG);
             }
             before = Some(resource);
             fences.tokens.insert(resource, token);
         }
-        for _ in 0..input.count(24)? {
-            let (index, resource, before) = (Index(input.number()?), input.number()?, input.number()?);
+        for _ in 0..input.count(32)? {
+            let (index, resource, before) = (Index(input.number()?), take_resource(input)?, input.number()?);
             if index > last || fences.raises.back().is_some_and(|raise| raise.index >= index) {
                 return Err(WRONG);
             }
@@ -257,6 +259,14 @@ impl Fences {
         let rise = fences.changes().iter().all(|(raise, after)| raise.before < *after);
         if rise { Ok(fences) } else { Err(WRONG) }
     }
+}
+
+fn put_resource(out: &mut Vec<u8>, resource: ResourceId) {
+    resource.halves().into_iter().for_each(|half| put(out, half));
+}
+
+fn take_resource(input: &mut Input<'_>) -> Result<ResourceId, DecodeError> {
+    ResourceId::from_halves([input.number()?, input.number()?]).ok_or(WRONG)
 }
 
 #[cfg(test)]
@@ -268,16 +278,16 @@ mod tests {
     fn programs_that_number_resources_leave_room_for_those_with_names() {
         let mut fences = Fences::default();
         let mut own = 1;
-        while !fences.is_full(own) {
-            fences.raise(Index(own), Fence { resource: own, token: 1 });
+        while !fences.is_full(ResourceId::own(own)) {
+            fences.raise(Index(own), Fence { resource: ResourceId::own(own), token: 1 });
             own += 1;
         }
         assert_eq!(own, OWN_FENCES_MAX as u64 + 1);
-        let mut named = Fence::NAMED_FROM;
-        while !fences.is_full(named) {
-            fences.raise(Index(own), Fence { resource: named, token: 1 });
+        let mut named = 0;
+        while !fences.is_full(ResourceId::named(named)) {
+            fences.raise(Index(own), Fence { resource: ResourceId::named(named), token: 1 });
             named += 1;
         }
-        assert_eq!(named - Fence::NAMED_FROM, (FENCES_MAX - OWN_FENCES_MAX) as u64);
+        assert_eq!(named, (FENCES_MAX - OWN_FENCES_MAX) as u128);
     }
 }

@@ -35,7 +35,8 @@ use session::Session;
 use std::collections::BTreeMap;
 use tidelog_types::memory::Rare;
 use tidelog_types::{
-    EntryMeta, Fence, FixedMap, Index, RecordKind, ReplicatedMs, Sequence, SessionId, SessionKey, SessionRef,
+    EntryMeta, Fence, FixedMap, Index, RecordKind, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
+    SessionRef,
 };
 use times::Times;
 
@@ -96,7 +97,7 @@ pub enum Fault {
     #[error("the token of resource {resource} is {newest}, the entry has {found}")]
     Fence {
         /// The resource.
-        resource: u64,
+        resource: ResourceId,
         /// Its token in the log.
         newest: u64,
         /// The token of the entry.
@@ -172,7 +173,7 @@ impl Sessions {
     }
 
     /// The highest token of a resource; 0: there is none.
-    pub(crate) fn newest_token(&self, resource: u64) -> u64 {
+    pub(crate) fn newest_token(&self, resource: ResourceId) -> u64 {
         self.fences.newest(resource)
     }
 

@@ -283,7 +283,7 @@ mod tests {
     use super::*;
     use crate::codec::Input;
     use proptest::prelude::*;
-    use tidelog_types::{Fence, ReplicatedMs};
+    use tidelog_types::{Fence, ReplicatedMs, ResourceId};
 
     /// The log with these indexes lost.
     fn without(log: &[EntryMeta], lost: &[u64]) -> Sessions {
@@ -360,8 +360,10 @@ mod tests {
                         .max(log.last().map_or(ReplicatedMs(0), |e| e.timestamp)),
                     session_expiry_ms: if next.session_key.is_some() && number % 2 == 0 { 20 } else { 0 },
                     payload_crc: index as u32,
-                    fence: (next.kind == RecordKind::Data && number % 3 == 0)
-                        .then_some(Fence { resource: 1 + index % 2, token: 1 + index / (1 + number) }),
+                    fence: (next.kind == RecordKind::Data && number % 3 == 0).then_some(Fence {
+                        resource: ResourceId::own(1 + index % 2),
+                        token: 1 + index / (1 + number),
+                    }),
                     ..next
                 };
                 if sessions.apply(&next, Index::ZERO).is_ok() {
@@ -379,7 +381,7 @@ mod tests {
             let records = (1..).zip(steps).map(|(index, (resource, is_new))| {
                 let token = &mut tokens[resource as usize];
                 *token = if is_new || *token == 0 { index } else { *token };
-                let fence = Fence { resource: Fence::NAMED_FROM + resource, token: *token };
+                let fence = Fence { resource: ResourceId::named(resource.into()), token: *token };
                 EntryMeta { fence: (resource > 0).then_some(fence), ..entry(index, RecordKind::Data) }
             });
             records.collect()
@@ -444,7 +446,7 @@ mod tests {
             };
             let holds = |table: &Sessions, log: &[EntryMeta]| {
                 let whole = applied(log);
-                (1..4).map(|number| Fence::NAMED_FROM + number).all(|resource| {
+                (1..4).map(ResourceId::named).all(|resource| {
                     let (known, true_one) = (table.newest_token(resource), whole.newest_token(resource));
                     known == true_one || known == 0 && true_one <= table.token_floor()
                 })

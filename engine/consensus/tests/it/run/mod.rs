@@ -12,7 +12,9 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{Admitted, Configuration, Refused, Retention, quorum};
 use tidelog_consensus::{Asserting, Disk, Health, Message};
-use tidelog_types::{Expect, Fence, Index, NodeId, Position, Sequence, SessionId, SessionKey, SessionRef};
+use tidelog_types::{
+    Expect, Fence, Index, NodeId, Position, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+};
 
 struct Random(SplitMix64);
 
@@ -125,7 +127,7 @@ pub struct Plan {
 /// Half of the plain appends have a fence, or expect an end. Some tokens are old, and some ends are wrong.
 fn conditions(world: &World, on: u64, number: u64) -> (Option<Fence>, Option<Expect>) {
     let end = world.node(on).replica.as_ref().map_or(Position::ZERO, |replica| replica.last());
-    let fence = Fence { resource: 1 + number % 3, token: 1 + number / 8 + number % 5 };
+    let fence = Fence { resource: ResourceId::own(1 + number % 3), token: 1 + number / 8 + number % 5 };
     let index = Index(end.index.0.saturating_sub(u64::from(number.is_multiple_of(3))));
     let generation = number.is_multiple_of(2).then_some(end.generation);
     match number % 8 {

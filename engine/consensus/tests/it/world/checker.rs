@@ -32,7 +32,7 @@ pub struct Checker {
     committed: BTreeMap<Index, (Stored, Generation)>,
     sessions: BTreeMap<SessionRef, Index>,
     /// The committed fences: by resource and entry, the token.
-    fences: BTreeMap<(u64, Index), u64>,
+    fences: BTreeMap<(u128, Index), u64>,
     /// Sessions of which a client was told that they have expired, and the last entry committed by then.
     expired: BTreeMap<SessionId, Index>,
     acked: BTreeMap<Index, Stored>,
@@ -298,12 +298,13 @@ impl Checker {
                 assert!(!told, "invariant 21, {event}: {request:?} at {index}, its session had expired");
             }
             if let Some(fence) = entry.meta.fence {
-                let of_it = |from, to| self.fences.range((fence.resource, from)..=(fence.resource, to));
+                let of_it =
+                    |from, to| self.fences.range((fence.resource.get(), from)..=(fence.resource.get(), to));
                 let before = of_it(Index::ZERO, index).next_back().map_or(0, |(_, token)| *token);
                 let behind = of_it(index, Index(u64::MAX)).next().map_or(u64::MAX, |(_, token)| *token);
                 let rises = (before..=behind).contains(&fence.token);
                 assert!(rises, "invariant 13, {event}: {fence:?} at {index} between {before} and {behind}");
-                self.fences.insert((fence.resource, index), fence.token);
+                self.fences.insert((fence.resource.get(), index), fence.token);
             }
             for (later, log) in self.leader_logs.range(generation.next()..) {
                 let holds = log.get(usize::try_from(i - 1).unwrap()) == Some(&p);
@@ -365,7 +366,7 @@ impl Checker {
                 );
             }
             Refused::TokenTooOld { newest } => {
-                let resource = refusal.fence.map_or(0, |fence| fence.resource);
+                let resource = refusal.fence.map_or(0, |fence| fence.resource.get());
                 let mut of_it = self.fences.range((resource, Index::ZERO)..=(resource, refusal.end));
                 assert!(
                     of_it.next_back().is_some_and(|(_, token)| *token == newest),
