@@ -1,15 +1,20 @@
 //! The last changes of the key space, for programs that watch it.
 //!
 //! How far they go back is a function of the changes alone, so every node can serve the same watch, and a snapshot has them.
+//!
+//! Of the changes that are not kept, a summary stays: ranges of keys, each with the version of its last dropped change. A
+//! watch whose prefix meets no range with a later version has missed nothing, however many other keys have changed.
 
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// So many changes are kept.
 const CHANGES_MAX: usize = 16 << 10;
 /// So many bytes of their keys and values are kept.
-const BYTES_MAX: usize = 4 << 20;
+pub(crate) const BYTES_MAX: usize = 4 << 20;
+/// Most ranges in the summary. When there are more, neighbours are merged until half of them are left.
+const RANGES_MAX: usize = 256;
 
 /// A change of a key. Those that were made together have the same version: the deletions at the end of a lease.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -29,9 +34,66 @@ pub(crate) struct History {
     bytes: usize,
     /// The version of the last change that is not kept any more.
     dropped: u64,
+    summary: Summary,
 }
 
-fn size(change: &Change) -> usize {
+/// The keys of all dropped changes, in ranges that may include other keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+struct Summary {
+    /// Any key may have changed up to this version.
+    unknown: u64,
+    /// In order, and disjoint.
+    ranges: Vec<Range>,
+}
+
+/// Keys from `first` to `last`, inclusive. No dropped change of them is later than `version`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct Range {
+    first: Vec<u8>,
+    last: Vec<u8>,
+    version: u64,
+}
+
+impl Summary {
+    fn add(&mut self, Change { version, key, .. }: &Change) {
+        let at = self.ranges.partition_point(|range| range.last < *key);
+        match self.ranges.get_mut(at).filter(|range| range.first <= *key) {
+            Some(range) => range.version = *version,
+            None => {
+                self.ranges.insert(at, Range { first: key.clone(), last: key.clone(), version: *version })
+            }
+        }
+        if self.ranges.len() > RANGES_MAX {
+            self.merge();
+        }
+    }
+
+    /// Merges the neighbours that have the longest prefixes in common: only a watch of a still longer prefix lies between them.
+    fn merge(&mut self) {
+        let common = |a: &Range, b: &Range| a.last.iter().zip(&b.first).take_while(|(a, b)| a == b).count();
+        let neighbours = self.ranges.iter().zip(self.ranges.iter().skip(1));
+        let mut gaps: Vec<(usize, usize)> = neighbours.map(|(a, b)| common(a, b)).zip(1..).collect();
+        gaps.sort_unstable();
+        let closed: BTreeSet<usize> = gaps.into_iter().skip(RANGES_MAX / 2).map(|(_, at)| at).collect();
+        for (at, range) in std::mem::take(&mut self.ranges).into_iter().enumerate() {
+            match self.ranges.last_mut().filter(|_| closed.contains(&at)) {
+                Some(before) => {
+                    (before.last, before.version) = (range.last, range.version.max(before.version))
+                }
+                None => self.ranges.push(range),
+            }
+        }
+    }
+
+    /// No dropped change of a key with this prefix is later than this version.
+    fn last_of(&self, prefix: &[u8]) -> u64 {
+        let ranges = self.ranges.iter().skip(self.ranges.partition_point(|range| *range.last < *prefix));
+        let met = ranges.take_while(|range| *range.first <= *prefix || range.first.starts_with(prefix));
+        met.map(|range| range.version).fold(self.unknown, u64::max)
+    }
+}
+
+pub(crate) fn size(change: &Change) -> usize {
     change.key.len() + change.value.as_ref().map_or(0, Vec::len)
 }
 
@@ -45,6 +107,7 @@ impl History {
         {
             self.dropped = first.version;
             self.bytes -= size(first);
+            self.summary.add(first);
             self.changes.pop_front();
             tidelog_types::Branch::HistoryTrimmed.mark();
         }
@@ -52,12 +115,18 @@ impl History {
 
     /// Nobody can watch from this version or an earlier one.
     pub(crate) fn begin_after(&mut self, version: u64) {
-        *self = History { dropped: version, ..History::default() };
+        let summary = Summary { unknown: version, ranges: Vec::new() };
+        *self = History { dropped: version, summary, ..History::default() };
     }
 
     /// The first version from which it can be watched.
     pub(crate) fn first(&self) -> u64 {
         self.dropped + 1
+    }
+
+    /// Whether all changes of keys with this prefix are kept, from this version on.
+    pub(crate) fn has(&self, prefix: &[u8], from: u64) -> bool {
+        from > self.dropped || from > self.summary.last_of(prefix)
     }
 
     /// The changes from this version on.
@@ -71,6 +140,22 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        /// However the ranges are merged, no dropped change is overlooked.
+        #[test]
+        fn the_summary_has_every_dropped_change(keys in prop::collection::vec("[a-f]{1,6}", 0..900)) {
+            let mut summary = Summary::default();
+            for (version, key) in (1..).zip(&keys) {
+                summary.add(&Change { version, key: key.clone().into(), value: None });
+                prop_assert!(summary.ranges.len() <= RANGES_MAX);
+            }
+            for (version, key) in (1..).zip(&keys) {
+                prop_assert!((0..=key.len()).all(|length| summary.last_of(&key.as_bytes()[..length]) >= version));
+            }
+        }
+    }
 
     #[test]
     fn the_oldest_versions_go_as_a_whole() {

@@ -1,7 +1,7 @@
 //! Questions about the core's state. Every node answers them from its own copy.
 
 use crate::groups::Task;
-use crate::history::Change;
+use crate::history::{self, Change};
 use crate::keys::{Keys, Value};
 use crate::leases::{Claim, Lease, Leases};
 use crate::map::{Map, Members};
@@ -220,7 +220,7 @@ fn changes(space: &Keys, prefix: &[u8], from: u64) -> Option<Answer> {
     /// Whoever waits for rare changes is told how far the others are, long before they are not kept any more.
     const SAID_AFTER: u64 = 1024;
     let first = space.history.first();
-    if from < first {
+    if !space.history.has(prefix, from) {
         tidelog_types::Branch::WatchCompacted.mark();
         return Some(Answer::Compacted { first });
     }
@@ -232,7 +232,8 @@ fn changes(space: &Keys, prefix: &[u8], from: u64) -> Option<Answer> {
         changes.retain(|change| change.version < rest.version);
         next = rest.version;
     }
-    (!changes.is_empty() || next.saturating_sub(from) >= SAID_AFTER)
+    let bytes = || space.history.from(from).map(history::size).sum::<usize>();
+    (!changes.is_empty() || next.saturating_sub(from) >= SAID_AFTER || bytes() >= history::BYTES_MAX / 16)
         .then_some(Answer::Changes { changes, next })
 }
 

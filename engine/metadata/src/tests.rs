@@ -325,6 +325,37 @@ fn a_watch_misses_nothing() {
     );
 }
 
+/// Other keys change faster than the watch asks. It was ended as compacted, though it had missed nothing.
+#[test]
+fn changes_of_other_keys_do_not_end_a_watch() {
+    let mut log = Log::new();
+    log.put("quiet/a", 0);
+    for number in 0..40_000u32 {
+        let (folder, name) =
+            (["busy", "quiet", "rest"][number as usize % 3], number.wrapping_mul(0x9e37_79b9));
+        log.put(&format!("{folder}-{name:x}"), 0);
+    }
+    log.put("quiet/b", 0);
+    let mut restored = Log::new();
+    restored.0.restore(&mut log.0.save()).unwrap();
+    let Some(Answer::Changes { changes, next: 40_003 }) = restored.changes("quiet/", 2) else { panic!() };
+    assert_eq!(changes.iter().map(|change| change.version).collect::<Vec<_>>(), [40_002]);
+    for (prefix, from) in [("quiet/", 1), ("quiet", 2), ("", 2)] {
+        assert!(matches!(restored.changes(prefix, from), Some(Answer::Compacted { .. })), "{prefix}");
+    }
+}
+
+/// The summary may not tell a quiet prefix from its busy neighbours. So a watch moves on before changes are dropped.
+#[test]
+fn a_watch_is_moved_on_by_few_large_changes() {
+    let mut log = Log::new();
+    let put = Command::Put { key: b"busy".into(), value: vec![0; VALUE_BYTES_MAX], expected: None, lease: 0 };
+    (0..10).for_each(|_| _ = log.apply(&put));
+    assert_eq!(log.changes("quiet/", 1), None);
+    log.apply(&put);
+    assert_eq!(log.changes("quiet/", 1), Some(Answer::Changes { changes: vec![], next: 12 }));
+}
+
 fn commands() -> impl Strategy<Value = Command> {
     let name = prop_oneof!["[ab]", "jobs"];
     let holder = "[xyz]";

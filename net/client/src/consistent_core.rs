@@ -12,6 +12,9 @@ use tidelog_types::{NodeId, PartitionId};
 
 /// A command whose outcome is unknown is sent again so often. All of them may take effect twice.
 const TRIES: usize = 4;
+/// Longest that one question waits at a node. The node has to reach the leader for each question. So a node that is cut off
+/// from the others is left after twice this time.
+const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The result of several requests that is on its way. It is a future for any executor; [`Steps::wait`] blocks without
 /// one. The next request is sent only while somebody waits.
@@ -233,14 +236,10 @@ async fn ask_of(client: &Client, query: &Query, level: Level, target: Target) ->
     }
 }
 
-/// Asks until there is an answer, for this time at most.
-pub(crate) async fn await_answer(
-    client: &Client,
-    query: Query,
-    time: Duration,
-) -> Result<Option<Answer>, ClientError> {
+/// Waits for an answer, for [`ASKED_AGAIN_AFTER`] at most. None: there is none yet.
+pub(crate) async fn await_answer(client: &Client, query: Query) -> Result<Option<Answer>, ClientError> {
     let request = ClientRequest::query(PartitionId::CORE, query.encode(), Level::Linearizable);
-    match client.request(request.wait_for_answer(time)).await? {
+    match client.request(request.wait_for_answer(ASKED_AGAIN_AFTER)).await? {
         Reply::Answer { answer } if answer.is_empty() => Ok(None),
         Reply::Answer { answer } => Answer::decode(&answer).ok_or_else(mismatched).map(Some),
         _ => Err(mismatched()),

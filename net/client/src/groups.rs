@@ -8,9 +8,6 @@ use std::collections::{BTreeMap, VecDeque};
 use tidelog_metadata::{Answer, Command, GroupView, Query, task_id};
 use tidelog_types::Fence;
 
-/// Longest that one question waits for a change.
-const WAIT: Duration = Duration::from_secs(5);
-
 /// A task that this program holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HeldTask {
@@ -139,8 +136,7 @@ impl Membership {
                 return Ok(event);
             }
             let query = Query::Group { name: self.group.clone(), seen: self.seen };
-            let wait = self.lease.left().clamp(Duration::from_millis(1), WAIT);
-            match self.lease.while_held(await_answer(&self.core.client, query, wait)).await {
+            match self.lease.while_held(await_answer(&self.core.client, query)).await {
                 Some(Ok(Some(Answer::Group(Some(group))))) => self.see(&group),
                 // The core has lost the group, and the lease with it.
                 Some(Ok(Some(Answer::Group(None)))) => self.ended = true,

@@ -237,12 +237,10 @@ impl ConsistentCore {
 
     /// Waits until nobody holds a resource, also while no node answers. Another program may be faster to get it.
     pub fn wait_until_free(&self, resource: impl Into<String>) -> Steps<()> {
-        /// Longest that one question waits.
-        const WAIT: Duration = Duration::from_secs(10);
         let (core, resource) = (self.clone(), resource.into());
         Steps::new(async move {
             loop {
-                match await_answer(&core.client, Query::Free(resource.clone()), WAIT).await {
+                match await_answer(&core.client, Query::Free(resource.clone())).await {
                     Ok(Some(_)) => return Ok(()),
                     Ok(None) => {}
                     Err(error) if error.is_passing() => {}

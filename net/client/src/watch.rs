@@ -2,12 +2,8 @@
 
 use crate::ClientError;
 use crate::consistent_core::{ConsistentCore, await_answer, mismatched};
-use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_metadata::{Answer, Change, Query};
-
-/// Longest that one question waits for a change.
-const WAIT: Duration = Duration::from_secs(10);
 
 /// A watch cannot go on from where it is.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -72,7 +68,7 @@ impl Watch {
                 return Ok(change);
             }
             let query = Query::Changes { prefix: self.prefix.clone(), from: self.from };
-            match await_answer(&self.core.client, query, WAIT).await? {
+            match await_answer(&self.core.client, query).await? {
                 Some(Answer::Changes { changes, next }) => {
                     self.came = changes.into();
                     self.from = next;

@@ -57,7 +57,9 @@ impl Watches {
 
     /// A watch has asked for the changes from version `from` on. It got these, and is to go on at `next`.
     pub(crate) fn told(&mut self, prefix: &'static str, from: u64, changes: &[Change], next: u64) -> Verdict {
-        ensure(35, from < next && next - from <= KEPT_CHANGES, || {
+        // A watch of some keys may pass dropped changes of others, but never a recovery of the core.
+        let most = if prefix.is_empty() { KEPT_CHANGES } else { RECOVERED_FROM / 2 };
+        ensure(35, from < next && next - from <= most, || {
             format!("a watch from version {from} is told to go on at {next}")
         })?;
         let mut rest = changes;

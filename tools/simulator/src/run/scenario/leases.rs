@@ -257,6 +257,26 @@ fn a_watch_goes_on_when_nodes_die() {
     });
 }
 
+/// The node that serves a watch is cut off from the others. The watch waited there for 16 seconds.
+#[test]
+fn a_watch_leaves_a_node_that_is_cut_off() {
+    scenario(|s| {
+        let cut_off = s.leader(CORE);
+        let (core, watcher) = (s.client_with(s.options(&s.others(cut_off))).core(), s.client());
+        let mut watch = watcher.core().watch("", 1);
+        let changes = watcher.repeat(Duration::ZERO, async move |_| watch.next().await);
+        // Its command leads the watcher to the leader.
+        s.wait(watcher.core().put("a", "1")).unwrap();
+        s.pass(ms(1100));
+        s.isolate(cut_off);
+        let begun = s.now();
+        s.leader(CORE);
+        s.wait(core.put("b", "2")).unwrap();
+        s.until(PATIENCE, "the watch hears of the change", || changes.successes() == 2);
+        assert!(s.now() - begun < secs(3), "{:?}", s.now() - begun);
+    });
+}
+
 const PARTS: u32 = 12;
 
 /// The parts of the job whose results are in the log, in the order of their numbers.
