@@ -114,6 +114,8 @@ pub enum Command {
         /// Whether its disk is full.
         full: bool,
     },
+    /// A second or more has passed since the last such command. Only the core's leader sends it, while there are leases.
+    Tick,
 }
 
 impl Command {
@@ -127,6 +129,7 @@ impl Command {
                     | Command::Joined(_)
                     | Command::Expire(_)
                     | Command::Assign(_)
+                    | Command::Tick
             )
     }
 

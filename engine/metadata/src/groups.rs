@@ -82,8 +82,7 @@ impl Leases {
                     return Outcome::Refused(format!("the group has {has} tasks, and keeps that number"));
                 }
                 if let Some(id) = self.members.get(&member).copied() {
-                    self.leases
-                        .change(&key(id), |lease| (lease.kept, lease.time_ms) = (lease.kept + 1, time_ms));
+                    self.leases.change(&key(id), |lease| lease.keep(self.seconds, time_ms));
                     return Outcome::Granted { lease: id, resource };
                 }
                 if group.members.len() >= TASKS_MAX as usize {

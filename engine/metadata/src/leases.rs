@@ -5,6 +5,8 @@
 //! says that the time is over, and names the number of times that the lease was kept until then. If it was kept once
 //! more meanwhile, it does not end.
 //!
+//! A new leader does not know how long a holder has been silent. So leaders also count whole seconds in the log ([`Seconds`]).
+//!
 //! Each lease has a **token**, which is higher than those of all leases before. Appends name it, and a partition refuses a
 //! token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not know that its time is over
 //! changes nothing behind the next holder.
@@ -49,8 +51,39 @@ pub(crate) struct Lease {
     pub(crate) time_ms: u32,
     /// How often it was kept.
     pub(crate) kept: u64,
+    /// [`Seconds::count`] when it was granted or kept last.
+    pub(crate) kept_at: u64,
     /// The keys that go with it. A lease that is kept while a snapshot is read does not copy them.
     pub(crate) keys: Arc<BTreeSet<Vec<u8>>>,
+}
+
+impl Lease {
+    pub(crate) fn keep(&mut self, now: Seconds, time_ms: u32) {
+        (self.kept, self.kept_at, self.time_ms) = (self.kept + 1, now.count, time_ms);
+    }
+}
+
+/// The time for which the core has had leaders, as they have counted it by [`crate::Command::Tick`]. At least a second lies
+/// between two ticks in the log, whichever leaders appended them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Seconds {
+    count: u64,
+    /// The count when the core lost the end of its log. Any lease may have been kept in that end.
+    lost_at: u64,
+    /// The generation of the last tick.
+    generation: Generation,
+}
+
+impl Seconds {
+    pub(crate) fn tick(&mut self, at: Position) {
+        (self.count, self.generation) = (self.count + 1, at.generation);
+    }
+
+    /// Whether the holder was silent for the whole time of its lease. The first tick may have come right after it was heard.
+    fn outlast(self, lease: &Lease) -> bool {
+        let ticks = self.count.saturating_sub(lease.kept_at.max(self.lost_at));
+        ticks > u64::from(lease.time_ms.div_ceil(1000))
+    }
 }
 
 /// A resource that was held, and is not forgotten.
@@ -114,6 +147,7 @@ pub(crate) struct Leases {
     /// By name.
     pub(crate) groups: Pages<Group>,
     pub(crate) granted: Granted,
+    pub(crate) seconds: Seconds,
     /// The lease of each member of a group, by the name of the group and that of the program.
     pub(crate) members: Pages<u64>,
     /// Free resources and groups without members, by [`free_key`].
@@ -206,7 +240,16 @@ impl Leases {
     /// The core has lost the end of its log: what it granted before `floor` may have had later holders. So all those leases are
     /// over. Their holders hear that, and others get the resources when the time of the leases has passed.
     pub(crate) fn rise_above(&mut self, floor: u64) {
-        self.granted.since = self.granted.since.max(floor);
+        if floor > self.granted.since {
+            (self.granted.since, self.seconds.lost_at) = (floor, self.seconds.count);
+        }
+    }
+
+    /// The leases whose time is over by the ticks, with the number of times that they were kept. There are none before a tick of
+    /// this generation: the state may not show a loss of the log's end yet, and holders get a second to find the new leader.
+    pub(crate) fn overdue(&self, generation: Generation) -> impl Iterator<Item = (u64, u64)> {
+        let leases = self.behind(0).take_while(move |_| self.seconds.generation == generation);
+        leases.filter(|(_, lease)| self.seconds.outlast(lease)).map(|(id, lease)| (id, lease.kept))
     }
 
     /// Whether a lease is from before that: nobody can keep it.
@@ -240,7 +283,7 @@ impl Leases {
             if lease.holder != holder {
                 return Outcome::Held { holder: lease.holder.clone() };
             }
-            self.leases.change(&key(id), |lease| (lease.kept, lease.time_ms) = (lease.kept + 1, time_ms));
+            self.leases.change(&key(id), |lease| lease.keep(self.seconds, time_ms));
             return Outcome::Granted { lease: id, resource: number };
         }
         let claim = Claim::Resource(resource.clone());
@@ -310,7 +353,10 @@ impl Leases {
         self.make_room(new)?;
         let id = token(at);
         self.count += 1;
-        self.leases.insert(key(id), Lease { claim, holder, time_ms, kept: 0, keys: Arc::default() });
+        self.leases.insert(
+            key(id),
+            Lease { claim, holder, time_ms, kept: 0, kept_at: self.seconds.count, keys: Arc::default() },
+        );
         Ok(id)
     }
 
@@ -344,7 +390,9 @@ impl Leases {
         }
         let mut lost = Vec::new();
         for id in ids {
-            if self.is_over(*id) || self.leases.change(&key(*id), |lease| lease.kept += 1).is_none() {
+            if self.is_over(*id)
+                || self.leases.change(&key(*id), |lease| lease.keep(self.seconds, lease.time_ms)).is_none()
+            {
                 lost.push(*id);
                 tidelog_types::Branch::LeaseOver.mark_if(self.is_over(*id));
             }

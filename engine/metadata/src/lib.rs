@@ -56,7 +56,7 @@ use keys::Keys;
 use leases::Leases;
 use pages::Pages;
 use std::io::{self, Cursor, Read};
-use tidelog_types::{NodeId, PartitionId, Position};
+use tidelog_types::{Generation, NodeId, PartitionId, Position};
 
 /// The version of a snapshot's format.
 const SNAPSHOT_VERSION: u8 = 1;
@@ -89,6 +89,12 @@ impl Core {
     /// Every lease, with the number of times that it was kept, and its time in milliseconds.
     pub fn leases(&self) -> impl Iterator<Item = (u64, u64, u32)> {
         self.leases.behind(0).map(|(id, lease)| (id, lease.kept, lease.time_ms))
+    }
+
+    /// The leases whose time is over by the seconds that leaders have counted, with the number of times that they were kept.
+    /// `generation`: of the leader that asks.
+    pub fn overdue(&self, generation: Generation) -> impl Iterator<Item = (u64, u64)> {
+        self.leases.overdue(generation)
     }
 
     /// What its leader is to do next about the tasks of groups.
@@ -128,6 +134,10 @@ impl Core {
             Some(Command::GiveBack { group, task, token }) => self.leases.give_back(at, &group, task, token),
             Some(Command::Expire(over)) => {
                 self.expire(at, &over);
+                Outcome::Done { version: self.keys.version }
+            }
+            Some(Command::Tick) => {
+                self.leases.seconds.tick(at);
                 Outcome::Done { version: self.keys.version }
             }
             Some(Command::Assign(decided)) => {
@@ -194,7 +204,7 @@ impl Core {
         add_piece(&mut head, &self.keys.version);
         let history = self.keys.history.clone();
         let leases = &self.leases;
-        let numbers = (leases.granted.last(), leases.granted.since());
+        let numbers = (leases.granted.last(), leases.granted.since(), leases.seconds);
         let rest = std::iter::once_with(move || piece(&history))
             .chain(pages(&self.keys.values))
             .chain(std::iter::once_with(move || piece(&numbers)))
@@ -232,8 +242,8 @@ impl Core {
                 return Err(wrong("not a state of the core: its keys are not in order".into()));
             }
         }
-        let (last, since) = take_piece(saved)?.ok_or_else(none)?;
-        let mut leases = Leases { leases: take_pages(saved)?, ..Leases::default() };
+        let (last, since, seconds) = take_piece(saved)?.ok_or_else(none)?;
+        let mut leases = Leases { leases: take_pages(saved)?, seconds, ..Leases::default() };
         leases.resources = take_pages(saved)?;
         leases.groups = take_pages(saved)?;
         leases.granted = Granted::from_pages(take_pages(saved)?, last, since);

@@ -152,6 +152,30 @@ fn leases_from_before_a_recovery_are_over() {
     assert_eq!(restored, core);
 }
 
+#[test]
+fn the_seconds_of_all_leaders_add_up() {
+    let mut log = Log::new();
+    let Outcome::Granted { lease, .. } = log.grant("disk", "a") else { panic!() };
+    let tick = |log: &mut Log, generation| {
+        log.1 += 1;
+        log.0.apply(Position::new(Index(log.1), Generation(generation)), &Command::Tick.encode());
+        log.0.overdue(Generation(generation)).next()
+    };
+    assert_eq!([1; 3].map(|generation| tick(&mut log, generation)), [None; 3]);
+    log.apply(&Command::Keep(vec![lease]));
+    assert_eq!(
+        [1, 1, 2, 3, 4].map(|generation| tick(&mut log, generation)),
+        [None; 5],
+        "four seconds are certain"
+    );
+    assert_eq!(tick(&mut log, 5), Some((lease, 1)));
+    // The lease may have been kept in an end of the log that is lost.
+    let recovered = 5 + (1 << 16);
+    assert_eq!(log.0.overdue(Generation(recovered)).next(), None);
+    assert_eq!([recovered; 5].map(|generation| tick(&mut log, generation)), [None; 5]);
+    assert_eq!(tick(&mut log, recovered), Some((lease, 1)));
+}
+
 /// Versions that the core has lost are not given again: whoever has seen one notices that the key is another one, and whoever
 /// watches is told to read the keys again.
 #[test]

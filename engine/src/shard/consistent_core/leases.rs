@@ -1,9 +1,10 @@
 //! The part of the core's leader in leases and tasks.
 //!
 //! Only the leader of the core reads a clock for leases. It ends one that was not kept for its whole time, and says in the
-//! command how often it was kept until then: if its holder was heard once more meanwhile, the command changes nothing. Whenever
-//! the leader cannot know whether holders were heard, every lease has its whole time again: after an election, and when the
-//! leader itself stood still.
+//! command how often it was kept until then: if its holder was heard once more meanwhile, the command changes nothing.
+//!
+//! After an election, and when the leader itself stood still, it cannot know when holders were heard, and measures anew. So it
+//! also counts each second of its work in the core's log. These seconds add up over all leaders, and end a lease as well.
 
 use super::Shard;
 use crate::replica::LocalReplica;
@@ -15,6 +16,8 @@ use tidelog_types::{Generation, Monotonic, PartitionId};
 
 /// A leader that did not look for so long stood still: what holders have sent may still wait for it.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Least time between two ticks.
+const TICK: Duration = Duration::from_secs(1);
 
 /// How often each lease was kept, and when that was seen first.
 #[derive(Debug, Default)]
@@ -22,6 +25,8 @@ pub(super) struct Times {
     /// In the order of the leases' ids.
     known: Vec<(u64, u64, Monotonic)>,
     looked: Monotonic,
+    /// The time of the last tick, or at which the leader began to measure.
+    ticked: Monotonic,
     /// Of the leadership.
     generation: Generation,
 }
@@ -37,6 +42,7 @@ impl Times {
         if now.since(self.looked) >= PAUSE || self.generation != generation {
             tidelog_types::Branch::LeaseTimesRenewed.mark_if(!self.known.is_empty());
             self.known.clear();
+            self.ticked = now;
         }
         self.generation = generation;
         self.looked = now;
@@ -52,6 +58,15 @@ impl Times {
             }
         }
         over
+    }
+
+    /// Whether a tick is to be appended after this look.
+    fn ticks(&mut self) -> bool {
+        let is_due = !self.known.is_empty() && self.looked.since(self.ticked) >= TICK;
+        if is_due {
+            self.ticked = self.looked;
+        }
+        is_due
     }
 }
 
@@ -81,7 +96,11 @@ impl Shard {
         let mut commands = Vec::new();
         match self.led_core(core) {
             Some((generation, state)) => {
-                let over = times.look(self.clock.now, generation, state.leases());
+                let mut over = times.look(self.clock.now, generation, state.leases());
+                over.extend(state.overdue(generation).take(ITEMS_MAX));
+                over.sort_unstable();
+                over.dedup();
+                commands.extend(times.ticks().then_some(Command::Tick));
                 if !over.is_empty() {
                     tracing::info!(leases = ?over, "leases end that were not kept");
                     commands.push(Command::Expire(over));
@@ -119,7 +138,23 @@ mod tests {
     }
 
     #[test]
-    fn every_lease_has_its_whole_time_after_a_pause_or_an_election() {
+    fn a_leader_ticks_after_a_second_of_its_own_while_there_are_leases() {
+        let mut times = Times::default();
+        let mut ticks = |ms, generation, leases: usize| {
+            times.look(at(ms), Generation(generation), [(1, 0, 9000)].into_iter().take(leases));
+            times.ticks()
+        };
+        assert_eq!([5000, 5900, 6000, 6900].map(|ms| ticks(ms, 1, 1)), [false, false, true, false]);
+        assert_eq!(
+            [7000, 7900, 8000].map(|ms| ticks(ms, 3, 1)),
+            [false, false, true],
+            "another one led meanwhile"
+        );
+        assert_eq!([8900, 9100].map(|ms| ticks(ms, 3, 0)), [false, false]);
+    }
+
+    #[test]
+    fn a_leader_measures_anew_after_a_pause_or_an_election() {
         let mut times = Times::default();
         let mut look =
             |ms, generation| times.look(at(ms), Generation(generation), [(1, 0, 1500)].into_iter());

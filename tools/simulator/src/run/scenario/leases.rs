@@ -222,6 +222,26 @@ fn leases_are_kept_until_nobody_answers() {
     });
 }
 
+/// The leader of the core is restarted more often than the time of the leases. The lease that nobody keeps never ended.
+#[test]
+fn changes_of_the_leader_do_not_keep_a_lease_alive() {
+    scenario(|s| {
+        let (core, time) = (s.client().core(), secs(10));
+        let kept = s.wait(core.lease("kept", time)).unwrap().unwrap();
+        let begun = s.now();
+        s.wait(core.grant("job", "dead", time)).unwrap().unwrap();
+        while s.wait(core.leases()).unwrap().len() == 2 {
+            assert!(s.now() - begun < 2 * time, "the lease of the dead holder is still there");
+            s.pass(ms(2500));
+            let leader = s.leader(CORE);
+            s.stop(leader);
+            s.start(leader);
+        }
+        assert!(s.now() - begun >= time, "the lease has its whole time");
+        assert_eq!(s.wait(core.keep([kept.token()])), Ok(Vec::new()));
+    });
+}
+
 /// Each lease is the only one of its program.
 #[test]
 fn a_lease_that_is_released_or_dropped_is_free_at_once() {
