@@ -50,7 +50,7 @@ pub(crate) struct Profile {
     large: bool,
     cache_bytes: usize,
     spares: usize,
-    in_flight_bytes: u64,
+    pub(crate) in_flight_bytes: u64,
     uncommitted_entries: u64,
     pub(crate) clients: u64,
     /// Programs that use tasks, attached keys and watches. The focus of a seed draws them.

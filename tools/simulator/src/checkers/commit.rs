@@ -234,6 +234,10 @@ impl Commits {
     ) -> Verdict {
         let (mark, under) = (replica.marks().high_water.0, replica.generation().0);
         let here = || format!("node {node} partition {partition}: high-water mark {mark}");
+        // The mark rose, and in the same turn a base replaced the log. Only the mark is left to be judged.
+        if replica.is_raising() && replica.generation_at(Index(mark)).is_none() {
+            return ensure(5, mark <= self.len(partition), || format!("{} is not committed", here()));
+        }
         for index in from + 1..=mark {
             let Some(generation) = replica.generation_at(Index(index)).map(|g| g.0) else {
                 return broken(5, format!("{} beyond its log", here()));

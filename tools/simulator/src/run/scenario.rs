@@ -8,6 +8,7 @@
 
 mod client;
 
+mod behind;
 mod keys;
 mod leases;
 mod reads;
