@@ -7,6 +7,7 @@ use crate::foretold::Foretold;
 use crate::machine::{Journal, Step};
 use crate::platter;
 use crate::profile::{PORT, Profile};
+use crate::run::DISK_TROUBLE;
 use crate::shared_io::SharedIo;
 use crate::tap::{Sent, TapIo, TapTransport};
 use crate::undecided::undecided;
@@ -279,7 +280,12 @@ impl Cluster {
         // readers different things, and an opening also writes.
         let errors = |world: &World| -> u64 {
             let counts = world.fault_counts();
-            counts.iter().filter(|(fault, _)| fault.contains("error")).map(|(_, count)| count).sum()
+            // An opening that lacks space waits, and is not refused.
+            DISK_TROUBLE
+                .iter()
+                .filter(|fault| **fault != "no space")
+                .filter_map(|fault| counts.get(fault))
+                .sum()
         };
         let before = errors(&self.world);
         let page = |bytes: Vec<u8>| bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok());

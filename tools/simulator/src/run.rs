@@ -58,7 +58,7 @@ const TAIL_TRIES: u64 = 40;
 /// A run with so many seconds under faults has all trials of the calm.
 const ALL_TRIALS_FROM_SECONDS: u64 = 60;
 /// Faults that explain that a process gives up.
-const DISK_TROUBLE: [&str; 8] = [
+pub(crate) const DISK_TROUBLE: [&str; 8] = [
     "write error",
     "short write",
     "no space",

@@ -79,3 +79,13 @@ fn an_earlier_failure_does_not_excuse_tools_that_disagree_with_a_start() {
     let verdict = stage.run.ended(2, End::Misjudged("the log ends elsewhere".into()));
     assert_eq!(verdict.unwrap_err().invariant, 23);
 }
+
+/// The checker knew that a failed write explains a refused start, but did not count a short write as one.
+#[test]
+fn a_short_write_explains_a_start_that_the_tools_did_not_foretell() {
+    let mut stage = Stage::new(3);
+    stage.run.end(1, false);
+    stage.run.world.fail_next(1, DiskFault::ShortWrite);
+    let end = stage.run.cluster.boot(1, None);
+    assert!(matches!(&end, Some(End::Failed(why)) if why.contains("fewer bytes")), "{end:?}");
+}
