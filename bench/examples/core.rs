@@ -14,7 +14,6 @@ use tidelog_bench::clock::now;
 use tidelog_metadata::{Command, Outcome};
 use tidelog_net::client::Reply;
 use tidelog_net::{Client, ClientOptions, ClientRequest};
-use tidelog_types::PartitionId;
 
 const WARM_UP: Duration = Duration::from_millis(300);
 /// Time between two changes that are watched.
@@ -44,13 +43,11 @@ fn granted(result: &[u8]) -> Option<u64> {
 fn load(client: &Client, what: &str, workers: u64, run: Duration) -> Result<Vec<f64>, Failure> {
     let mut leases = vec![0; workers as usize];
     for worker in (0..workers).filter(|_| what == "keep") {
-        leases[worker as usize] = client
-            .append(PartitionId::CORE, grant(worker).encode())
-            .wait()?
-            .result
-            .as_deref()
-            .and_then(granted)
-            .ok_or("no lease")?;
+        let Reply::Appended { result, .. } = client.request(ClientRequest::command(&grant(worker))).wait()?
+        else {
+            return Err("no lease".into());
+        };
+        leases[worker as usize] = result.as_deref().and_then(granted).ok_or("no lease")?;
     }
     let command = |worker: u64, round: u64, lease: u64| match what {
         "keep" => Command::Keep(vec![lease]),
@@ -64,7 +61,7 @@ fn load(client: &Client, what: &str, workers: u64, run: Duration) -> Result<Vec<
         (vec![now(); workers as usize], Vec::new(), Vec::new(), 0);
     for worker in 0..workers {
         let command = command(worker, 0, leases[worker as usize]);
-        queue.request(worker, ClientRequest::append(PartitionId::CORE, command.encode()))?;
+        queue.request(worker, ClientRequest::command(&command))?;
     }
     while now() < begin.after(run) {
         queue.wait(Some(run), &mut done);
@@ -79,7 +76,7 @@ fn load(client: &Client, what: &str, workers: u64, run: Duration) -> Result<Vec<
             round += 1;
             sent[worker as usize] = at;
             let command = command(worker, round, leases[worker as usize]);
-            queue.request(worker, ClientRequest::append(PartitionId::CORE, command.encode()))?;
+            queue.request(worker, ClientRequest::command(&command))?;
         }
     }
     Ok(micros)

@@ -152,12 +152,6 @@ impl Options {
         Err(Error::Host { why })
     }
 
-    /// The partition that is the consistent core. A cluster without replication has none: its members cannot
-    /// change, so there is nothing to keep in order.
-    pub fn core_partition(&self) -> Option<PartitionId> {
-        (self.replication > 1).then_some(PartitionId(self.partitions))
-    }
-
     /// The lease reads of a shard; none: they are not allowed.
     pub(crate) fn leases(&self) -> Option<Leases> {
         self.lease_drift_ppm.map(|drift_ppm| Leases::new(self.election_timeout, drift_ppm))

@@ -141,7 +141,7 @@ impl ClientConnection {
     fn charge(request: &Request) -> usize {
         ANSWER_BYTES
             + match request {
-                Request::Append { payload, .. } => payload.len(),
+                Request::Append { payload, .. } | Request::Command { command: payload } => payload.len(),
                 Request::OpenSession { .. }
                 | Request::Snapshot { .. }
                 | Request::Reconfigure { .. }

@@ -1,9 +1,10 @@
-//! Parsing the values of flags: durations, sizes, addresses, ranges of seeds.
+//! Parsing the values of flags: durations, sizes, addresses, partitions, ranges of seeds.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Range;
 use std::time::Duration;
 use tidelog::config::unit;
+use tidelog_types::PartitionId;
 
 /// A duration with its unit: `5s`, `50ms`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
@@ -23,6 +24,14 @@ pub(crate) fn address(text: &str) -> Result<SocketAddr, String> {
     let wrong = |why: String| format!("{why}; write IP:port or host:port, as in 127.0.0.1:7101");
     let mut found = text.to_socket_addrs().map_err(|e| wrong(e.to_string()))?;
     found.next().ok_or_else(|| wrong("the name has no address".into()))
+}
+
+/// A partition for an operator: its number, or `core`.
+pub(crate) fn partition(text: &str) -> Result<u64, String> {
+    match text {
+        "core" => Ok(PartitionId::CORE.get()),
+        _ => text.parse().map_err(|_| format!("{text:?} is no partition: write its number, or `core`")),
+    }
 }
 
 /// Seeds `A..B` (without B), `A..=B`, or `N` for the first N.

@@ -128,6 +128,12 @@ pub enum Request {
         /// The client's name for the session.
         key: SessionKey,
     },
+    /// Have the consistent core carry out a command. This is the only way for a client to write to the core. The
+    /// answer is that of an append, with the command's outcome as its result.
+    Command {
+        /// The encoded command: see `docs/formats/core.md`.
+        command: Bytes,
+    },
     /// Read committed records.
     Read {
         /// The partition to read.
@@ -263,29 +269,6 @@ pub fn index_bounds(range: &impl RangeBounds<Index>) -> (Option<Index>, Option<I
     (first, last)
 }
 
-/// The partition of a request, by reference or to be changed.
-macro_rules! partition_of {
-    ($request:expr) => {
-        match $request {
-            Request::Append { partition, .. }
-            | Request::OpenSession { partition, .. }
-            | Request::Snapshot { partition }
-            | Request::Reconfigure { partition, .. }
-            | Request::Admit { partition, .. }
-            | Request::Transfer { partition, .. }
-            | Request::Forget { partition }
-            | Request::PrepareRecovery { partition, .. }
-            | Request::Recover { partition, .. }
-            | Request::Query { partition, .. }
-            | Request::Read { partition, .. } => Some(partition),
-            Request::Status { .. }
-            | Request::Routes { .. }
-            | Request::Drain { .. }
-            | Request::Raise { .. } => None,
-        }
-    };
-}
-
 impl Request {
     /// Appends a record under these options.
     ///
@@ -307,11 +290,23 @@ impl Request {
     /// The partition that the request is sent to; none for a request that concerns the
     /// node.
     pub fn partition(&self) -> Option<PartitionId> {
-        partition_of!(self).copied()
-    }
-
-    /// The same, to be changed.
-    pub fn partition_mut(&mut self) -> Option<&mut PartitionId> {
-        partition_of!(self)
+        match self {
+            Request::Append { partition, .. }
+            | Request::OpenSession { partition, .. }
+            | Request::Snapshot { partition }
+            | Request::Reconfigure { partition, .. }
+            | Request::Admit { partition, .. }
+            | Request::Transfer { partition, .. }
+            | Request::Forget { partition }
+            | Request::PrepareRecovery { partition, .. }
+            | Request::Recover { partition, .. }
+            | Request::Query { partition, .. }
+            | Request::Read { partition, .. } => Some(*partition),
+            Request::Command { .. } => Some(PartitionId::CORE),
+            Request::Status { .. }
+            | Request::Routes { .. }
+            | Request::Drain { .. }
+            | Request::Raise { .. } => None,
+        }
     }
 }

@@ -56,7 +56,8 @@ impl Host {
 
     /// The address at which the node serves a partition.
     pub fn address(&self, partition: PartitionId) -> Option<SocketAddr> {
-        let place = partition.get().checked_rem(self.ports.len() as u64)?;
+        let number = if partition == PartitionId::CORE { 0 } else { partition.get() };
+        let place = number.checked_rem(self.ports.len() as u64)?;
         Some(SocketAddr::new(self.ip, *self.ports.get(usize::try_from(place).ok()?)?))
     }
 }

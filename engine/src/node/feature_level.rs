@@ -30,9 +30,6 @@ pub(crate) const FENCES: u32 = 4;
 /// The level from which on replicas ask the leader how fresh a read must be.
 pub(crate) const READS_ANYWHERE: u32 = 4;
 
-/// The level from which on a cluster has a consistent core.
-pub(crate) const CORE: u32 = 5;
-
 /// The level that the founders of a cluster use: all of them speak it.
 pub(crate) fn of_founders<'a>(own: u32, others: impl Iterator<Item = &'a Hello>) -> u32 {
     others.map(|hello| hello.feature_level).fold(own, u32::min).max(FIRST)

@@ -5,8 +5,11 @@
 
 use tidelog_types::{NodeId, PartitionId, ShardId};
 
-/// The shard that holds a partition on a node of so many shards.
+/// The shard that holds a partition on a node of so many shards. Shard 0 holds the consistent core.
 pub fn owner(partition: PartitionId, shards: u32) -> ShardId {
+    if partition == PartitionId::CORE {
+        return ShardId(0);
+    }
     let shard = partition.get() % u64::from(shards.max(1));
     ShardId(u32::try_from(shard).unwrap_or(0))
 }

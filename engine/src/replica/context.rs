@@ -85,7 +85,7 @@ pub(crate) struct Shared {
     pub(crate) load: LogLoad,
     /// The feature level that the node uses.
     pub(crate) feature_level: u32,
-    /// The tokens that the consistent core has granted, as far as this node knows. None: the cluster does not use it.
+    /// The tokens that the consistent core has granted, as far as this node knows.
     pub(crate) granted: Option<Arc<Granted>>,
 }
 

@@ -147,6 +147,7 @@ impl LocalReplica {
             | Request::Drain { .. }
             | Request::Raise { .. }
             | Request::Routes { .. }
+            | Request::Command { .. }
             | Request::Admit { .. } => {
                 cx.respond(
                     origin,

@@ -1,7 +1,7 @@
 //! The shard's part in the consistent core.
 //!
 //! The core is one more partition, and its state machine holds the partition map (`tidelog-metadata`). Every node
-//! has a replica of it, in one of its shards, which hands each new map to the node. The shards work from that:
+//! has a replica of it, in shard 0, which hands each new map to the node. The shards work from that:
 //!
 //! - The leader of a partition carries out the order that the map has for it, by the same changes of members that an
 //!   operator can ask for. It looks again until the members are those wanted.
@@ -15,9 +15,9 @@
 
 mod leases;
 
-use super::turn::{Life, split};
-use super::{Shard, answer};
-use crate::node::feature_level::CORE;
+use super::Shard;
+use super::members::SINGLE_VOTERS;
+use super::turn::split;
 use crate::node::{News, View};
 use crate::replica::{LocalReplica, Origin};
 use crate::request::{InvalidReason, Request, RequestError};
@@ -72,8 +72,6 @@ pub(super) struct CoreWork {
     /// Whether the disk is full, as the node was told last; and the reports of that to the core.
     full: Option<bool>,
     disk_reports: Repeated,
-    /// The cluster uses the core from now on.
-    pub(super) begins: bool,
 }
 
 /// Reports of the same that this node's copy of the map does not show. On a full disk that copy may stay old, though the
@@ -137,18 +135,12 @@ fn members(replica: &Replica) -> Option<Members> {
 impl Shard {
     /// The partition map, if the replica of the core is in this shard: for checkers.
     pub fn partition_map(&self) -> Option<&Map> {
-        let replica = self.life.as_ref()?.replicas.partitions.get(self.options.core_partition()?)?;
+        let replica = self.life.as_ref()?.replicas.partitions.get(PartitionId::CORE)?;
         replica.core().map(tidelog_metadata::Core::map)
-    }
-
-    /// The core's partition, if the cluster uses it.
-    pub(super) fn core_in_use(&self) -> Option<PartitionId> {
-        self.options.core_partition().filter(|_| self.node.feature_level >= CORE)
     }
 
     /// The node has another view of the cluster than before.
     pub(super) fn follow_map(&mut self, before: &View) {
-        self.core.begins |= before.feature_level < CORE && self.node.feature_level >= CORE;
         let version = |view: &View| view.map.as_ref().map(|map| map.version());
         if version(before) == version(&self.node) {
             return;
@@ -163,12 +155,11 @@ impl Shard {
 
     /// Does what is due for the core in this turn.
     pub(super) fn tend_core(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
-        // Unreported partitions are kept: the cluster may begin to use the core while these leaders lead.
-        let Some(core) = self.core_in_use().filter(|_| self.stopping.is_none()) else {
+        if self.stopping.is_some() {
             (self.core.look_at, self.core.report_at, self.core.lead_at) = (NEVER, NEVER, NEVER);
             return;
-        };
-        let now = self.clock.now;
+        }
+        let (core, now) = (PartitionId::CORE, self.clock.now);
         if self.options.is_here(core) {
             self.hand_out_map(core, news);
             if now >= self.core.lead_at {
@@ -177,6 +168,11 @@ impl Shard {
             }
         } else {
             self.core.lead_at = NEVER;
+        }
+        if self.options.replication == 1 {
+            // No partition moves, so there is nothing to carry out or to report.
+            (self.core.look_at, self.core.report_at) = (NEVER, NEVER);
+            return;
         }
         let Some(map) = self.node.map.clone() else {
             self.core.look_at = NEVER;
@@ -187,9 +183,9 @@ impl Shard {
             self.carry_out_orders(io, &map);
         }
         if now >= self.core.report_at && !self.core.unreported.is_empty() {
-            self.report_members(io, core, &map);
+            self.report_members(io, &map);
         }
-        self.report_disk(io, core, &map, news);
+        self.report_disk(io, &map, news);
     }
 
     /// Gives the node the map, if it has changed.
@@ -286,7 +282,7 @@ impl Shard {
     }
 
     /// Tells the core who the members of this shard's partitions are, as far as the map does not have it.
-    fn report_members(&mut self, io: &mut dyn Io, core: PartitionId, map: &Map) {
+    fn report_members(&mut self, io: &mut dyn Io, map: &Map) {
         let Some(life) = &self.life else { return };
         let mut reports = Vec::new();
         self.core.unreported.retain(|partition| {
@@ -304,13 +300,13 @@ impl Shard {
         });
         self.core.report_at = self.clock.now.after(REPORT_EVERY);
         if !reports.is_empty() {
-            self.command_core(io, core, &Command::Report(reports));
+            self.command_core(io, &Command::Report(reports));
         }
     }
 
     /// Tells the node whether the disk of this shard is full, and the core whether that of any shard is, as far as the map
     /// does not have it.
-    fn report_disk(&mut self, io: &mut dyn Io, core: PartitionId, map: &Map, news: &mut Vec<News>) {
+    fn report_disk(&mut self, io: &mut dyn Io, map: &Map, news: &mut Vec<News>) {
         let (now, node) = (self.clock.now, self.options.node);
         let own = self.spread.lasting_space(now).filter(|full| self.core.full != Some(*full));
         if let Some(full) = own {
@@ -320,7 +316,7 @@ impl Shard {
         let reports = self.options.shard == ShardId(0);
         match self.node.full.filter(|full| reports && *full != map.is_full(node)) {
             Some(full) if self.core.disk_reports.is_due(now) => {
-                self.command_core(io, core, &Command::ReportDisk { node, full });
+                self.command_core(io, &Command::ReportDisk { node, full });
             }
             Some(_) => {}
             None => self.core.disk_reports = Repeated::default(),
@@ -328,9 +324,8 @@ impl Shard {
     }
 
     /// Appends a command of this node to the core's log, or has its leader do so. It may be lost.
-    fn command_core(&mut self, io: &mut dyn Io, core: PartitionId, command: &Command) {
-        let request = Request::append(core, AppendOptions::new(), command.encode().into());
-        self.take_request(io, Origin::Node, request);
+    fn command_core(&mut self, io: &mut dyn Io, command: &Command) {
+        self.take_request(io, Origin::Node, Request::Command { command: command.encode().into() });
     }
 
     // --- the core's leader -------------------------------------------------------------------------------
@@ -403,25 +398,25 @@ impl Shard {
         if let Some(command) =
             left.map(|(node, _)| Command::Left(node)).or(back.map(|node| Command::Joined(*node)))
         {
-            return self.command_core(io, core, &command);
+            return self.command_core(io, &command);
         }
         let sites: BTreeMap<NodeId, Site> = presence
             .into_iter()
             .filter(|(node, _)| now.has(*node))
             .map(|(node, (_, away))| (node, Site { is_up: away < AWAY_AFTER }))
             .collect();
-        self.plan_moves(io, core, &map, &sites);
+        self.plan_moves(io, &map, &sites);
     }
 
     /// Plans the next orders. The same plan is not made twice, unless its command may be lost.
-    fn plan_moves(&mut self, io: &mut dyn Io, core: PartitionId, map: &Map, sites: &BTreeMap<NodeId, Site>) {
+    fn plan_moves(&mut self, io: &mut dyn Io, map: &Map, sites: &BTreeMap<NodeId, Site>) {
         let up: Vec<NodeId> = sites.iter().filter(|(_, site)| site.is_up).map(|(node, _)| *node).collect();
         let now = self.clock.now;
         let known =
             self.core.planned.as_ref().is_some_and(|(version, then, until)| {
                 *version == map.version() && *then == up && now < *until
             });
-        if known {
+        if known || self.options.replication == 1 {
             return;
         }
         // The map takes the first plan for a partition.
@@ -432,62 +427,47 @@ impl Shard {
             tracing::info!(partition = %planned.partition, voters = ?planned.voters, reason = %planned.reason, "the partition is to move");
         }
         if !planned.is_empty() {
-            self.command_core(io, core, &Command::Plan(planned));
+            self.command_core(io, &Command::Plan(planned));
         }
     }
 
     // --- requests ----------------------------------------------------------------------------------------
 
-    /// Puts the number of the core's log into a request that names the core.
-    pub(super) fn name_core(&self, request: &mut Request) -> Result<(), RequestError> {
-        let Some(partition) = request.partition_mut().filter(|partition| **partition == PartitionId::CORE)
-        else {
-            return Ok(());
-        };
-        let why = match self.core_in_use() {
-            Some(core) => {
-                *partition = core;
-                return Ok(());
+    /// The refusal of a request that must not reach the core's log. The shard that a client asks decides
+    /// this: the shard that holds the core cannot tell a client's request from a node's once it was handed over.
+    pub(super) fn refused_by_core(&self, origin: &Origin, request: &Request) -> Option<RequestError> {
+        let why = match request {
+            Request::Append { partition: PartitionId::CORE, .. }
+            | Request::OpenSession { partition: PartitionId::CORE, .. } => {
+                "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"
             }
-            // Like any other partition: this node does not serve yet, and others may.
-            None if self.life.is_none() => return Ok(()),
-            None if self.options.core_partition().is_some() => {
-                "the nodes of this cluster do not use the consistent core yet: update all of them, then run `tidelog cluster raise`"
-            }
-            None => "a cluster that was formed with [cluster] replication = 1 has no consistent core",
+            Request::Command { command } => match Command::decode(command) {
+                None => "not a command that the consistent core of this version knows",
+                Some(command) if !command.is_for_clients() && matches!(origin, Origin::Client(_)) => {
+                    "only nodes send this command"
+                }
+                Some(Command::Move { .. } | Command::Remove(_)) if self.options.replication == 1 => {
+                    SINGLE_VOTERS
+                }
+                Some(_) => return None,
+            },
+            _ => return None,
         };
-        Err(RequestError::invalid(InvalidReason::NotPermitted, why))
+        Some(RequestError::invalid(InvalidReason::NotPermitted, why))
     }
 
-    /// Looks at a request for the core before it goes the way of all others. None: it was dealt with.
-    pub(super) fn take_core_request(
-        &mut self,
-        io: &mut dyn Io,
-        origin: Origin,
-        request: Request,
-    ) -> Option<(Origin, Request)> {
-        let is_core = request.partition() == self.options.core_partition();
-        let payload = match &request {
-            Request::Append { payload, .. } if is_core => payload,
-            _ => return Some((origin, request)),
-        };
-        let why = match Command::decode(payload) {
-            None => "not a command that the consistent core of this version knows",
-            Some(command) if command.is_for_clients() => return Some((origin, request)),
-            Some(_) if matches!(origin, Origin::Client(_)) => "only nodes send this command",
-            Some(_) => {
-                self.pass_command(io, payload.clone());
-                return None;
-            }
-        };
-        let refused = RequestError::invalid(InvalidReason::NotPermitted, why);
-        answer(&mut *self.transport, origin, Err(refused));
+    /// Turns a client's command into an append to the core's log. None: it was a node's command, and is dealt with.
+    pub(super) fn take_core_command(&mut self, io: &mut dyn Io, command: Bytes) -> Option<Request> {
+        if Command::decode(&command).is_some_and(|command| command.is_for_clients()) {
+            return Some(Request::append(PartitionId::CORE, AppendOptions::new(), command));
+        }
+        self.pass_command(io, command);
         None
     }
 
     /// Appends a node's command here, if this replica leads the core, or sends it to the leader.
     fn pass_command(&mut self, io: &mut dyn Io, command: Bytes) {
-        let Some((core, Life { .. })) = self.core_in_use().zip(self.life.as_ref()) else { return };
+        let core = PartitionId::CORE;
         let Some((replicas, mut cx)) =
             split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
         else {

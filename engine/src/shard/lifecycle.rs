@@ -119,7 +119,7 @@ impl Shard {
             .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
         // A newcomer has no replica that a partition was formed with, also if it has a founder's id.
         let options = &self.options;
-        let founded = founding.held_by(options.node, identity.feature_level);
+        let founded = founding.held_by(options.node);
         let mut recovering =
             Recovering::new(options.node, founded.filter(|id| !identity.joined && options.is_here(*id)));
         let options = crate::shard::recovery::wal_options(&self.options, identity, &formed);
@@ -254,7 +254,7 @@ impl Shard {
     /// The state machine of a partition, if it has one.
     pub(super) fn machine_of(&mut self, founding: &Founding, id: PartitionId) -> Option<Machine> {
         let core = || Box::new(CoreMachine::new(founding.metadata())) as Box<dyn StateMachine>;
-        let machine = match self.options.core_partition() == Some(id) {
+        let machine = match id == PartitionId::CORE {
             true => Some(core()),
             false => (self.machines)(id),
         };

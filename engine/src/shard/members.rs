@@ -8,14 +8,16 @@
 
 use super::Shard;
 use super::turn::{Replicas, split};
-use crate::node::feature_level::CORE;
 use crate::replica::LocalReplica;
 use crate::request::{InvalidReason, Request, RequestError, UnavailableReason};
 use crate::transport::{PeerBody, PeerMessage};
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, Free, Message, Replica, Restored};
 use tidelog_io::Io;
-use tidelog_types::{Incarnation, PartitionId, Position, Ticket};
+use tidelog_types::{PartitionId, Position, Ticket};
+
+/// The reason why a cluster without replication refuses changes of members.
+pub(super) const SINGLE_VOTERS: &str = "the cluster was formed with [cluster] replication = 1, and its logs are kept for single voters: their members cannot change";
 
 /// A replica that has left its partition.
 #[derive(Debug)]
@@ -66,9 +68,6 @@ impl Replicas {
 impl Shard {
     /// Ends the replicas that have left their partitions, and begins those that leaders send to.
     pub(super) fn follow_members(&mut self, io: &mut dyn Io) {
-        if std::mem::take(&mut self.core.begins) {
-            self.begin_core(io);
-        }
         let Some(life) = &mut self.life else { return };
         let left = std::mem::take(&mut life.shared.left);
         let mut joining = std::mem::take(&mut life.shared.joining);
@@ -93,11 +92,10 @@ impl Shard {
             Request::Admit { .. } => (&[][..], &[][..]),
             _ => return None,
         };
-        if self.options.replication == 1 {
-            return Some(RequestError::invalid(
-                InvalidReason::NotPermitted,
-                "the cluster was formed with [cluster] replication = 1, and its logs are kept for single voters: their members cannot change",
-            ));
+        // The other founders learn the log of the consistent core.
+        let learn_core = request.partition() == Some(PartitionId::CORE) && voters == [self.options.node];
+        if self.options.replication == 1 && !learn_core {
+            return Some(RequestError::invalid(InvalidReason::NotPermitted, SINGLE_VOTERS));
         }
         let mut nodes = voters.iter().chain(learners);
         let unknown = nodes.find(|node| !self.addresses.contains_key(node) || self.is_strange(**node));
@@ -147,24 +145,6 @@ impl Shard {
         tracing::info!(partition = %id, added = %added.index, "the partition has a replica on this node from now on");
         self.drop_replica(io, id);
         self.insert_replica(io, id, Restored::joining(added, ticket, promise));
-    }
-
-    /// Begins the replica of the consistent core that a founder has as soon as the cluster uses it.
-    fn begin_core(&mut self, io: &mut dyn Io) {
-        let (level, own) = (self.node.feature_level, self.options.node);
-        let Some((life, core)) = self.life.as_ref().zip(self.options.core_partition()) else { return };
-        let founded = || life.founding.held_by(own, level).any(|id| id == core);
-        let replicas = &life.replicas;
-        if level >= CORE
-            && self.options.is_here(core)
-            && replicas.partitions.get(core).is_none()
-            && !replicas.former.contains_key(&core)
-            && replicas.directory == Incarnation(0)
-            && founded()
-        {
-            tracing::info!("the cluster has a consistent core from now on");
-            self.insert_replica(io, core, Restored::default());
-        }
     }
 
     fn insert_replica(&mut self, io: &mut dyn Io, id: PartitionId, restored: Restored) {

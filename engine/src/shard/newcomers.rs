@@ -335,7 +335,7 @@ impl Shard {
     /// The configurations of these partitions have changed. If they and the core still say all that is known of
     /// newcomers, and no more, the other partitions need no look.
     pub(super) fn follow_newcomers_of(&mut self, io: &mut dyn Io, changed: &[PartitionId]) {
-        let ids = changed.iter().copied().chain(self.options.core_partition());
+        let ids = changed.iter().copied().chain([PartitionId::CORE]);
         let book =
             self.addresses.followed(ids.filter_map(|id| self.replica(id)).map(Replica::configurations));
         let known =

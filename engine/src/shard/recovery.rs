@@ -1,7 +1,6 @@
 //! The connection between log, placement and consensus core when a log is opened: the settings of each, and
 //! the state of each partition, gathered from the replayed records.
 
-use crate::node::feature_level::CORE;
 use crate::node::formation::Formed;
 use crate::node::identity::Identity;
 use crate::options::Options;
@@ -118,8 +117,8 @@ impl Replay for Recovering {
 pub(crate) struct Founding {
     founders: Vec<NodeId>,
     placement: Placement,
-    /// The consistent core, and its first voters.
-    core: Option<(PartitionId, Vec<NodeId>)>,
+    /// The first voters of the consistent core.
+    core: Vec<NodeId>,
 }
 
 impl Founding {
@@ -129,13 +128,11 @@ impl Founding {
         let founders: Vec<NodeId> = formed.members.iter().map(|member| member.node).collect();
         let ring = Ring::new(founders.iter().copied());
         let placement = Placement::initial(&ring, options.partitions, options.replication)?;
-        let core = options.core_partition().map(|core| (core, first_voters(&founders)));
+        let mut core = first_voters(&founders);
+        if options.replication == 1 {
+            core.truncate(1); // the logs of such a cluster are kept for single voters
+        }
         Ok(Founding { founders, placement, core })
-    }
-
-    /// Whether a partition is the consistent core.
-    pub(crate) fn is_core(&self, partition: PartitionId) -> bool {
-        self.core.as_ref().is_some_and(|(core, _)| *core == partition)
     }
 
     /// The nodes of the cluster at its formation.
@@ -145,8 +142,8 @@ impl Founding {
 
     /// The nodes that a partition was formed with, the preferred leader first; none if there is no such partition.
     pub(crate) fn replicas(&self, partition: PartitionId) -> Option<&[NodeId]> {
-        match &self.core {
-            Some((core, voters)) if *core == partition => Some(voters),
+        match partition {
+            PartitionId::CORE => Some(&self.core),
             _ => self.placement.replicas(partition),
         }
     }
@@ -158,10 +155,9 @@ impl Founding {
         Some(voters)
     }
 
-    /// The partitions that were formed with a replica on this node. `level`: the feature level that the node uses.
-    pub(crate) fn held_by(&self, node: NodeId, level: u32) -> impl Iterator<Item = PartitionId> {
-        let core = self.core.iter().filter(move |(_, voters)| level >= CORE && voters.contains(&node));
-        self.placement.held_by(node).chain(core.map(|(core, _)| *core))
+    /// The partitions that were formed with a replica on this node.
+    pub(crate) fn held_by(&self, node: NodeId) -> impl Iterator<Item = PartitionId> {
+        self.placement.held_by(node).chain(self.core.contains(&node).then_some(PartitionId::CORE))
     }
 
     /// The state of the consistent core before its first command.

@@ -47,15 +47,15 @@ impl Shard {
         self.commands.pop_front()
     }
 
-    pub(super) fn take_request(&mut self, io: &mut dyn Io, origin: Origin, mut request: Request) {
-        if let Err(error) = self.name_core(&mut request) {
+    pub(super) fn take_request(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
+        if let Some(error) = self.refused_by_core(&origin, &request) {
             return answer(&mut *self.transport, origin, Err(error));
         }
         if let Request::Routes { around } = request {
             let routes = self.routes(around);
             return answer(&mut *self.transport, origin, Ok(Reply::Routes(routes)));
         }
-        let Some((origin, request)) = self.pass_on(origin, request) else { return };
+        let Some((origin, mut request)) = self.pass_on(origin, request) else { return };
         if let Request::Status { first, partitions_max } = request {
             let status = Box::new(self.status_of(first, partitions_max));
             return answer(&mut *self.transport, origin, Ok(Reply::Status(status)));
@@ -69,7 +69,10 @@ impl Shard {
             return answer(&mut *self.transport, origin, raised);
         }
         let Some(partition) = request.partition() else { return };
-        let Some((origin, request)) = self.take_core_request(io, origin, request) else { return };
+        if let Request::Command { command } = request {
+            let Some(append) = self.take_core_command(io, command) else { return };
+            request = append;
+        }
         let refusal = if self.stopping.is_some() {
             Some(self.refused_for_stop(partition, &request))
         } else {

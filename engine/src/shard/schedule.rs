@@ -68,18 +68,19 @@ impl Partitions {
 
     /// All of them, in the order of their numbers.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PartitionId, &LocalReplica)> {
-        let numbered = self.slots.iter().enumerate();
-        numbered.filter_map(|(at, slot)| Some((PartitionId(at as u64), slot.as_deref()?)))
+        let data = (0..).map(PartitionId).zip(self.slots.iter().skip(1));
+        let core = self.slots.first().map(|slot| (PartitionId::CORE, slot));
+        data.chain(core).filter_map(|(id, slot)| Some((id, slot.as_deref()?)))
     }
 
-    /// The same, to be changed.
+    /// All of them, to be changed.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut LocalReplica> {
         self.slots.iter_mut().filter_map(Option::as_deref_mut)
     }
 
     pub(crate) fn into_iter(self) -> impl Iterator<Item = (PartitionId, LocalReplica)> {
-        let numbered = self.slots.into_iter().enumerate();
-        numbered.filter_map(|(at, slot)| Some((PartitionId(at as u64), *slot?)))
+        let ids = std::iter::once(PartitionId::CORE).chain((0..).map(PartitionId));
+        ids.zip(self.slots).filter_map(|(id, slot)| Some((id, *slot?)))
     }
 }
 
@@ -93,10 +94,12 @@ const DEPTHS: usize = 4;
 /// So many replicas stay in a core's own caches (some 3 KiB each).
 const MANY: usize = 256;
 
-/// Where a list by number has it. None: no cluster has such a partition, and no number asks for memory.
+/// The place of a partition in the dense tables: 0 for the consistent core, and p + 1 for partition p. None: no cluster
+/// has such a partition, and no number asks for memory.
 fn slot(id: PartitionId) -> Option<usize> {
-    // The consistent core is one more.
-    (id.0 <= PARTITIONS_MAX).then_some(id.0 as usize)
+    const _: () = assert!(PartitionId::CORE.0.wrapping_add(1) == 0);
+    let at = id.0.wrapping_add(1);
+    (at <= PARTITIONS_MAX).then_some(at as usize)
 }
 
 /// The place of `id` in a list by number, which is made long enough.
@@ -259,7 +262,7 @@ impl Ticks {
 mod tests {
     use super::*;
 
-    const P: [PartitionId; 3] = [PartitionId(0), PartitionId(7), PartitionId(2)];
+    const P: [PartitionId; 3] = [PartitionId(0), PartitionId(7), PartitionId::CORE];
 
     #[test]
     fn each_is_visited_once_in_the_order_of_the_inputs() {
@@ -270,7 +273,7 @@ mod tests {
         touched.insert(P[1]);
         assert_eq!(touched.take(list), [P[1]]);
         assert_eq!(touched.take(Vec::new()), []);
-        touched.insert(PartitionId(u64::MAX));
+        touched.insert(PartitionId(PARTITIONS_MAX));
         assert_eq!(touched.take(Vec::new()), [], "there is none of this number");
     }
 

@@ -188,7 +188,8 @@ impl Shard {
             siblings.gathering.insert(of, gathering);
             return None;
         }
-        let appends = matches!(request, Request::Append { .. } | Request::OpenSession { .. });
+        let appends =
+            matches!(request, Request::Append { .. } | Request::OpenSession { .. } | Request::Command { .. });
         let is_patient = matches!(&request, Request::Read { patience, .. } | Request::Query { patience, .. } if !patience.time.is_zero());
         let (now, address) = (self.clock.now, self.own_address(to));
         let Some(siblings) = &mut self.siblings else { return None };

@@ -164,7 +164,7 @@ impl Spread {
     ) -> Vec<Move> {
         let mut groups: BTreeMap<(&[NodeId], u64), Group> = BTreeMap::new();
         let mut steps: BTreeMap<&[NodeId], u64> = BTreeMap::new();
-        for (id, partition) in life.replicas.partitions.iter().filter(|(id, _)| !life.founding.is_core(*id)) {
+        for (id, partition) in life.replicas.partitions.iter().filter(|(id, _)| *id != PartitionId::CORE) {
             let replica = partition.replica();
             let voters = replica.voters();
             let step = *steps.entry(voters).or_insert_with(|| step(voters));

@@ -94,7 +94,7 @@ impl Shard {
                 .unwrap_or_default(),
             waiting: self.node.waiting.clone().unwrap_or_default(),
             cluster_partitions: self.options.partitions,
-            core_partition: self.core_in_use().map(PartitionId::get),
+            core_partition: Some(PartitionId::CORE.get()),
             map_version: self.node.map.as_ref().map(|map| map.version()),
             feature_level: self.node.feature_level,
             feature_level_spoken: self.options.feature_level,

@@ -398,7 +398,7 @@ impl Shard {
                 let (partitions, former) = (&replicas.partitions, &replicas.former);
                 cx.wal.flush_saving(cx.io, &mut |id, out| {
                     if (id.0 as usize).is_multiple_of(AHEAD) {
-                        partitions.prefetch((id.0..).take(AHEAD).map(PartitionId), None);
+                        partitions.prefetch((id.0..=u64::MAX).take(AHEAD).map(PartitionId), None);
                     }
                     match (partitions.get(id), former.get(&id)) {
                         (Some(p), _) => p.replica().save(out),
@@ -422,10 +422,13 @@ impl Shard {
                     replicas.unsent.push(id);
                 }
                 if p.publish() {
-                    let Leadership { generation, leader, role } = p.leadership();
-                    let events = &self.inbox.life_cycle.events;
-                    events.publish(crate::Event::Leadership { partition: id, generation, leader, role });
-                    self.meter.leadership_changed(role);
+                    // Events and metrics are of the partitions that programs have handles to.
+                    if id != PartitionId::CORE {
+                        let Leadership { generation, leader, role } = p.leadership();
+                        let events = &self.inbox.life_cycle.events;
+                        events.publish(crate::Event::Leadership { partition: id, generation, leader, role });
+                        self.meter.leadership_changed(role);
+                    }
                     led_otherwise = true;
                     self.core.note(now, id);
                 }

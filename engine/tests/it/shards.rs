@@ -75,7 +75,11 @@ fn what_several_threads_append_is_there_after_a_restart() {
     let status = engine.status().wait().unwrap();
     assert_eq!(status.shards, SHARDS);
     let listed: Vec<u64> = status.partitions.iter().map(|partition| partition.partition).collect();
-    assert_eq!(listed, (0..PARTITIONS).collect::<Vec<_>>(), "of all shards, in order");
+    assert_eq!(
+        listed,
+        (0..PARTITIONS).chain([PartitionId::CORE.get()]).collect::<Vec<_>>(),
+        "of all shards, in order"
+    );
     assert_eq!(status.scrub.len(), SHARDS as usize);
     engine.close().unwrap();
     // A shard publishes its counters at the end of a turn, which may be after its answers.

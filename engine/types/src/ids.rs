@@ -1,7 +1,7 @@
 //! Ids. Each is a plain number with a type of its own.
 
 macro_rules! id {
-    ($(#[$doc:meta])* $name:ident($raw:ty)) => {
+    ($(#[$doc:meta])* $name:ident($raw:ty) $(, $special:ident as $word:literal)?) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
         #[derive(serde::Serialize, serde::Deserialize)]
@@ -20,6 +20,9 @@ macro_rules! id {
         }
         impl core::fmt::Display for $name {
             fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+                $(if *self == $name::$special {
+                    return f.write_str($word);
+                })?
                 write!(f, "{}", self.0)
             }
         }
@@ -45,7 +48,8 @@ id!(
 );
 id!(
     /// The unit of placement and replication. Dense from 0; the count is fixed when a cluster is created.
-    PartitionId(u64)
+    /// [`PartitionId::CORE`] is no part of that count.
+    PartitionId(u64), CORE as "core"
 );
 id!(
     /// Random name of a data directory's life on a disk, minted when the directory is created. A wiped
@@ -107,8 +111,8 @@ id!(
 );
 
 impl PartitionId {
-    /// The consistent core, in requests of clients. Its log has the number behind those of the cluster's other
-    /// partitions, which a node fills in.
+    /// The consistent core. It has this id in every cluster: on disk, on the wire and in the status. It takes
+    /// commands, and refuses appends and sessions.
     pub const CORE: PartitionId = PartitionId(u64::MAX);
 }
 

@@ -1,5 +1,6 @@
 //! [`ConsistentCore`]: the nodes of a cluster, and where its partitions are.
 
+use crate::handle::appended;
 use crate::{Client, ClientError, ClientRequest, Target};
 use core::future::Future;
 use core::pin::Pin;
@@ -214,7 +215,7 @@ impl ConsistentCore {
     pub(crate) fn once(&self, command: Command) -> Steps<Option<Outcome>> {
         let client = self.client.clone();
         Steps::new(async move {
-            let done = client.append(PartitionId::CORE, command.encode()).await?;
+            let done = appended(client.request(ClientRequest::command(&command)).await?)?;
             done.result.map(|result| Outcome::decode(&result).ok_or_else(mismatched)).transpose()
         })
     }

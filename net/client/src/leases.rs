@@ -17,7 +17,7 @@ use std::thread::Thread;
 use tidelog_io::wait_on_this_thread;
 use tidelog_metadata::{Answer, Command, ITEMS_MAX, LeaseView, Outcome, Query};
 use tidelog_protocol::{Level, Reply};
-use tidelog_types::{Fence, Monotonic, PartitionId, ResourceId};
+use tidelog_types::{Fence, Monotonic, ResourceId};
 
 /// A holder counts its lease as over by this part of the lease's time earlier than it would be by its own clock: clocks of
 /// two hosts do not run equally fast.
@@ -136,7 +136,7 @@ impl Keeper {
         leases.retain(|_, lease| lease.until > now);
         for (id, lease) in leases.iter_mut().filter(|(_, lease)| lease.released && lease.next <= now) {
             lease.next = now.after(REVOKED_AGAIN_AFTER);
-            let answer = core.client.request(command(&Command::Revoke(*id)));
+            let answer = core.client.request(ClientRequest::command(&Command::Revoke(*id)));
             said.push(Said { leases: vec![*id], sent: now, answer });
         }
         if leases.values().any(|lease| !lease.released && lease.next <= now) {
@@ -149,7 +149,8 @@ impl Keeper {
                 due.push(*id);
                 lease.next = now.after(AGAIN_AFTER.max(lease.time / 10));
             }
-            let keep = command(&Command::Keep(due.clone())).within(ends.since(now).max(AGAIN_AFTER));
+            let keep =
+                ClientRequest::command(&Command::Keep(due.clone())).within(ends.since(now).max(AGAIN_AFTER));
             said.push(Said { leases: due, sent: now, answer: core.client.request(keep) });
         }
         let next = leases.values().map(|lease| lease.next.min(lease.until)).min();
@@ -177,10 +178,6 @@ impl Keeper {
             }
         }
     }
-}
-
-fn command(command: &Command) -> ClientRequest {
-    ClientRequest::append(PartitionId::CORE, command.encode())
 }
 
 /// A lease that is kept until it is dropped, or until no node of the cluster has answered for its whole time.

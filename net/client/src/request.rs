@@ -4,6 +4,7 @@ use bytes::Bytes;
 use core::ops::RangeBounds;
 use core::time::Duration;
 use std::net::SocketAddr;
+use tidelog_metadata::Command;
 use tidelog_protocol::frame::STATUS_PARTITIONS_MAX;
 use tidelog_protocol::{Level, Patience, Request, Until, index_bounds};
 use tidelog_types::{
@@ -82,6 +83,11 @@ impl ClientRequest {
         payload: impl Into<Bytes>,
     ) -> ClientRequest {
         ClientRequest::new(Request::append(partition, options, payload.into()))
+    }
+
+    /// A command for the consistent core. [`ConsistentCore`](crate::ConsistentCore) has a method for each of them.
+    pub fn command(command: &Command) -> ClientRequest {
+        ClientRequest::new(Request::Command { command: command.encode().into() })
     }
 
     /// Opens a session, or finds the one that is open under `key`.
@@ -257,7 +263,7 @@ impl ClientRequest {
     /// Bytes of its payload.
     pub(crate) fn bytes(&self) -> usize {
         match &self.request {
-            Request::Append { payload, .. } => payload.len(),
+            Request::Append { payload, .. } | Request::Command { command: payload } => payload.len(),
             _ => 0,
         }
     }

@@ -136,9 +136,7 @@ impl NetTransport {
         let Some(host) = self.book.host(node) else { return first.into_iter().collect() };
         let this = (ShardId(own.shard), own.shard_count);
         let shared = (0..host.shards).map(ShardId).filter(|shard| {
-            // The consistent core is one more partition.
-            own.shard == 0 && shard.get() == 0
-                || share_partition(this, (*shard, host.shards), own.partitions + 1)
+            own.shard == 0 && shard.get() == 0 || share_partition(this, (*shard, host.shards), own.partitions)
         });
         shared.filter_map(|shard| Some(((node, shard), host.address(base, shard)?))).collect()
     }

@@ -430,6 +430,7 @@ impl NetTransport {
                 FrameKind::AppendRequest
                 | FrameKind::AppendIf
                 | FrameKind::OpenSession
+                | FrameKind::Command
                 | FrameKind::Read
                 | FrameKind::PatientRead
                 | FrameKind::Status

@@ -92,7 +92,7 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
     }
     for (id, node) in &nodes {
         let status = of_all_shards(|| node.status().wait().unwrap());
-        assert_eq!(status.core_partition, Some(PARTITIONS));
+        assert_eq!(status.core_partition, Some(PartitionId::CORE.get()));
         assert_eq!(status.partitions.len() as u64, PARTITIONS + 1, "node {id}");
         assert!(status.partitions.iter().take(12).all(|partition| partition.high_water >= 5));
     }
@@ -125,7 +125,7 @@ fn any_shard_answers_clients_for_its_node() {
             assert_eq!(read.wait().unwrap().records[0].payload, "here");
         }
         let status = of_all_shards(|| client.status(Target::Address(address)).wait().unwrap());
-        assert_eq!((status.shards, status.partitions.len() as u64), (3, PARTITIONS), "{address}");
+        assert_eq!((status.shards, status.partitions.len() as u64), (3, PARTITIONS + 1), "{address}");
         assert!(status.partitions.iter().all(|partition| Index(partition.high_water) > Index(0)));
     }
     node.close().unwrap();

@@ -100,7 +100,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     cluster.arrivals.clear();
     let (node, (io, client)) = (NodeId(count), &mut cluster.client);
-    let drain = ClientRequest::append(PartitionId::CORE, Command::Drain { node, drained: true }.encode());
+    let drain = ClientRequest::command(&Command::Drain { node, drained: true });
     client.submit(io, drain, 0).map_err(|_| "the client is full")?;
     cluster.world.wake(CLIENT);
     let drained = cluster.until(|map| !map.holds(node))?;

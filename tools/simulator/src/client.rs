@@ -66,8 +66,6 @@ pub(crate) struct Client {
     pub(crate) hand_overs: bool,
     /// Whether it tells the consistent core about nodes and moves.
     pub(crate) tells_core: bool,
-    /// The cluster has a consistent core.
-    pub(crate) has_core: bool,
     /// The lease that it has.
     holding: Option<leases::Holding>,
     /// Leases that it gave back so far: it never asks again under an earlier name.
@@ -101,7 +99,6 @@ impl Client {
             payload_min: 0,
             hand_overs: false,
             tells_core: false,
-            has_core: false,
             holding: None,
             revoked: 0,
             leases: false,
@@ -306,8 +303,8 @@ impl Client {
             return;
         }
         match self.random.below(40) {
-            0 if self.has_core => return self.ask_lease(checkers),
-            1 | 2 if self.has_core => return self.ask_key(nodes, checkers),
+            0 => return self.ask_lease(checkers),
+            1 | 2 => return self.ask_key(nodes, checkers),
             _ => {}
         }
         if self.random.below(60) == 0 && self.tells_core {
@@ -329,9 +326,7 @@ impl Client {
                 let len = self.payload_len(payload_max);
                 let mut append = Appending::plain(partition, ident, &checkers.history);
                 append.draw_conditions();
-                if self.has_core {
-                    append.fence = self.draw_fence().or(append.fence);
-                }
+                append.fence = self.draw_fence().or(append.fence);
                 let payload = ident.payload(len);
                 let request = ClientRequest::append_with(PartitionId(partition), append.options(), payload);
                 self.submit(request, Asked::Append(append, true));

@@ -89,6 +89,11 @@ pub(crate) struct Profile {
     pub(crate) disk_bytes: Option<u64>,
 }
 
+/// The ids of so many partitions, and then that of the consistent core.
+pub(crate) fn with_core(partitions: u64) -> impl Iterator<Item = u64> {
+    (0..partitions).chain([tidelog_types::PartitionId::CORE.get()])
+}
+
 impl Profile {
     /// Draws one.
     pub(crate) fn draw(random: &mut Random) -> Profile {

@@ -191,9 +191,7 @@ impl Program {
         let Some(ask) = ask else { return };
         let query = |query: &Query, level| ClientRequest::query(PartitionId::CORE, query.encode(), level);
         let mut request = match &ask {
-            Ask::Command(command) => {
-                ClientRequest::append(PartitionId::CORE, command.encode()).within(self.timeout)
-            }
+            Ask::Command(command) => ClientRequest::command(command).within(self.timeout),
             Ask::Query(question) => query(question, Level::Linearizable).within(self.timeout),
             Ask::Await(question) => {
                 let level = if random.coin() { Level::Local } else { Level::Linearizable };

@@ -44,7 +44,7 @@ impl Workload {
             let mut client = Client::draw(id, world, &addresses, random);
             client.payload_min = profile.payload_min;
             (client.hand_overs, client.leases) = (profile.hand_overs, profile.leases.is_some());
-            (client.tells_core, client.has_core) = (profile.hand_overs, profile.replication > 1);
+            client.tells_core = profile.hand_overs;
             clients.insert(id, client);
         }
         let (all, nodes) = (profile.programs, profile.addresses(world));

@@ -42,7 +42,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// The partition
-    #[arg(long, value_name = "P", required_unless_present = "all", conflicts_with = "all")]
+    #[arg(long, value_name = "P", value_parser = crate::flag::partition, required_unless_present = "all", conflicts_with = "all")]
     partition: Option<u64>,
     /// All partitions; with --to, those that have a replica on that node
     #[arg(long)]

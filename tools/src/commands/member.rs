@@ -75,7 +75,7 @@ pub(crate) struct ListArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// The partition; all if absent
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", value_parser = crate::flag::partition)]
     partition: Option<u64>,
     #[command(flatten)]
     output: OutputArgs,
@@ -89,7 +89,7 @@ pub(crate) struct MemberArgs {
     #[command(flatten)]
     how: HowArgs,
     /// The partition; all if absent
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", value_parser = crate::flag::partition)]
     partition: Option<u64>,
 }
 
@@ -200,7 +200,7 @@ impl View {
         };
         format!(
             "partition {}: voters {}{outgoing}{learners}, led by node {}, configuration {}",
-            self.partition,
+            PartitionId(self.partition),
             names(&self.voters),
             self.leader,
             self.configuration
@@ -211,7 +211,8 @@ impl View {
 /// The partitions among `wanted` that have no view, in words; empty if there are none.
 fn without(wanted: impl Iterator<Item = u64>, views: &[View]) -> String {
     let led: BTreeSet<u64> = views.iter().map(|view| view.partition).collect();
-    let missing: Vec<String> = wanted.filter(|id| !led.contains(id)).map(|id| id.to_string()).collect();
+    let missing: Vec<String> =
+        wanted.filter(|id| !led.contains(id)).map(|id| PartitionId(id).to_string()).collect();
     match &missing[..] {
         [] => String::new(),
         [one] => format!("partition {one}"),
@@ -243,12 +244,10 @@ impl Cluster<'_> {
         Ok(Cluster { client, args, leaders: RefCell::default() })
     }
 
-    /// Every partition of the cluster, also those that nobody leads now.
-    fn partitions(&self) -> Result<std::ops::Range<u64>, Failure> {
-        let nodes = self.nodes()?;
-        let known = nodes.iter().flat_map(|node| &node.partitions).map(|replica| replica.partition + 1);
-        let all = known.chain(nodes.iter().map(|node| node.cluster_partitions)).max();
-        Ok(0..all.unwrap_or(0))
+    /// Every partition of the cluster, also those that nobody leads now. The consistent core is the last one.
+    fn partitions(&self) -> Result<std::vec::IntoIter<u64>, Failure> {
+        let count = self.nodes()?.iter().map(|node| node.cluster_partitions).max().unwrap_or(0);
+        Ok((0..count).chain([PartitionId::CORE.get()]).collect::<Vec<_>>().into_iter())
     }
 
     /// What the nodes that answer say of themselves.
@@ -264,6 +263,11 @@ impl Cluster<'_> {
     /// The partition that is the consistent core; none if the cluster has none.
     pub(crate) fn core(&self) -> Result<Option<u64>, Failure> {
         Ok(self.nodes()?.iter().find_map(|node| node.core_partition))
+    }
+
+    /// Whether partitions have several replicas. Only then can they move.
+    pub(crate) fn replicates(&self) -> Result<bool, Failure> {
+        Ok(self.nodes()?.iter().any(|node| node.replication > 1))
     }
 
     /// The newest version of the partition map that a node knows.
@@ -378,7 +382,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
-    let wanted = args.partition.map_or_else(|| cluster.partitions(), |one| Ok(one..one + 1))?;
+    let wanted = args.partition.map_or_else(|| cluster.partitions(), |one| Ok(vec![one].into_iter()))?;
     // A leadership may be on its way to another node.
     let until = clock::now().after(ELECTION);
     let mut views = cluster.views(args.partition)?;

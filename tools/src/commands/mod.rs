@@ -43,7 +43,7 @@ fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct RecordArgs {
     /// Number of the partition
-    #[arg(long, value_name = "P", default_value_t = 0)]
+    #[arg(long, value_name = "P", value_parser = crate::flag::partition, default_value_t = 0)]
     pub(crate) partition: u64,
     /// Format of the records in the input, or on stdout with --output text
     #[arg(long, value_enum, default_value_t = Framing::Lines)]

@@ -122,7 +122,7 @@ struct Drained {
     drained: bool,
     /// How many partitions it leads.
     leads: u64,
-    /// How many it holds that other nodes can take. None if the cluster has no consistent core, or it keeps its replicas.
+    /// How many it holds that other nodes can take. None if the cluster has no replication, or it keeps its replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     holds: Option<usize>,
     /// How many it holds that no other node can take.
@@ -229,7 +229,7 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
             None,
         );
     }
-    let moves = !keep_replicas && cluster.core()?.is_some();
+    let moves = !keep_replicas && cluster.replicates()?;
     if moves {
         leave::drain(&cluster, args.node, drained)?;
     }

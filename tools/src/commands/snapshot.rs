@@ -35,7 +35,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Number of the partition
-    #[arg(long, value_name = "P", default_value_t = 0)]
+    #[arg(long, value_name = "P", value_parser = crate::flag::partition, default_value_t = 0)]
     partition: u64,
     /// Time to wait for the snapshots. Progress is reported on stderr
     #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]

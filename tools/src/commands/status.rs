@@ -367,10 +367,9 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
     }
     for p in &s.partitions {
         let leader = p.leader.map_or("-".to_owned(), |n| n.to_string());
-        let is_core = s.core_partition == Some(p.partition);
         out.line(format!(
             "  {:<9}  {:<9}  {:<6}  {:<10}  {:<9}  {:<9}  {:<28}  {:<9}  {:<9}  {:<9}  {:<10}  {:<9}  {}",
-            if is_core { format!("{} core", p.partition) } else { p.partition.to_string() },
+            PartitionId(p.partition).to_string(),
             p.role,
             leader,
             p.generation,

@@ -116,7 +116,7 @@ pub(crate) struct DiffArgs {
     #[arg(value_name = "DIR")]
     b: PathBuf,
     /// Compare only this partition; may be given several times
-    #[arg(long = "partition", value_name = "P")]
+    #[arg(long = "partition", value_name = "P", value_parser = crate::flag::partition)]
     partitions: Vec<u64>,
     #[command(flatten)]
     output: OutputArgs,

@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tempfile::TempDir;
 
+/// The id of the consistent core.
+pub(crate) const CORE: u64 = tidelog_types::PartitionId::CORE.get();
+
 /// What a cluster is to be.
 #[derive(Clone)]
 pub(crate) struct Shape<'a> {

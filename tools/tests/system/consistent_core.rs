@@ -1,8 +1,8 @@
 //! The consistent core: nodes join and leave as a whole, and partitions follow them.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
-use crate::command::{tidelog, tidelog_with};
+use crate::cluster::{CORE, Cluster, Shape};
+use crate::command::tidelog;
 use crate::history::{Load, judge, last_acked, read_local};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use tidelog_net::{Client, ClientOptions};
 
 /// The members of the core.
 fn joined_now(cluster: &Cluster) -> Vec<Value> {
-    cluster.done(&["member", "list", "--partition", "8"])
+    cluster.done(&["member", "list", "--partition", "core"])
 }
 
 /// Partitions on each node, once nothing moves.
@@ -51,7 +51,7 @@ fn partitions_follow_nodes_that_come_and_go() {
             .then_some(())
     });
     let joined = cluster.done(&["member", "add", "4", "--address", &address]);
-    assert_eq!(joined[0]["partition"], 8, "it is a member of the core: {joined:?}");
+    assert_eq!(joined[0]["partition"], CORE, "it is a member of the core: {joined:?}");
     cluster.node(fourth).wait_ready();
     wait_for("a level cluster", || {
         (loads(&cluster) == [(1, 6), (2, 6), (3, 6), (4, 6)].into()).then_some(())
@@ -111,7 +111,7 @@ fn operators_decide_about_zones_and_balance() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 4, partitions: 4, ..Shape::default() });
     cluster.start_all();
     wait_for("four members of the core", || {
-        let core = cluster.command(&["member", "list", "--partition", "4"]).json().pop()?;
+        let core = cluster.command(&["member", "list", "--partition", "core"]).json().pop()?;
         (core["voters"] == json!([1, 2, 3]) && core["learners"] == json!([4])).then_some(())
     });
     assert_eq!(loads(&cluster).values().sum::<usize>(), 12);
@@ -158,10 +158,6 @@ fn operators_decide_about_zones_and_balance() {
         .command(&["partition", "move", "1", "--from", &to.to_string(), "--to", &from.to_string()])
         .refused(1, &["does not answer", "start it first"]);
     cluster.command(&["partition", "explain", "9"]).refused(1, &["no partition 9"]);
-    // The core is a log like any other, and takes nothing but commands.
-    let garbage = ["append", "--partition", "4", "--cluster", &cluster.contact()];
-    let said = tidelog_with(&garbage, "garbage\n".into());
-    assert!(said.code == 1 && said.stdout.contains("not a command"), "{said:?}");
     cluster.stop();
 }
 

@@ -1,7 +1,7 @@
 //! A majority of a partition's replicas is destroyed, and the partition goes on with what is left.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
+use crate::cluster::{CORE, Cluster, Shape};
 use crate::command::tidelog;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -159,20 +159,22 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
 fn the_core_goes_on_with_the_nodes_that_are_left() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 4, partitions: 2, ..Shape::default() });
     cluster.start_all();
-    let core = ["--partition", "2"];
+    let core = ["--partition", "core"];
     let members = |cluster: &Cluster| cluster.command(&[&["member", "list"], &core[..]].concat()).json();
     let added = wait_for("the fourth node to be a member of the core", || {
         members(&cluster).into_iter().find(|view| view["learners"] == json!([4]))?["configuration"].as_u64()
     });
-    [3, 4].into_iter().for_each(|node| cluster.wait_high_water(node, 2, added));
+    [3, 4].into_iter().for_each(|node| cluster.wait_high_water(node, CORE, added));
     for node in [1, 2] {
         cluster.take(node).kill();
         std::fs::remove_dir_all(&cluster.place(node).data).expect("it is removed");
     }
     let recovered = wait_for("the leaders to be gone", || {
         let said = cluster.command(&["recover", "apply", "--lost", "1,2", "--timeout", "20s"]);
-        let core =
-            said.json().into_iter().find(|line| line["partition"] == 2 && line["outcome"] == "recoverable");
+        let core = said
+            .json()
+            .into_iter()
+            .find(|line| line["partition"] == CORE && line["outcome"] == "recoverable");
         core.map(|core| (said.code, core))
     });
     assert_eq!((recovered.0, &recovered.1["node"]), (0, &json!(3)), "the voter that is left: {recovered:?}");
@@ -216,7 +218,7 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
         cluster.take(node).kill();
         std::fs::remove_dir_all(&cluster.place(node).data).expect("it is removed");
     }
-    cluster.wait_leader(8);
+    cluster.wait_leader(CORE);
     cluster.begin_joining(lost[0]);
     wait_for("the replacement in the consistent core", || {
         let said = cluster.command(&["member", "replace", &lost[0].to_string(), "--timeout", "3s"]);
@@ -291,7 +293,7 @@ fn the_other_survivor_keeps_its_log() {
     (1..=5).for_each(|node| cluster.wait_confirmed(node, 0, before));
     cluster.kill_all();
     (1..=2).for_each(|node| cluster.begin(node));
-    (1..=2).for_each(|node| drop(wait_for("its replicas", || cluster.partition(node, 1))));
+    (1..=2).for_each(|node| drop(wait_for("its replicas", || cluster.partition(node, CORE))));
     let apply = ["recover", "apply", "--lost", "3,4,5"];
     cluster.done(&apply);
     let members = || cluster.done(&["member", "list", "--partition", "0"]).remove(0);
@@ -386,12 +388,12 @@ fn a_lost_session_is_not_taken_for_a_later_one() {
 fn a_silent_node_that_no_map_names_holds_up_a_recovery() {
     let mut cluster = with_a_record_on_three_of(6);
     wait_for("the sixth node to be a member of the core", || {
-        let views = cluster.command(&["member", "list", "--partition", "1"]).json();
+        let views = cluster.command(&["member", "list", "--partition", "core"]).json();
         views.iter().any(|view| view["learners"] == json!([6])).then_some(())
     });
     wait_for("a core whose log is everywhere", || {
         let ends: Option<Vec<Value>> =
-            cluster.nodes().map(|node| Some(cluster.partition(node, 1)?["durable"].clone())).collect();
+            cluster.nodes().map(|node| Some(cluster.partition(node, CORE)?["durable"].clone())).collect();
         ends.filter(|ends| ends.iter().all(|end| *end == ends[0]))
     });
     (3..=5).for_each(|node| cluster.take(node).kill());

@@ -1,7 +1,7 @@
 //! Nodes join a running cluster, and take the place of nodes whose directories are lost.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
+use crate::cluster::{CORE, Cluster, Shape};
 use crate::command::{PROGRAM, tidelog, tidelog_with};
 use crate::history::{Load, judge, judge_all, last_acked, read_local};
 use crate::node::free_address;
@@ -50,7 +50,7 @@ fn a_fourth_node_joins_and_a_founder_leaves() {
     let core = done(&cluster, &["member", "replace", "1", "--timeout", "20s"]);
     assert_eq!(
         (&core["partition"], &core["voters"]),
-        (&json!(1), &json!([1, 2, 3])),
+        (&json!(CORE), &json!([1, 2, 3])),
         "it votes again: {core}"
     );
     // Node 4 is no member of the core, and would have to be told the address.

@@ -62,7 +62,7 @@ fn a_tail_of_one_node_waits_while_that_node_has_no_replica() {
     std::fs::remove_dir_all(&cluster.place(3).data).expect("it is removed");
     cluster.begin_joining(3);
     // The core comes first, so the node serves without partition 0.
-    run(&["member", "replace", "3", "--partition", "1"]);
+    run(&["member", "replace", "3", "--partition", "core"]);
     cluster.node(3).wait_ready();
     let after = cluster.append_all("after\n", &[])[0];
     run(&["member", "replace", "3"]);

@@ -58,6 +58,6 @@ fn a_status_of_many_partitions_comes_in_pieces() {
     let status = cluster.status(1).expect("it answers");
     let partitions = status["partitions"].as_array().expect("partitions");
     let numbers: Vec<u64> = partitions.iter().filter_map(|p| p["partition"].as_u64()).collect();
-    assert!(numbers.into_iter().eq(0..600), "each once, in order");
+    assert!(numbers.into_iter().eq((0..600).chain([crate::cluster::CORE])), "each once, in order");
     assert!(status.get("next_partition").is_none(), "{}", status["next_partition"]);
 }

@@ -167,7 +167,7 @@ impl Replica {
 
     fn best_of(&self, clock: Clock, wanted: &dyn Fn(NodeId, &Progress) -> bool) -> Option<NodeId> {
         let count = self.progress().len() as u64;
-        let turn = |at: usize| (at as u64 + self.partition.0) % count.max(1);
+        let turn = |at: usize| (at as u64 + self.partition.0 % count.max(1)) % count.max(1);
         let able = self.progress().iter().enumerate().filter(|(_, (peer, progress))| {
             wanted(peer.node, progress) && self.may_take_over(clock, peer.node).is_ok()
         });

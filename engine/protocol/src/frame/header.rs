@@ -77,6 +77,8 @@ pub enum FrameKind {
     Routes = 46,
     /// Promise a generation before a replica goes on alone.
     PrepareRecovery = 47,
+    /// Give the consistent core a command.
+    Command = 51,
     /// Read records, and wait for them.
     PatientRead = 52,
     /// Small answers.
@@ -117,6 +119,7 @@ impl FrameKind {
             45 => K::Query,
             46 => K::Routes,
             47 => K::PrepareRecovery,
+            51 => K::Command,
             52 => K::PatientRead,
             48 => K::Answers,
             49 => K::Records,
@@ -143,7 +146,7 @@ impl FrameKind {
             | K::Routes
             | K::PrepareRecovery => (0, 0),
             K::PatientRead => (0, PATIENCE_BYTES as u32),
-            K::AppendRequest => (0, PAYLOAD_BYTES_MAX as u32),
+            K::AppendRequest | K::Command => (0, PAYLOAD_BYTES_MAX as u32),
             K::AppendIf => (0, (CONDITIONS_BYTES + PAYLOAD_BYTES_MAX) as u32),
             K::Reconfigure | K::Admit | K::Raise | K::Recover => (0, TEXT_BYTES_MAX),
             K::Query => (0, (PATIENCE_BYTES + RESULT_BYTES_MAX) as u32),

@@ -36,6 +36,9 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             let (low, high) = (key.0 as u64, (key.0 >> 64) as u64);
             (FrameKind::OpenSession, [number, partition.0, low, high, 0])
         }
+        Request::Command { command } => {
+            (FrameKind::Command, [number, 0, 0, 0, u64::from(tidelog_types::checksum(command))])
+        }
         Request::Read { partition, from, to, bytes_max, level, patience } => {
             let kind = if is_patient(request) { FrameKind::PatientRead } else { FrameKind::Read };
             let level = level_code(*level);
@@ -88,6 +91,7 @@ pub fn request_payload(request: &Request) -> Bytes {
         Request::Append { conditions: Some(conditions), payload, .. } => {
             [&encode_conditions(conditions)[..], payload].concat().into()
         }
+        Request::Command { command } => command.clone(),
         Request::Reconfigure { voters, learners, .. } => members(voters, learners).into(),
         Request::Recover { prepared, kept, .. } => recovery(*prepared, kept).into(),
         Request::Raise { waiting } => members(waiting, &[]).into(),
@@ -287,6 +291,12 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
         FrameKind::OpenSession if c == 0 => {
             Request::OpenSession { partition, key: SessionKey(u128::from(b) << 64 | u128::from(a)) }
         }
+        FrameKind::Command if [partition.0, a, b] == [0; 3] => {
+            if u64::from(tidelog_types::checksum(&payload)) != c {
+                return Err(WireError::Field("checksum of a command"));
+            }
+            Request::Command { command: payload }
+        }
         FrameKind::Read => {
             let level = match c >> 32 {
                 0 => Level::Linearizable,
@@ -353,6 +363,7 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
             Request::Transfer { partition, to: (a != 0).then_some(NodeId(a)) }
         }
         FrameKind::OpenSession
+        | FrameKind::Command
         | FrameKind::Status
         | FrameKind::Snapshot
         | FrameKind::Forget

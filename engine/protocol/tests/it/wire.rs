@@ -268,6 +268,7 @@ fn request() -> impl Strategy<Value = Request> {
         any::<u64>().prop_map(|p| Request::Forget { partition: PartitionId(p) }),
         prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)
             .prop_map(|waiting| Request::Raise { waiting }),
+        any::<Vec<u8>>().prop_map(|command| Request::Command { command: command.into() }),
         any::<u64>().prop_map(|around| Request::Routes { around: PartitionId(around) }),
         any::<[u64; 3]>().prop_map(|[p, generation, chosen]| Request::PrepareRecovery {
             chosen: NodeId(chosen),

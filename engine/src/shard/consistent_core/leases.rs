@@ -71,12 +71,12 @@ impl Times {
 }
 
 impl Shard {
-    /// The tokens that the consistent core has granted. None: the cluster does not use it.
+    /// The tokens that the consistent core has granted.
     pub(in crate::shard) fn granted(&self) -> Option<Arc<Granted>> {
-        self.core_in_use().map(|_| Arc::clone(&self.node.granted))
+        Some(Arc::clone(&self.node.granted))
     }
 
-    /// The node has heard of granted tokens, or of another feature level.
+    /// The node has heard of granted tokens.
     pub(in crate::shard) fn note_granted(&mut self) {
         let granted = self.granted();
         self.life.iter_mut().for_each(|life| life.shared.granted.clone_from(&granted));
@@ -113,7 +113,7 @@ impl Shard {
             None => times = Times::default(),
         }
         self.core.leases = times;
-        commands.iter().for_each(|command| self.command_core(io, core, command));
+        commands.iter().for_each(|command| self.command_core(io, command));
     }
 }
 

@@ -106,7 +106,9 @@ fn a_fault_at_every_operation_of_a_snapshot() {
                 }
                 Err(other) => panic!("{what}: {other}"),
             }
-            life.run_for(Duration::from_millis(200)).unwrap();
+            // A log that found no space takes no entries for a moment.
+            let is_full = logs_own && fault == DiskFault::NoSpace;
+            life.run_for(Duration::from_millis(if is_full { 2000 } else { 200 })).unwrap();
             fenced += life.node.shard().failures();
             assert!(logs_own || life.node.shard().failures() == 0, "{what}: the log has not failed");
             append_all(&mut life, &mut acked, 5).unwrap();

@@ -1,8 +1,9 @@
 //! The indexes of all partitions of a shard, by number.
 //!
 //! Partitions are numbered densely from 0, at most [`PARTITIONS_MAX`] of them, so a list finds each at once:
-//! with thousands of them a search would cost more than the work that follows. A larger number can only come
-//! from a disk that says so. Such partitions are kept aside, so that no number can ask for memory.
+//! with thousands of them a search would cost more than the work that follows. A larger number is that of the
+//! consistent core, or comes from a disk that says so. Such partitions are kept aside, so that no number can ask for
+//! memory.
 
 use crate::index::partition::PartitionLog;
 use std::collections::BTreeMap;

@@ -65,14 +65,19 @@ struct Asked {
 
 impl Asked {
     fn is_write(&self) -> bool {
-        matches!(self.request, Request::Append { .. } | Request::OpenSession { .. })
+        matches!(self.request, Request::Append { .. } | Request::OpenSession { .. } | Request::Command { .. })
     }
 
     /// Whether a second try may append the record twice.
     fn is_plain_append(&self) -> bool {
-        let Request::Append { session: None, conditions, .. } = &self.request else { return false };
-        // Behind an expected end there is room for one.
-        conditions.is_none_or(|conditions| conditions.expected.is_none())
+        match &self.request {
+            // Behind an expected end there is room for one.
+            Request::Append { session: None, conditions, .. } => {
+                conditions.is_none_or(|conditions| conditions.expected.is_none())
+            }
+            Request::Command { .. } => true,
+            _ => false,
+        }
     }
 
     /// The text for an unknown outcome: `what` happened, and advice.
@@ -81,6 +86,11 @@ impl Asked {
             Request::OpenSession { .. } => {
                 format!(
                     "the session may or may not be open: {what}. Open it again under the same key: it is opened once"
+                )
+            }
+            Request::Command { .. } => {
+                format!(
+                    "the consistent core may or may not have carried the command out: {what}. Look at its state to tell"
                 )
             }
             Request::Append { session: Some(_), .. } => format!(
@@ -421,7 +431,7 @@ impl ClientCore {
         if let (Some(found), Some(asked)) = (self.links.get_mut(link), self.requests.get_mut(key)) {
             found.queue.push_back(key);
             asked.place = Place::Queued(link);
-            if matches!(asked.request, Request::Append { .. }) {
+            if matches!(asked.request, Request::Append { .. } | Request::Command { .. }) {
                 self.routes.entry(route).or_default().newest_append = Some(key);
             }
             if found.state != State::Up && matches!(route, RouteKey::Leader(_)) {

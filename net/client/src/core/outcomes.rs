@@ -22,7 +22,7 @@ const GATHER_MAX: Duration = Duration::from_millis(250);
 impl ClientCore {
     pub(super) fn finish(&mut self, key: Key, result: Result<Reply, ClientError>) {
         let Some(asked) = self.requests.remove(key) else { return };
-        if let Request::Append { payload, .. } = &asked.request {
+        if let Request::Append { payload, .. } | Request::Command { command: payload } = &asked.request {
             self.request_bytes -= payload.len();
         }
         if let Some((session, sequence)) = asked.session()

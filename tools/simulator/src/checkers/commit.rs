@@ -64,8 +64,8 @@ pub(crate) struct Commits {
 
 impl Commits {
     /// See [`Contents::new`].
-    pub(crate) fn new(replication: usize, nodes: &[u64], partitions: u64) -> Commits {
-        Commits { contents: Contents::new(replication, nodes, partitions), logs: BTreeMap::new() }
+    pub(crate) fn new(replication: usize, nodes: &[u64]) -> Commits {
+        Commits { contents: Contents::new(replication, nodes), logs: BTreeMap::new() }
     }
 
     /// Changes of the members that are committed, in all partitions.
@@ -496,7 +496,7 @@ mod tests {
     }
 
     fn stored(records: &[(Record, &[u64])]) -> Commits {
-        let mut commits = Commits::new(3, &[1, 2, 3], 1);
+        let mut commits = Commits::new(3, &[1, 2, 3]);
         for (record, nodes) in records {
             nodes.iter().for_each(|node| commits.contents().durable(*node, (0, 0), record).unwrap());
         }

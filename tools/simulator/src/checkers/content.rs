@@ -50,24 +50,24 @@ impl Content {
 pub(crate) struct Contents {
     /// Voters that a partition is formed with; 0: nothing is counted.
     replication: usize,
-    /// The partition of the consistent core, and the voters that it is formed with.
-    core: Option<(u64, usize)>,
+    /// Voters that the consistent core is formed with.
+    core: usize,
     entries: FixedMap<(u64, u64, u64), Content>,
     /// Members that went on without a majority, by partition.
     alone: BTreeSet<(u64, Member)>,
 }
 
 impl Contents {
-    /// `nodes`: those that the cluster is formed with. `partitions`: their number without the consistent core.
-    pub(crate) fn new(replication: usize, nodes: &[u64], partitions: u64) -> Contents {
+    /// `nodes`: those that the cluster is formed with.
+    pub(crate) fn new(replication: usize, nodes: &[u64]) -> Contents {
         let nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
-        let core = Some((partitions, tidelog_metadata::first_voters(&nodes).len()));
+        let core = if replication == 1 { 1 } else { tidelog_metadata::first_voters(&nodes).len() };
         Contents { replication, core, ..Contents::default() }
     }
 
     /// The number of voters that a partition is formed with.
     fn formed(&self, partition: u64) -> usize {
-        self.core.filter(|(core, _)| *core == partition).map_or(self.replication, |(_, voters)| voters)
+        if partition == tidelog_types::PartitionId::CORE.get() { self.core } else { self.replication }
     }
 
     /// Whether enough replicas had an entry for it to be committed. `members`: in force at the entry; none:

@@ -8,7 +8,6 @@ use crate::cluster::Node;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
 use tidelog_metadata::{Map, Reason};
-use tidelog_types::PartitionId;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -45,9 +44,7 @@ impl Maps {
     /// After a turn of a node.
     pub(super) fn observe(&mut self, node: &Node) -> Verdict {
         let Some(map) = Maps::of(node) else { return Ok(()) };
-        let shards = node.process.as_ref().map_or(1, |process| process.shards().count() as u32);
-        let shard = tidelog::internal::transport::owner(PartitionId(map.partitions() as u64), shards).get();
-        let (life, version) = (node.life_of(shard), map.version());
+        let (life, version) = (node.life_of(0), map.version());
         let before = self.seen.insert(node.id, (life, version));
         if before == Some((life, version)) {
             return Ok(());

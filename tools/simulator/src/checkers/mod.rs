@@ -48,7 +48,7 @@ use crate::key_history::KeyHistories;
 use crate::machine::Step;
 use crate::members::{Added, Members, number};
 use crate::platter::{self, Item, Segment};
-use crate::profile::Profile;
+use crate::profile::{Profile, with_core};
 use crate::rot::ShardOf;
 use commit::Commits;
 use content::Contents;
@@ -141,7 +141,7 @@ impl Checkers {
             elections: Elections::default(),
             asleep: Asleep::new(u64::try_from(profile.election_timeout_max().as_nanos()).unwrap_or(u64::MAX)),
             leases: Leases::default(),
-            commits: Commits::new(profile.replication, &profile.nodes, profile.partitions),
+            commits: Commits::new(profile.replication, &profile.nodes),
             history: History::new(profile.machines, profile.wild_clocks),
             kept: Kept::default(),
             maps: Maps::default(),
@@ -277,7 +277,7 @@ impl Checkers {
         let id = node.id;
         self.read_disk(id)?;
         let segment_bytes = self.segment_bytes;
-        let with_core = self.partitions + 1;
+        let partitions = self.partitions;
         let Checkers { disks, commits, elections, asleep, kept, decided, alone, world, .. } = self;
         if !disks.contains_key(&(id, 0)) {
             return Ok(());
@@ -295,7 +295,7 @@ impl Checkers {
             disk.judge_given_up(epoch, || platter::files_of(world, id, shard), segment_bytes)?;
         }
         if let Some(process) = &node.process {
-            for partition in 0..with_core {
+            for partition in with_core(partitions) {
                 let shard = process.holder(PartitionId(partition));
                 let (life, Some(disk)) = (node.life_of(shard), disks.get_mut(&(id, shard))) else { continue };
                 if let Some(replica) = process.replica(PartitionId(partition)) {
@@ -343,7 +343,7 @@ impl Checkers {
         self.applied(node, node.life_of(0))?;
         self.note_replicas(node);
         self.bounds(node)?;
-        for partition in (0..with_core).filter(|_| self.alone.is_none()) {
+        for partition in with_core(partitions).filter(|_| self.alone.is_none()) {
             let replica = node.process.as_ref().and_then(|process| process.replica(PartitionId(partition)));
             self.leases.observe(&self.world, id, partition, replica)?;
         }
@@ -354,7 +354,7 @@ impl Checkers {
     /// another number as well, and keeps its log.
     fn note_replicas(&mut self, node: &Node) {
         let Some(process) = &node.process else { return };
-        for partition in 0..=self.partitions {
+        for partition in with_core(self.partitions) {
             let Some(replica) = process.replica(PartitionId(partition)) else { continue };
             let (key, now) = ((node.id, partition), number(replica.member().added));
             let renumbered = self.replicas.insert(key, now).is_some_and(|before| before != now);
@@ -579,7 +579,7 @@ impl Checkers {
         }
         self.disks
             .iter()
-            .try_for_each(|(log, disk)| reread::compare(&self.world, *log, disk, self.partitions + 1, lost))
+            .try_for_each(|(log, disk)| reread::compare(&self.world, *log, disk, self.partitions, lost))
     }
 
     /// Whether every node's log takes little more than what its replicas keep; if not, why. `more`: segments

@@ -34,9 +34,8 @@ pub(crate) fn compare(
                     promises.insert(record.partition, (record.generation, record.index));
                 }
                 kind::CUT => {
-                    let mut cut = entries.split_off(&(record.partition, record.index + 1));
-                    let mut others = cut.split_off(&(record.partition + 1, 0));
-                    entries.append(&mut others);
+                    let cut = (record.partition, record.index + 1)..=(record.partition, u64::MAX);
+                    entries.extract_if(cut, |_, _| true).for_each(drop);
                 }
                 kind::JOINED | kind::LEFT | kind::BASE => {
                     entries.retain(|(partition, _), _| *partition != record.partition)
@@ -47,7 +46,7 @@ pub(crate) fn compare(
             }
         }
     }
-    for partition in 0..partitions {
+    for partition in crate::profile::with_core(partitions) {
         let log = disk.log(partition);
         for (index, followed) in log.live().filter(|(index, _)| !lost.contains(&(id, partition, *index))) {
             let found = entries.get(&(partition, index)).copied();

@@ -43,7 +43,7 @@ impl Client {
                 true => Command::Delete { key: name, expected },
                 false => Command::Put { key: name, value: to.to_le_bytes().into(), expected, lease: 0 },
             };
-            ClientRequest::append(PartitionId::CORE, command.encode())
+            ClientRequest::command(&command)
         };
         if self.random.coin()
             && let Some(node) = self.random.pick(nodes).copied()

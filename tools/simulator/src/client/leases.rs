@@ -6,7 +6,7 @@ use core::time::Duration;
 use tidelog_io::Io;
 use tidelog_metadata::{Command, Outcome};
 use tidelog_net::ClientRequest;
-use tidelog_types::{Fence, Monotonic, PartitionId, ResourceId};
+use tidelog_types::{Fence, Monotonic, ResourceId};
 
 /// A holder counts this part of the time less, as the client library does.
 const DRIFT: u32 = 100;
@@ -62,7 +62,7 @@ impl Client {
                 )
             }
         };
-        self.submit(ClientRequest::append(PartitionId::CORE, command.encode()), Asked::Lease(asked));
+        self.submit(ClientRequest::command(&command), Asked::Lease(asked));
     }
 
     /// What came of it.

@@ -18,7 +18,7 @@ impl Client {
 
     /// Sends a command to the consistent core.
     pub(crate) fn command_core(&mut self, command: &Command) {
-        self.submit(ClientRequest::append(PartitionId::CORE, command.encode()), Asked::Core);
+        self.submit(ClientRequest::command(command), Asked::Core);
     }
 
     /// Sends any command that operators may send.

@@ -90,9 +90,8 @@ impl Ambush {
             return;
         }
         for (prey, left) in self.waits.iter_mut().filter(|(_, left)| *left > 0) {
-            // The consistent core is the last one.
-            let mut replicas =
-                (0..=cluster.profile.partitions).filter_map(|p| cluster.replica(id, PartitionId(p)));
+            let mut replicas = crate::profile::with_core(cluster.profile.partitions)
+                .filter_map(|p| cluster.replica(id, PartitionId(p)));
             if let Some(victim) = replicas.find_map(|replica| prey.victim(replica, random)) {
                 *left -= 1;
                 self.struck[*prey as usize] += 1;

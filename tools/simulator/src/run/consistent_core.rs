@@ -53,7 +53,7 @@ impl Run {
 
     /// The map of the node that leads the core.
     fn leading_map(&self) -> Option<Map> {
-        let core = PartitionId(self.profile.partitions);
+        let core = PartitionId::CORE;
         let leads = |id: &&u64| self.cluster.replica(**id, core).is_some_and(|replica| replica.is_leader());
         let leader = self.profile.nodes.iter().find(leads)?;
         Maps::of(self.cluster.nodes.get(leader)?).cloned()
@@ -108,7 +108,7 @@ mod tests {
 
     /// An operator lets a node join the cluster: it becomes a member of the core.
     fn let_it_join(run: &mut Run, id: u64) {
-        let core = PartitionId(run.profile.partitions);
+        let core = PartitionId::CORE;
         let address = run.world.address(id, PORT);
         let limit = run.world.now() + REST_MAX_NS;
         loop {

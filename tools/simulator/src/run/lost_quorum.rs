@@ -8,6 +8,7 @@
 use super::replaced::Patience;
 use super::{Run, SECOND};
 use crate::checkers::{Verdict, ensure};
+use crate::profile::with_core;
 use std::collections::BTreeMap;
 use tidelog_consensus::{GENERATIONS_LEFT_OUT, Replica};
 use tidelog_net::ClientRequest;
@@ -29,10 +30,9 @@ impl Run {
         // A leader is up to date most of the time.
         let partition = self.random.below(self.profile.partitions);
         let Some(kept) = self.checkers.leader(partition) else { return Ok(()) };
-        // The consistent core is the last one.
-        let core = self.profile.partitions;
+        let (partitions, core) = (self.profile.partitions, PartitionId::CORE.get());
         let has_all = move |run: &mut Run| {
-            (0..=core).all(|partition| {
+            with_core(partitions).all(|partition| {
                 let replica = run.cluster.replica(kept, PartitionId(partition));
                 let settled = replica.is_some_and(|replica| {
                     let voters = replica.configuration().voters().len();
@@ -60,7 +60,7 @@ impl Run {
                 let alone = |r: &Replica| r.is_leader() && r.configuration().members().len() == 1;
                 replica.is_some_and(|r| alone(r) && r.configured_at().index <= r.marks().high_water)
             };
-            let Some(partition) = (0..=core).find(|partition| !alone(partition)) else {
+            let Some(partition) = with_core(partitions).find(|partition| !alone(partition)) else {
                 break;
             };
             ensure(18, self.world.now() < limit, || {
@@ -68,7 +68,7 @@ impl Run {
             })?;
             let replica = self.cluster.replica(kept, PartitionId(partition));
             if let Some(replica) = replica.filter(|_| !self.workload.changes_members()) {
-                let name = if partition == core { PartitionId::CORE } else { PartitionId(partition) };
+                let name = PartitionId(partition);
                 let now = replica.generation();
                 let promise =
                     *promises.entry(partition).or_insert(Generation(now.0 + 2 * GENERATIONS_LEFT_OUT));
@@ -96,7 +96,7 @@ impl Run {
 
     /// The last entry of the consistent core that some replica knows to be committed.
     fn core_mark(&self) -> u64 {
-        let core = PartitionId(self.profile.partitions);
+        let core = PartitionId::CORE;
         let replicas = self.profile.nodes.iter().filter_map(|node| self.cluster.replica(*node, core));
         replicas.map(|replica| replica.marks().high_water.0).max().unwrap_or(0)
     }
@@ -126,7 +126,7 @@ impl Run {
     }
     /// Asks the consistent core to take these nodes back; whether it has. It makes them voters itself.
     fn ask_the_core(&mut self, lost: &[u64]) -> bool {
-        let core = PartitionId(self.profile.partitions);
+        let core = PartitionId::CORE;
         let mut replicas = self.profile.nodes.iter().filter_map(|node| self.cluster.replica(*node, core));
         let Some(leader) = replicas.find(|replica| replica.is_leader()) else { return false };
         let is_member = |id: &&u64| leader.member_of(NodeId(**id)).is_some();

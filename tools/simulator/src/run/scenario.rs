@@ -103,7 +103,7 @@ impl Scenario {
             // A kill can tear a write, and the node may have stopped before it fetched these entries again.
             let mut torn = Vec::new();
             for ((node, _), disk) in run.checkers.disks() {
-                for partition in 0..=run.profile.partitions {
+                for partition in crate::profile::with_core(run.profile.partitions) {
                     torn.extend(disk.log(partition).lost().map(|index| (node, partition, index)));
                 }
             }
@@ -307,7 +307,7 @@ impl Scenario {
     fn make_leader(&self, node: u64, partition: PartitionId) -> u64 {
         use TransferReason::{Behind, Changing, Overtaken, Unsteady};
         let operator = self.client();
-        let request = ClientRequest::transfer_leadership(self.numbered(partition), Some(NodeId(node)));
+        let request = ClientRequest::transfer_leadership(partition, Some(NodeId(node)));
         let generation = self.wait(async {
             loop {
                 match operator.request(request.clone()).await {
@@ -348,15 +348,9 @@ impl Scenario {
         self.world.address(node, PORT)
     }
 
-    /// All partitions. The last one is [`CORE`], if the cluster has a consistent core.
+    /// All partitions. The last one is [`CORE`].
     fn partitions(&self) -> Vec<PartitionId> {
-        let profile = &self.run.borrow().profile;
-        (0..profile.partitions).map(PartitionId).chain((profile.replication > 1).then_some(CORE)).collect()
-    }
-
-    /// The number under which nodes know a partition: the core's is behind all others.
-    fn numbered(&self, partition: PartitionId) -> PartitionId {
-        if partition == CORE { PartitionId(self.run.borrow().profile.partitions) } else { partition }
+        crate::profile::with_core(self.run.borrow().profile.partitions).map(PartitionId).collect()
     }
 
     /// The status of a node that runs.
@@ -375,7 +369,7 @@ impl Scenario {
     /// The leader of a partition, if it has committed in its generation and the members follow it. Nodes that are
     /// down, paused or isolated do not count.
     fn leading(&self, partition: PartitionId) -> Option<u64> {
-        let (run, partition) = (self.run.borrow(), self.numbered(partition));
+        let run = self.run.borrow();
         let (paused, isolated) = (self.paused.borrow(), self.isolated.borrow());
         let present = run.cluster.nodes.keys().filter(|id| !paused.contains(id) && !isolated.contains(id));
         let replicas = present.filter_map(|id| Some((NodeId(*id), run.cluster.replica(*id, partition)?)));
@@ -389,7 +383,7 @@ impl Scenario {
     /// Waits until a partition has a leader, and returns its generation.
     #[track_caller]
     fn generation(&self, partition: PartitionId) -> u64 {
-        let (leader, partition) = (self.leader(partition), self.numbered(partition));
+        let leader = self.leader(partition);
         self.run.borrow().cluster.replica(leader, partition).expect("it leads").generation().0
     }
 }

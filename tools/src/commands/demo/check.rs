@@ -49,7 +49,7 @@ pub(super) fn leaders(
     partitions: u64,
 ) -> Result<BTreeMap<u64, u64>, Failure> {
     wait_for(client, cluster, "knows a leader for each partition", |s| {
-        // The consistent core stands behind them.
+        // The consistent core does not count.
         let led = |p: &&PartitionStatus| p.partition < partitions && p.leader.is_some() && p.high_water > 0;
         s.partitions.iter().filter(led).count() as u64 == partitions
     })?;

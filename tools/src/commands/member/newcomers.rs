@@ -239,9 +239,8 @@ fn members(nodes: &[NodeStatus]) -> impl Iterator<Item = u64> {
 
 /// The partitions of which a cluster of these nodes and the new one would place a replica on the new one.
 fn placed(nodes: &[NodeStatus], node: u64) -> Result<Vec<u64>, Failure> {
-    let replicas = || nodes.iter().flat_map(|node| &node.partitions);
     let ring = Ring::new(members(nodes).chain([node]).collect::<BTreeSet<u64>>().into_iter().map(NodeId));
-    let partitions = replicas().map(|replica| replica.partition + 1).max().unwrap_or(0);
+    let partitions = nodes.iter().map(|node| node.cluster_partitions).max().unwrap_or(0);
     let replication = nodes.iter().map(|node| node.replication).max().unwrap_or(0) as usize;
     let placement = Placement::initial(&ring, partitions, replication);
     if placement.is_err() && partitions > 0 {

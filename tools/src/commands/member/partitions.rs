@@ -105,7 +105,7 @@ pub(crate) struct ListArgs {
 #[derive(clap::Args, Debug)]
 pub(crate) struct ExplainArgs {
     /// The partition
-    #[arg(value_name = "P", required_unless_present = "key")]
+    #[arg(value_name = "P", value_parser = crate::flag::partition, required_unless_present = "key")]
     partition: Option<u64>,
     /// The partition of this key
     #[arg(long, value_name = "KEY", conflicts_with = "partition")]
@@ -119,7 +119,7 @@ pub(crate) struct ExplainArgs {
 #[derive(clap::Args, Debug)]
 pub(crate) struct MoveArgs {
     /// The partition
-    #[arg(value_name = "P")]
+    #[arg(value_name = "P", value_parser = crate::flag::partition)]
     partition: u64,
     /// The node that has the replica, by its id
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
@@ -138,7 +138,7 @@ pub(crate) struct MoveArgs {
 #[derive(clap::Args, Debug)]
 pub(crate) struct CancelArgs {
     /// The partition
-    #[arg(value_name = "P")]
+    #[arg(value_name = "P", value_parser = crate::flag::partition)]
     partition: u64,
     #[command(flatten)]
     plan: DryRunArgs,
@@ -170,7 +170,7 @@ pub(crate) struct BalanceArgs {
 #[derive(clap::Args, Debug)]
 pub(crate) struct ReconfigureArgs {
     /// The partition
-    #[arg(value_name = "P")]
+    #[arg(value_name = "P", value_parser = crate::flag::partition)]
     partition: u64,
     /// The id of the configuration that is to be changed
     #[arg(long, value_name = "ID")]
@@ -188,7 +188,7 @@ pub(crate) struct ReconfigureArgs {
 #[derive(clap::Args, Debug)]
 pub(crate) struct ForgetArgs {
     /// The partition
-    #[arg(value_name = "P")]
+    #[arg(value_name = "P", value_parser = crate::flag::partition)]
     partition: u64,
     /// The node that has the replica, by its id
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]

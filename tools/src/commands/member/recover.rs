@@ -57,7 +57,7 @@ pub(crate) struct ApplyArgs {
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     lost: Vec<u64>,
     /// The partition; all if absent
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", value_parser = crate::flag::partition)]
     partition: Option<u64>,
     #[command(flatten)]
     how: HowArgs,
@@ -367,11 +367,13 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-fn partitions(cluster: &Cluster<'_>, one: Option<u64>) -> Result<std::ops::Range<u64>, Failure> {
+fn partitions(cluster: &Cluster<'_>, one: Option<u64>) -> Result<std::vec::IntoIter<u64>, Failure> {
     let all = cluster.partitions()?;
     match one {
-        Some(one) if !all.contains(&one) => Err(Failure::failed(format!("there is no partition {one}"))),
-        Some(one) => Ok(one..one + 1),
+        Some(one) if !all.as_slice().contains(&one) => {
+            Err(Failure::failed(format!("there is no partition {one}")))
+        }
+        Some(one) => Ok(vec![one].into_iter()),
         None => Ok(all),
     }
 }

@@ -7,7 +7,7 @@ use tidelog_types::{PartitionId, RecordHeader, RecordKind};
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Selection {
     /// Show only records of this partition; may be given several times
-    #[arg(long = "partition", value_name = "P")]
+    #[arg(long = "partition", value_name = "P", value_parser = crate::flag::partition)]
     partitions: Vec<u64>,
     /// Show only records that concern this index or a later one
     #[arg(long, value_name = "I")]

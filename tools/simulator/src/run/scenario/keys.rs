@@ -2,7 +2,68 @@
 
 use super::*;
 use crate::key_history::{Asked, Told};
+use tidelog::internal::request::{InvalidReason, Request};
+use tidelog_metadata::Command;
+use tidelog_net::Target;
 use tidelog_net::client::{Conflict, Outcome};
+use tidelog_types::{AppendOptions, Index, SessionKey};
+
+/// A program counted partitions from 1, and so appended to the core. One of its records read as a command.
+#[test]
+fn clients_write_to_the_core_by_its_commands_only() {
+    scenario_with(
+        |profile| profile.use_shards(2),
+        |s| {
+            let client = s.client();
+            let refusal = |request| match s.wait(client.request(request)) {
+                Err(ClientError::Refused(error)) => error,
+                other => panic!("{other:?}"),
+            };
+            let drain = Command::Drain { node: NodeId(1), drained: true }.encode();
+            let behind = PartitionId(2);
+            let refused = refusal(ClientRequest::append(behind, drain.clone()));
+            assert_eq!(refused, RequestError::NoSuchPartition(behind));
+            let conditional = AppendOptions::new().expect(Index(1));
+            for request in [
+                ClientRequest::append(CORE, drain.clone()),
+                ClientRequest::append_with(CORE, conditional, drain),
+                ClientRequest::open_session(CORE, SessionKey(7)),
+                ClientRequest::command(&Command::Left(NodeId(1))),
+                ClientRequest::new(Request::Command { command: "garbage".into() }),
+            ] {
+                // Shard 1 hands requests for the core over to shard 0.
+                for port in [PORT, PORT + 1] {
+                    let at = Target::Address(s.world.address(s.leader(CORE), port));
+                    let refused = refusal(request.clone().at(at));
+                    let is_invalid =
+                        matches!(refused, RequestError::Invalid { reason: InvalidReason::NotPermitted, .. });
+                    assert!(is_invalid, "{request:?}: {refused:?}");
+                }
+            }
+            assert_eq!(s.wait(client.core().nodes()), Ok(Vec::new()), "no node has a mark");
+        },
+    );
+}
+
+#[test]
+fn a_cluster_without_replication_has_a_core() {
+    for nodes in [vec![1], vec![1, 2, 3]] {
+        scenario_with(
+            |profile| (profile.nodes, profile.replication) = (nodes.clone(), 1),
+            |s| {
+                let core = s.client().core();
+                assert_eq!(s.wait(core.put("a", "1")), Ok(1));
+                s.nodes().into_iter().for_each(|node| s.crash(node));
+                s.start_all();
+                assert_eq!(s.wait(core.put("b", "2")), Ok(2));
+                // Every node learns the core's log, so that it knows which tokens were granted.
+                let has_map = |node| s.status(node).map_version.is_some();
+                s.until(PATIENCE, "every node to have the map", || s.nodes().into_iter().all(has_map));
+                assert!(s.wait(core.move_replica(P0, NodeId(1), NodeId(2))).is_err(), "nothing moves");
+            },
+        );
+    }
+}
 
 #[test]
 fn keys_outlive_the_leader_of_the_core_and_a_restart_of_all_nodes() {

@@ -95,7 +95,7 @@ fn a_watch_hears_of_everything_that_ends_with_leases() {
             let put = |key| {
                 let key = format!("{lease}/{key}").into();
                 let put = Command::Put { key, value: Vec::new(), expected: None, lease };
-                client.handle.append(CORE, put.encode())
+                client.handle.request(ClientRequest::command(&put))
             };
             for put in (0..1024).map(put).collect::<Vec<_>>() {
                 s.wait(put).unwrap();
