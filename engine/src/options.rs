@@ -87,7 +87,7 @@ pub struct Options {
     /// Commands of this process waiting for the shard.
     pub inbox_max: usize,
     /// The highest [feature level](crate::internal::feature_level) that the node speaks: that of this program.
-    /// Tests of clusters with programs of several versions set a lower one.
+    /// Tests of clusters with programs of several versions set a higher one.
     pub feature_level: u32,
     /// The parts of the logs that are kept.
     pub keep: Keep,

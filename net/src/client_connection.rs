@@ -150,7 +150,7 @@ impl ClientConnection {
                 | Request::Forget { .. }
                 | Request::PrepareRecovery { .. }
                 | Request::Recover { .. }
-                | Request::Raise { .. }
+                | Request::Raise
                 | Request::Drain { .. } => 0,
                 // It may wait for long, and holds no memory meanwhile.
                 Request::Read { patience, .. } if patience.until != Until::Fresh => 0,

@@ -222,11 +222,7 @@ pub enum Request {
     },
     /// Have the node that is asked use the highest feature level that its program speaks, if every member of
     /// its partitions speaks it as well.
-    Raise {
-        /// Members whose data directories are lost. They speak it too, and wait to be replaced, so they are not
-        /// connected as members.
-        waiting: Vec<NodeId>,
-    },
+    Raise,
     /// Ask the state machine of a partition.
     Query {
         /// The partition.
@@ -303,10 +299,7 @@ impl Request {
             | Request::Query { partition, .. }
             | Request::Read { partition, .. } => Some(*partition),
             Request::Command { .. } => Some(PartitionId::CORE),
-            Request::Status { .. }
-            | Request::Routes { .. }
-            | Request::Drain { .. }
-            | Request::Raise { .. } => None,
+            Request::Status { .. } | Request::Routes { .. } | Request::Drain { .. } | Request::Raise => None,
         }
     }
 }

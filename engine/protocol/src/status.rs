@@ -31,16 +31,16 @@ pub struct NodeStatus {
     /// both.
     #[serde(default)]
     pub waiting: String,
-    /// Replicas that each partition of the cluster is to have; 0: the node has an earlier version.
+    /// Replicas that each partition of the cluster is to have.
     #[serde(default)]
     pub replication: u32,
-    /// Partitions of the cluster; 0: the node has an earlier version.
+    /// Partitions of the cluster.
     #[serde(default)]
     pub cluster_partitions: u64,
-    /// The feature level that the node uses; 0: the node has an earlier version.
+    /// The feature level that the node uses.
     #[serde(default)]
     pub feature_level: u32,
-    /// The highest one that its program speaks; 0: as before.
+    /// The highest one that its program speaks.
     #[serde(default)]
     pub feature_level_spoken: u32,
     /// The partition that is the cluster's consistent core; none: the cluster has none, or the node has an earlier
@@ -265,7 +265,7 @@ pub struct PartitionStatus {
     pub lag: Option<u64>,
     /// Highest index in the node's log.
     pub last: u64,
-    /// Generation of that entry; 0: the log is empty, or the node has an earlier version.
+    /// Generation of that entry; 0: the log is empty.
     #[serde(default)]
     pub last_generation: u64,
     /// Voters; while they change, those that there will be.

@@ -6,7 +6,6 @@
 //! replica decides about it.
 
 use super::{Context, LocalReplica};
-use crate::node::feature_level::CATCHING_UP;
 use crate::transport::PeerBody;
 use bytes::Bytes;
 use core::time::Duration;
@@ -38,7 +37,7 @@ impl Unused for Bases {
 impl LocalReplica {
     /// Sends a peer the base of this log, if it needs one.
     pub(super) fn pump_base(&mut self, cx: &mut Context<'_>, peer: NodeId) {
-        if cx.transport.room(peer, self.id) == 0 || cx.shared.feature_level < CATCHING_UP {
+        if cx.transport.room(peer, self.id) == 0 {
             return;
         }
         let taken = self.replica.take_base(cx.clock, peer, bytes_max(cx));
@@ -80,7 +79,7 @@ impl LocalReplica {
         let removed = self.replica.base_wanted().unwrap_or(Index::ZERO);
         let turn = self.bases.turn.checked_rem(helpers.len()).unwrap_or(0);
         self.bases.turn = self.bases.turn.wrapping_add(1);
-        if let Some(helper) = helpers.get(turn).filter(|_| cx.shared.feature_level >= CATCHING_UP) {
+        if let Some(helper) = helpers.get(turn) {
             self.send(cx, *helper, PeerBody::Repair(Repair::FetchBase { removed }), Vec::new());
         }
     }

@@ -83,16 +83,14 @@ pub(crate) struct Shared {
     pub(crate) parked: BTreeSet<PartitionId>,
     /// How much the log writes.
     pub(crate) load: LogLoad,
-    /// The feature level that the node uses.
-    pub(crate) feature_level: u32,
     /// The tokens that the consistent core has granted, as far as this node knows.
     pub(crate) granted: Option<Arc<Granted>>,
 }
 
 impl Shared {
-    /// Of a new life, on a node that uses this feature level.
-    pub(crate) fn at(feature_level: u32, leases: Option<Leases>) -> Shared {
-        Shared { feature_level, beats: Beats::new(leases), ..Shared::default() }
+    /// Of a new life.
+    pub(crate) fn new(leases: Option<Leases>) -> Shared {
+        Shared { beats: Beats::new(leases), ..Shared::default() }
     }
 
     /// Whether nothing is left of any step.

@@ -6,7 +6,6 @@
 use super::consistent_core::Standing;
 use super::log_writes::Source;
 use super::{Asked, Context, LocalReplica, Origin, Round, Waiter, Wanted};
-use crate::node::feature_level::FENCES;
 use crate::request::{
     BusyReason, Conditions, InvalidReason, Level, Patience, Request, RequestError, SessionScope, Until,
 };
@@ -92,12 +91,6 @@ impl LocalReplica {
                     cx.respond(origin, Err(RequestError::Checksum));
                 } else {
                     let conditions = conditions.unwrap_or_default();
-                    if conditions.fence.is_some() && cx.shared.feature_level < FENCES {
-                        let why = "the nodes of this cluster do not heed fences yet: update all of them, then run `tidelog cluster raise`";
-                        let error = RequestError::invalid(InvalidReason::NotPermitted, why);
-                        cx.respond(origin, Err(error));
-                        return Ok(());
-                    }
                     let session = session
                         .map(|of| SessionRef { session: self.replica.session_in_log(of.session), ..of });
                     // A record that is in the log already is answered with its place, also if the lease is over.
@@ -145,7 +138,7 @@ impl LocalReplica {
             Request::Status { .. }
             | Request::Snapshot { .. }
             | Request::Drain { .. }
-            | Request::Raise { .. }
+            | Request::Raise
             | Request::Routes { .. }
             | Request::Command { .. }
             | Request::Admit { .. } => {

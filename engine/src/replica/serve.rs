@@ -6,7 +6,6 @@
 
 use super::parked::Place;
 use super::{Context, LocalReplica, Round};
-use crate::node::feature_level::READS_ANYWHERE;
 use crate::replica::Wanted;
 use crate::request::{InvalidReason, Level, Records, Reply, RequestError, UnavailableReason, Until};
 use crate::shard::reads::ReadFor;
@@ -123,7 +122,7 @@ impl LocalReplica {
                 // The only voter, kept from leading by damage: what is committed is what its log holds.
                 return self.reflect(cx, wanted, self.marks().high_water);
             }
-            if wanted.until.is_some() && cx.shared.feature_level >= READS_ANYWHERE {
+            if wanted.until.is_some() {
                 asked = self.replica.ask_read_index(round);
             }
         }
@@ -134,7 +133,7 @@ impl LocalReplica {
                 self.settle(cx, super::log_writes::Source::None);
             }
             Err(Refused::NotLeader { .. }) if matches!(wanted.level, Level::Stale(_)) => {
-                let why = "this node does not know how old its state is: it does not lead, and the cluster uses a feature level below 4, or the read may not wait. Raise the level (`tidelog cluster raise`), or read from the leader";
+                let why = "this node does not know how old its state is: it does not lead, and the read may not wait. Let it wait, or read from the leader";
                 cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Late, why)));
             }
             Err(Refused::NotLeader { hint }) => {

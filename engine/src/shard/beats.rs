@@ -21,13 +21,12 @@
 //! Where lease reads are allowed, an answer also pledges that the replicas here which follow the receiver help to elect
 //! nobody else for a while ([`tidelog_consensus`], `replica/lease.rs`).
 //!
-//! Beats begin with feature level [`BEATS`]. Nothing here counts votes or entries.
+//! Nothing here counts votes or entries.
 
 use super::Shard;
 use super::schedule::Partitions;
 use super::schedule::Visits;
 use super::turn::{Life, Replicas, split};
-use crate::node::feature_level::BEATS;
 use crate::transport::{Beat, ENDED_MAX, MARKS_MAX, PeerShard, Transport};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -335,19 +334,11 @@ impl Beats {
         transport: &mut dyn Transport,
         (clock, interval): (Clock, Duration),
         (opening, disk): (u64, Disk),
-        feature_level: u32,
     ) {
         self.number += u64::from(self.are_due(clock.now, interval));
         let all = self.are_all_due(clock.now, interval);
         if all {
             self.next_at = clock.now.after(interval);
-        }
-        if feature_level < BEATS {
-            for pair in self.pairs.values_mut() {
-                pair.ended.clear();
-                (pair.wanted, pair.to_answer) = (false, 0);
-            }
-            return;
         }
         for (peer, pair) in &mut self.pairs {
             let due = all || pair.reads_at(interval).is_some_and(|at| clock.now >= at);
@@ -390,13 +381,7 @@ impl Beats {
     }
 
     /// The log is closed: no replica here leads or follows any more.
-    pub(super) fn close(
-        &mut self,
-        transport: &mut dyn Transport,
-        clock: Clock,
-        disk: Disk,
-        feature_level: u32,
-    ) {
+    pub(super) fn close(&mut self, transport: &mut dyn Transport, clock: Clock, disk: Disk) {
         let beat = Beat {
             opening: 0,
             number: 0,
@@ -407,7 +392,7 @@ impl Beats {
             marks: Vec::new(),
             pledge: Duration::ZERO,
         };
-        for peer in std::mem::take(&mut self.pairs).into_keys().filter(|_| feature_level >= BEATS) {
+        for peer in std::mem::take(&mut self.pairs).into_keys() {
             transport.beat(peer, beat.clone());
         }
     }

@@ -219,7 +219,7 @@ impl Shard {
             }
             partitions.insert(id, partition);
         }
-        let mut shared = Shared::at(self.node.feature_level, self.options.leases());
+        let mut shared = Shared::new(self.options.leases());
         shared.granted = self.granted();
         shared.damaged.extend(partitions.iter().filter(|(_, p)| p.is_damaged()).map(|(id, _)| id));
         let arrivals = Arrivals::new(self.options.peer_bytes_max);
@@ -299,7 +299,7 @@ impl Shard {
         }
         self.abandon(io, UnavailableReason::Opening, "the shard is being recovered");
         if let Some(Life { shared, disk, .. }) = &mut self.life {
-            shared.beats.close(&mut *self.transport, self.clock, *disk, shared.feature_level);
+            shared.beats.close(&mut *self.transport, self.clock, *disk);
         }
         self.transport.flush(io);
         if let Some(life) = self.end_life() {

@@ -266,9 +266,6 @@ impl Shard {
     /// What the node is from now on.
     pub(crate) fn see(&mut self, node: Arc<View>) {
         let before = std::mem::replace(&mut self.node, node);
-        if let Some(life) = &mut self.life {
-            life.shared.feature_level = self.node.feature_level;
-        }
         self.note_granted();
         self.follow_map(&before);
     }

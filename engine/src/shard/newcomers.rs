@@ -11,7 +11,6 @@
 use super::turn::split;
 use super::{Shard, answer};
 use crate::node::address_book::{AddressBook, NEWCOMERS_MAX};
-use crate::node::feature_level::CATCHING_UP;
 use crate::node::formation::Hello;
 use crate::node::identity::Barred;
 use crate::replica::{LocalReplica, Origin, has_another_directory};
@@ -239,12 +238,6 @@ impl Shard {
         if another && !replace && connected != Some(incarnation) {
             return Err(never(has_another_directory(node)));
         }
-        if self.node.feature_level < CATCHING_UP {
-            return Err(never(format!(
-                "the cluster uses feature level {}, whose programs do not know nodes that join later. When every node runs this version, give `tidelog cluster raise`",
-                self.node.feature_level
-            )));
-        }
         let newcomer = Newcomer::new(node, incarnation, address);
         if !self.addresses.has_room_for(node) {
             return Err(never(format!(
@@ -258,8 +251,8 @@ impl Shard {
     ///
     /// # Errors
     /// If a member of some partition here is not connected, or speaks less; or if the level that was raised
-    /// before could not be made durable. `waiting`: members whose data directories are lost.
-    pub(super) fn raise(&mut self, waiting: &[NodeId]) -> Result<u32, RequestError> {
+    /// before could not be made durable.
+    pub(super) fn raise(&mut self) -> Result<u32, RequestError> {
         let (own, level) = (self.options.node, self.options.feature_level);
         if let Some(why) = self.not_raised.take() {
             let why = format!("node {own} cannot write its file `identity`: {why}");
@@ -269,7 +262,6 @@ impl Shard {
         let members: BTreeSet<NodeId> =
             replicas.flat_map(|(_, p)| p.replica().configuration().members()).filter(|n| *n != own).collect();
         let cannot = |node: &NodeId| match self.newcomers.heard.get(node) {
-            None if waiting.contains(node) => None,
             None => Some(format!("node {node} is not connected to node {own}")),
             Some((_, speaks)) => (*speaks < level)
                 .then(|| format!("node {node} runs an earlier program, which speaks level {speaks}")),

@@ -64,8 +64,8 @@ impl Shard {
             let leads = self.set_drained(drained);
             return answer(&mut *self.transport, origin, Ok(Reply::Drained { leads }));
         }
-        if let Request::Raise { waiting } = request {
-            let raised = self.raise(&waiting).map(|level| Reply::Raised { level });
+        if let Request::Raise = request {
+            let raised = self.raise().map(|level| Reply::Raised { level });
             return answer(&mut *self.transport, origin, raised);
         }
         let Some(partition) = request.partition() else { return };

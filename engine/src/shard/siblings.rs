@@ -274,7 +274,7 @@ impl Shard {
         }
         match request {
             Request::Drain { drained } => Ok(Reply::Drained { leads: led + self.set_drained(*drained) }),
-            Request::Raise { waiting } => self.raise(waiting).map(|level| Reply::Raised { level }),
+            Request::Raise => self.raise().map(|level| Reply::Raised { level }),
             _ => Err(RequestError::Unknown),
         }
     }

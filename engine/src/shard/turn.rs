@@ -479,7 +479,7 @@ impl Shard {
         }
         if let Some(life) = &mut self.life {
             self.transport.note_durable(life.wal.epoch(), life.wal.reported_batch());
-            let (opening, level) = (life.wal.epoch(), life.shared.feature_level);
+            let opening = life.wal.epoch();
             let when = (self.clock, self.options.heartbeat);
             if life.shared.beats.are_due(self.clock.now, self.options.heartbeat) {
                 let Replicas { partitions, marked, visited, .. } = &mut life.replicas;
@@ -487,7 +487,7 @@ impl Shard {
                 life.shared.beats.tell_marks(partitions, &ids, &mut self.visits);
                 *visited = ids;
             }
-            life.shared.beats.send(&mut *self.transport, when, (opening, life.disk), level);
+            life.shared.beats.send(&mut *self.transport, when, (opening, life.disk));
         }
         self.transport.flush(io);
         Ok(())

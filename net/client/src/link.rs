@@ -37,12 +37,6 @@ pub(super) struct Link {
     pub(super) asked_since: Monotonic,
     /// Most of them that the node accepts.
     pub(super) in_flight_max: usize,
-    /// The highest feature level that the node's program speaks.
-    pub(super) speaks: u32,
-    /// It knows reads at level lease.
-    pub(super) knows_leases: bool,
-    /// It answers requests for routes.
-    pub(super) knows_routes: bool,
     /// Its hello named its cluster. A node without one may become part of any cluster while the connection lasts.
     pub(super) is_formed: bool,
     pub(super) dirty: bool,
@@ -63,9 +57,6 @@ impl Link {
             in_flight: 0,
             asked_since: now,
             in_flight_max: usize::MAX,
-            speaks: 0,
-            knows_leases: false,
-            knows_routes: false,
             is_formed: false,
             dirty: false,
             watched: None,

@@ -184,9 +184,8 @@ impl ClientRequest {
 
     /// Has a node use the highest feature level that its program speaks, if every member of its partitions
     /// speaks it as well.
-    /// `waiting`: members whose data directories are lost, and which wait to be replaced.
-    pub fn raise(node: NodeId, waiting: Vec<NodeId>) -> ClientRequest {
-        ClientRequest::new(Request::Raise { waiting }).at(Target::Node(node))
+    pub fn raise(node: NodeId) -> ClientRequest {
+        ClientRequest::new(Request::Raise).at(Target::Node(node))
     }
 
     /// Has a node promise a generation before [`ClientRequest::recover`]. Every replica that is left is to promise the

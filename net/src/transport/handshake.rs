@@ -72,9 +72,6 @@ impl NetTransport {
             // Clients do not need it, and with it a stranger could say hello as a founder.
             cluster_name: own.formed.as_ref().map_or_else(String::new, |_| own.cluster_name.clone()),
             nodes: self.nodes(),
-            speaks: own.feature_level,
-            knows_leases: true,
-            knows_routes: true,
         };
         let mut answer = Vec::new();
         hello.put(&mut answer);

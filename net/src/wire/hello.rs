@@ -31,8 +31,7 @@ const LEVEL_SHIFT: u32 = 16;
 const JOINED: u64 = 1;
 const ADMITTED: u64 = 2;
 const INTRODUCES: u64 = 4;
-/// The node has several shards. Programs that know of one only refuse such a hello: they would send everything
-/// to shard 0.
+/// The node has several shards, and the hello has their ports.
 const SHARDED: u64 = 8;
 
 impl PeerHello {

@@ -99,7 +99,7 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
 
     // What concerns a whole node is asked of all of its shards.
     // The nodes have yet to connect to one that was just started: until then it is refused.
-    let raise = || client.request(ClientRequest::raise(NodeId(3), Vec::new())).wait();
+    let raise = || client.request(ClientRequest::raise(NodeId(3))).wait();
     let raised = wait_for("the feature level", || raise().ok());
     assert!(matches!(raised, Reply::Raised { .. }), "{raised:?}");
     let leads = |drained| match client.request(ClientRequest::drain(NodeId(3), drained)).wait().unwrap() {

@@ -298,7 +298,7 @@ impl Client {
             let drained = self.random.coin();
             self.submit(ClientRequest::drain(NodeId(node), drained), Asked::Drain);
             if !drained {
-                self.raise(node, &[]); // all programs are of one version: it changes nothing
+                self.raise(node); // all programs are of one version: it changes nothing
             }
             return;
         }

@@ -218,8 +218,8 @@ pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<u64, Node>,
     /// Nodes that lost their first disk and start with `--join`.
     pub(crate) joined: BTreeSet<u64>,
-    /// Nodes that run the program of an earlier version, which speaks the first feature level alone.
-    pub(crate) earlier: BTreeSet<u64>,
+    /// Nodes that run the program of a later version, which speaks one more feature level.
+    pub(crate) updated: BTreeSet<u64>,
 }
 
 impl Cluster {
@@ -240,7 +240,7 @@ impl Cluster {
             (id, node)
         });
         let (world, profile, nodes) = (world.clone(), profile.clone(), nodes.collect());
-        Cluster { nodes, world, profile, joined: BTreeSet::new(), earlier: BTreeSet::new() }
+        Cluster { nodes, world, profile, joined: BTreeSet::new(), updated: BTreeSet::new() }
     }
 
     /// Starts a node's process; how it ended if it did not get to its feet. `crash`: at that operation of its
@@ -249,8 +249,8 @@ impl Cluster {
         let node = self.nodes.get_mut(&id)?;
         let mut options =
             Options { joins: self.joined.contains(&id), ..self.profile.options(id, &self.world) };
-        if self.earlier.contains(&id) {
-            options.feature_level = 1;
+        if self.updated.contains(&id) {
+            options.feature_level += 1;
         }
         let (world, limits) = (self.world.clone(), self.profile.net_limits());
         let net = |options: &Options| NetOptions {

@@ -178,11 +178,11 @@ impl Workload {
         }
     }
 
-    /// A client asks a node for a later feature level. `waiting`: members whose data directories are lost.
+    /// A client asks a node for a later feature level.
     #[cfg(test)]
-    pub(crate) fn raise(&mut self, node: u64, waiting: &[u64]) {
+    pub(crate) fn raise(&mut self, node: u64) {
         if let Some((id, client)) = self.clients.iter_mut().next() {
-            client.raise(node, waiting);
+            client.raise(node);
             self.world.wake(*id);
         }
     }

@@ -1,10 +1,10 @@
 //! `tidelog cluster raise`: the feature level of a cluster whose nodes were all updated.
 
 use super::ClusterArgs;
-use super::status::{Line, ask_all};
+use super::status::ask_all;
 use crate::failure::{Exit, Failure};
+use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
-use crate::{flag, logging};
 use serde::Serialize;
 use std::time::Duration;
 use tidelog::internal::request::NodeStatus;
@@ -60,32 +60,24 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
     let until = clock::now().after(args.timeout);
     loop {
-        let (nodes, gone) = all_nodes(&client, &args.cluster)?;
+        let nodes = all_nodes(&client, &args.cluster)?;
         let level = nodes.iter().map(|node| node.feature_level_spoken).max().unwrap_or(0);
         if let Some(node) = nodes.iter().find(|node| node.feature_level_spoken < level) {
             return Err(Failure::failed(format!(
                 "node {} runs an earlier version, which speaks feature level {} and not {level}",
-                node.node,
-                node.feature_level_spoken.max(1)
+                node.node, node.feature_level_spoken
             ))
             .advise("update it first"));
         }
-        // A member whose data directory is lost has no level until it is replaced.
-        let (waiting, nodes): (Vec<NodeStatus>, Vec<NodeStatus>) =
-            nodes.into_iter().partition(|node| node.cluster.is_empty());
-        let waiting: Vec<NodeId> = waiting.iter().map(|node| NodeId(node.node)).collect();
+        // A node that waits to be admitted takes the cluster's level then.
+        let nodes: Vec<NodeStatus> = nodes.into_iter().filter(|node| !node.cluster.is_empty()).collect();
         let behind: Vec<&NodeStatus> = nodes.iter().filter(|node| node.feature_level < level).collect();
         if behind.is_empty() || args.dry_run {
-            for node in gone {
-                logging::say(&format!(
-                    "warning: node {node} does not answer. If it is a founder, the consistent core counts it as a member, though no partition does. Give `tidelog member remove {node}` after the level is raised; `tidelog recover plan` says whether the core has a majority"
-                ));
-            }
             return show(&args, &nodes, level);
         }
         let mut why = String::new();
         for node in behind {
-            let request = ClientRequest::raise(NodeId(node.node), waiting.clone()).within(LOOK * 20);
+            let request = ClientRequest::raise(NodeId(node.node)).within(LOOK * 20);
             if let Err(error) = client.request(request).wait() {
                 why = error.to_string();
             }
@@ -98,32 +90,24 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// The nodes that answer, and those that do not and hold no partition. On a member that does not answer, an earlier version could
-/// not be seen. The consistent core does not count here: this command may have just begun it. Nodes check its members themselves.
-fn all_nodes(client: &Client, args: &ClusterArgs) -> Result<(Vec<NodeStatus>, Vec<u64>), Failure> {
+/// The status of every node. A node that does not answer may run an earlier version.
+fn all_nodes(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus>, Failure> {
     let lines = ask_all(client, &args.cluster)?;
-    let core = lines.iter().find_map(|line| line.status.core_partition);
-    let replicas = || lines.iter().flat_map(|line| line.partitions()).filter(|p| Some(p.partition) != core);
-    let is_member = |node: u64| {
-        replicas().any(|p| [&p.voters, &p.outgoing, &p.learners].iter().any(|nodes| nodes.contains(&node)))
-    };
-    let silent = |line: &&Line| !line.reachable && (line.status.node == 0 || is_member(line.status.node));
-    if let Some(line) = lines.iter().find(silent) {
+    if let Some(line) = lines.iter().find(|line| !line.reachable) {
         let name = match line.status.node {
             0 => format!("the node at {}", line.status.address),
             node => format!("node {node}"),
         };
         return Err(Failure::failed(format!("{name} does not answer, and may run an earlier version"))
-            .advise("start it; or remove it from all partitions, if it is gone for good"));
+            .advise("start it; or remove it (`tidelog member remove`), if it is gone for good"));
     }
-    let gone = lines.iter().filter(|line| !line.reachable).map(|line| line.status.node).collect();
-    Ok((lines.into_iter().filter(|line| line.reachable).map(|line| line.status).collect(), gone))
+    Ok(lines.into_iter().map(|line| line.status).collect())
 }
 
 fn show(args: &RaiseArgs, nodes: &[NodeStatus], level: u32) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for node in nodes {
-        let (id, used) = (node.node, node.feature_level.max(1));
+        let (id, used) = (node.node, node.feature_level);
         match args.output.output {
             Output::Json => {
                 out.object(&Raised { node: id, level: used, spoken: node.feature_level_spoken })?

@@ -144,11 +144,12 @@ impl FrameKind {
             | K::Drain
             | K::Forget
             | K::Routes
+            | K::Raise
             | K::PrepareRecovery => (0, 0),
             K::PatientRead => (0, PATIENCE_BYTES as u32),
             K::AppendRequest | K::Command => (0, PAYLOAD_BYTES_MAX as u32),
             K::AppendIf => (0, (CONDITIONS_BYTES + PAYLOAD_BYTES_MAX) as u32),
-            K::Reconfigure | K::Admit | K::Raise | K::Recover => (0, TEXT_BYTES_MAX),
+            K::Reconfigure | K::Admit | K::Recover => (0, TEXT_BYTES_MAX),
             K::Query => (0, (PATIENCE_BYTES + RESULT_BYTES_MAX) as u32),
             K::Records => (0, APPEND_BYTES_MAX as u32),
             K::StatusAnswer => (STATUS_BYTES_MAX, 0),

@@ -116,14 +116,6 @@ pub struct ServerHello {
     pub cluster_name: String,
     /// The cluster's nodes and their addresses.
     pub nodes: Vec<(NodeId, String)>,
-    /// The highest feature level that the node's program speaks, and with it the requests that it knows; 0:
-    /// it was made before this was said.
-    pub speaks: u32,
-    /// Whether the node knows [`Level::Lease`](crate::Level::Lease). Nodes of earlier programs take such a read for an
-    /// invalid frame.
-    pub knows_leases: bool,
-    /// Whether the node knows [`Request::Routes`](crate::Request::Routes).
-    pub knows_routes: bool,
 }
 
 impl ServerHello {
@@ -144,9 +136,6 @@ impl ServerHello {
             put_len(&mut meta, address.len());
             meta.extend_from_slice(address.as_bytes());
         }
-        meta.extend_from_slice(&self.speaks.to_le_bytes());
-        let knows = u32::from(self.knows_leases) | u32::from(self.knows_routes) << 1;
-        meta.extend_from_slice(&knows.to_le_bytes());
         assert!(meta.len() <= META_BYTES_MAX as usize, "the configuration bounds name and nodes");
         let shards = u64::from(self.shard) | u64::from(self.shard_count) << 32;
         let fields = [
@@ -180,8 +169,6 @@ impl ServerHello {
             nodes.push((node, r.text(address_len, "address")?));
         }
         // What later versions add behind this is not looked at.
-        let speaks = if r.is_empty() { 0 } else { r.u32()? };
-        let knows = if r.is_empty() { 0 } else { r.u32()? };
         Ok(ServerHello {
             node: NodeId(node),
             cluster: if cluster == 0 { None } else { Some(half(cluster & u64::from(u32::MAX))?) },
@@ -191,9 +178,6 @@ impl ServerHello {
             in_flight_max: half(in_flight)?,
             cluster_name,
             nodes,
-            speaks,
-            knows_leases: knows & 1 != 0,
-            knows_routes: knows & 2 != 0,
         })
     }
 }

@@ -59,10 +59,7 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             let crc = tidelog_types::checksum(&recovery(*prepared, kept));
             (FrameKind::Recover, [number, partition.0, end.index.0, end.generation.0, u64::from(crc)])
         }
-        Request::Raise { waiting } => {
-            let crc = tidelog_types::checksum(&members(waiting, &[]));
-            (FrameKind::Raise, [number, 0, 0, 0, u64::from(crc)])
-        }
+        Request::Raise => (FrameKind::Raise, [number, 0, 0, 0, 0]),
         Request::Query { partition, level, query, patience } => {
             let crc = tidelog_types::checksum(query);
             let codes = level_code(*level) | until_code(patience.until) << 8;
@@ -94,7 +91,6 @@ pub fn request_payload(request: &Request) -> Bytes {
         Request::Command { command } => command.clone(),
         Request::Reconfigure { voters, learners, .. } => members(voters, learners).into(),
         Request::Recover { prepared, kept, .. } => recovery(*prepared, kept).into(),
-        Request::Raise { waiting } => members(waiting, &[]).into(),
         Request::Query { level, patience, query, .. } => {
             [&patience_bytes(*level, *patience)[..], query].concat().into()
         }
@@ -144,7 +140,7 @@ fn decode_conditions(bytes: &[u8], crc: u64) -> Result<Conditions, WireError> {
     if expected.is_none() && fence.is_none() { Err(WRONG) } else { Ok(Conditions { expected, fence }) }
 }
 
-/// Whether a read has its own kind of frame, which programs below feature level 4 do not know.
+/// Whether a read has its own kind of frame.
 pub fn is_patient(request: &Request) -> bool {
     match request {
         Request::Read { level, patience, .. } => {
@@ -154,10 +150,6 @@ pub fn is_patient(request: &Request) -> bool {
     }
 }
 
-/// The feature level of the first programs that know *Query* frames.
-pub const QUERIES_SINCE: u32 = 5;
-/// The feature level of the first programs that know *PatientRead* frames.
-pub const PATIENT_SINCE: u32 = 4;
 /// Length of the payload of a *PatientRead* frame.
 pub(super) const PATIENCE_BYTES: usize = 56;
 
@@ -325,11 +317,7 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
         FrameKind::Snapshot if [a, b, c] == [0; 3] => Request::Snapshot { partition },
         FrameKind::Routes if [a, b, c] == [0; 3] => Request::Routes { around: partition },
         FrameKind::Forget if [a, b, c] == [0; 3] => Request::Forget { partition },
-        FrameKind::Raise if partition.0 == 0 && [a, b] == [0; 2] => {
-            let (none, waiting) = decode_members(&payload, 0, c)?;
-            debug_assert!(none.is_empty(), "all of them come behind the voters");
-            Request::Raise { waiting }
-        }
+        FrameKind::Raise if [partition.0, a, b, c] == [0; 4] => Request::Raise,
         FrameKind::Query if b == 0 => {
             let wrong = WireError::Field("question");
             let head = payload.get(..PATIENCE_BYTES).ok_or(wrong)?;

@@ -266,8 +266,7 @@ fn request() -> impl Strategy<Value = Request> {
         ),
         any::<bool>().prop_map(|drained| Request::Drain { drained }),
         any::<u64>().prop_map(|p| Request::Forget { partition: PartitionId(p) }),
-        prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)
-            .prop_map(|waiting| Request::Raise { waiting }),
+        Just(Request::Raise),
         any::<Vec<u8>>().prop_map(|command| Request::Command { command: command.into() }),
         any::<u64>().prop_map(|around| Request::Routes { around: PartitionId(around) }),
         any::<[u64; 3]>().prop_map(|[p, generation, chosen]| Request::PrepareRecovery {
@@ -311,20 +310,12 @@ proptest! {
             in_flight_max: halves[2],
             cluster_name: name,
             nodes: nodes.into_iter().map(|(n, a)| (NodeId(n), a)).collect(),
-            speaks: halves[2] ^ 1,
-            knows_leases: halves[1] & 1 == 1,
-            knows_routes: halves[1] & 2 == 2,
         };
         let mut out = Vec::new();
         hello.put(&mut out);
         let (header, meta) = frame(&out);
-        // Earlier versions end before the last number, or before the last two.
-        let before = ServerHello { knows_leases: false, knows_routes: false, ..hello.clone() };
-        prop_assert_eq!(ServerHello::decode(&header, &meta[..meta.len() - 4]), Ok(before.clone()));
-        let before = ServerHello { speaks: 0, ..before };
-        prop_assert_eq!(ServerHello::decode(&header, &meta[..meta.len() - 8]), Ok(before));
         prop_assert_eq!(ServerHello::decode(&header, meta), Ok(hello));
-        for len in (0..meta.len()).filter(|len| ![4, 8].contains(&(meta.len() - len))) {
+        for len in 0..meta.len() {
             prop_assert!(ServerHello::decode(&header, &meta[..len]).is_err());
         }
     }
@@ -425,7 +416,7 @@ fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
     assert!(wire::answers(&forged).next().unwrap().is_err());
 }
 
-/// The request of before, without a count, gets as much as one answer holds; so does one that asks for more.
+/// A request without a count gets as much as one answer holds; so does one that asks for more.
 #[test]
 fn a_status_without_a_count_or_with_a_large_one_is_bounded() {
     for (count, most) in [(0, 256), (1, 1), (256, 256), (257, 256), (u64::MAX, 256)] {

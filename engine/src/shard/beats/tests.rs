@@ -52,7 +52,7 @@ fn beat(opening: u64, number: u64, answers: u64) -> Beat {
 
 fn send(beats: &mut Beats, ms: u64) -> Vec<Beat> {
     let mut wire = Wire::default();
-    beats.send(&mut wire, (clock(ms), Duration::from_millis(10)), (7, Disk::default()), BEATS);
+    beats.send(&mut wire, (clock(ms), Duration::from_millis(10)), (7, Disk::default()));
     wire.0
 }
 

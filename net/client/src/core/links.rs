@@ -137,8 +137,7 @@ impl ClientCore {
             self.partitions.or(NonZeroU64::new(hello.partitions).filter(|_| hello.cluster.is_some()));
         let Some(link) = self.links.get_mut(key) else { return Ok(()) };
         link.state = State::Up;
-        (link.speaks, link.knows_leases) = (hello.speaks, hello.knows_leases);
-        (link.knows_routes, link.is_formed) = (hello.knows_routes, hello.cluster.is_some());
+        link.is_formed = hello.cluster.is_some();
         link.in_flight_max = usize::try_from(hello.in_flight_max).unwrap_or(usize::MAX).max(1);
         let address = link.address;
         // The waits between connections to a node without a cluster go on growing.

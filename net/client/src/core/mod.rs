@@ -551,7 +551,7 @@ impl ClientCore {
     pub fn flush(&mut self, io: &mut dyn Io) {
         self.pump(io);
         let now = io.clock().now;
-        let (mut refused, mut unformed) = (Vec::new(), Vec::new());
+        let mut unformed = Vec::new();
         for key in std::mem::take(&mut self.dirty) {
             let Some(link) = self.links.get_mut(key) else { continue };
             link.dirty = false;
@@ -577,14 +577,7 @@ impl ClientCore {
                     unformed.push((key, request));
                     continue;
                 }
-                let sent =
-                    match patience::fitted(&asked.request, asked.route, asked.deadline.since(now), link) {
-                        Ok(fitted) => fitted,
-                        Err(error) => {
-                            refused.push((request, error));
-                            continue;
-                        }
-                    };
+                let sent = patience::fitted(&asked.request, asked.route, asked.deadline.since(now));
                 asked.place = Place::Sent(key);
                 asked.sent_at = now;
                 link.in_flight += 1;
@@ -615,9 +608,6 @@ impl ClientCore {
         }
         for (link, request) in unformed {
             self.greet_again(io, link, request);
-        }
-        for (key, error) in refused {
-            self.finish(key, Err(ClientError::Refused(error)));
         }
     }
 }

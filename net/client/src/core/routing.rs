@@ -67,7 +67,7 @@ impl ClientCore {
 
     /// Asks the shard behind `link` for the nodes, and for its routes around the partition of `route`.
     pub(super) fn ask_routes(&mut self, link: Key, route: RouteKey, now: Monotonic) {
-        let Some(link) = self.links.get(link).filter(|link| link.knows_routes) else { return };
+        let Some(link) = self.links.get(link) else { return };
         let RouteKey::Leader(around) = route else { return };
         let (to, lane, site) =
             (RouteKey::Address(link.address), link.lane, self.sites.entry(link.address).or_default());

@@ -9,11 +9,8 @@ use tidelog_types::{Index, NodeId, PartitionId};
 
 impl Client {
     /// Asks a node to use what its program speaks.
-    pub(crate) fn raise(&mut self, node: u64, waiting: &[u64]) {
-        self.submit(
-            ClientRequest::raise(NodeId(node), waiting.iter().copied().map(NodeId).collect()),
-            Asked::Raise,
-        );
+    pub(crate) fn raise(&mut self, node: u64) {
+        self.submit(ClientRequest::raise(NodeId(node)), Asked::Raise);
     }
 
     /// Sends a command to the consistent core.

@@ -91,14 +91,6 @@ impl Stage {
                 self.run.checkers.history.now = self.run.world.now();
                 assert_eq!(self.run.cluster.turn(id), None, "nobody stops by itself");
                 for (to, message) in self.run.cluster.nodes[&id].sent() {
-                    let new = matches!(
-                        message.message,
-                        PeerBody::Raft(Message::Free(Free::Base { .. } | Free::ReadIndex { .. }))
-                            | PeerBody::Repair(Repair::FetchBase { .. } | Repair::Base)
-                            | PeerBody::Snapshot(_)
-                    );
-                    let knows = !self.run.cluster.earlier.contains(&to.0);
-                    assert!(knows || !new, "the earlier program of node {to} would not understand this");
                     match message.message {
                         PeerBody::Repair(repair) => {
                             self.said.push(Said { turn: self.turns, from: id, to: to.0, repair });
@@ -384,96 +376,48 @@ fn a_replica_that_was_left_behind_catches_up() {
     stage.end();
 }
 
-/// The nodes are updated one after the other. Until an operator says that all of them are, nobody is sent what the
-/// earlier program does not understand, and a follower that was left behind stays behind.
+/// The nodes are updated one after the other, to a program with a level that only this test knows.
 #[test]
 fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
-    let mut random = Random::new(7);
-    let mut profile = Profile::plain(&mut random);
-    profile.leave_behind();
-    let mut run = Run::new(World::new(7), profile, Schedule::none(), random);
-    run.cluster.earlier = [1, 2, 3].into();
-    let mut stage = Stage::begin(run);
+    let mut stage = Stage::new(7);
     let levels =
         |stage: &Stage| [1, 2, 3].map(|id| stage.run.cluster.status(id).map(|status| status.feature_level));
-    assert_eq!(levels(&stage), [Some(1); 3]);
-    let (leader, behind, other) = stage.leave_one_behind();
-    for id in [behind, leader, other] {
+    for id in [1, 2, 3] {
         stage.crash(id);
-        stage.run.cluster.earlier.remove(&id);
+        stage.run.cluster.updated.insert(id);
         stage.run.boot(id).unwrap();
         let opened = |stage: &Stage| stage.run.cluster.replica(id, PARTITION).is_some();
         assert!(stage.until(10_000, opened), "it opens its log");
         stage.run_for(2_000);
-        if !stage.run.cluster.earlier.is_empty() {
-            stage.run.workload.raise(id, &[]);
+        if id < 3 {
+            stage.run.workload.raise(id);
             stage.run_for(1_000);
-            assert_eq!(levels(&stage), [Some(1); 3], "not all are updated");
         }
+        assert_eq!(levels(&stage), [Some(SPOKEN); 3], "not all are updated, or nobody has said so");
     }
-    assert_eq!(stage.run.checkers.based(), 0);
     // A full disk cannot remember a new level, and the node goes on with the old one.
-    stage.run.world.set_capacity(other, Some(0));
-    stage.run.workload.raise(other, &[]);
+    stage.run.world.set_capacity(3, Some(0));
+    stage.run.workload.raise(3);
     stage.run_for(1_000);
-    assert_eq!(levels(&stage), [Some(1); 3]);
-    stage.run.world.set_capacity(other, None);
-    for id in [1, 2, 3] {
-        stage.run.workload.raise(id, &[]);
+    assert_eq!(levels(&stage), [Some(SPOKEN); 3]);
+    stage.run.world.set_capacity(3, None);
+    // The first request to node 3 gets the reason of that failure.
+    for id in [1, 2, 3, 3] {
+        stage.run.workload.raise(id);
         stage.run_for(1_000);
     }
-    assert_eq!(levels(&stage), [Some(SPOKEN); 3]);
+    assert_eq!(levels(&stage), [Some(SPOKEN + 1); 3]);
     stage.run.progress().unwrap();
-    stage.run.catch_up().unwrap();
-    assert!(stage.run.checkers.based() > 0);
-    // Leaders that were elected before there was a core did not report to it, and their partitions never moved.
-    stage.run.settle_map().unwrap();
     // The earlier program is refused from now on.
-    stage.crash(other);
-    stage.run.cluster.earlier.insert(other);
-    stage.run.boot(other).unwrap();
+    stage.crash(3);
+    stage.run.cluster.updated.remove(&3);
+    stage.run.boot(3).unwrap();
     stage.run_for(5_000);
-    let waits = stage.run.cluster.status(other).map(|status| status.waiting).unwrap_or_default();
+    let waits = stage.run.cluster.status(3).map(|status| status.waiting).unwrap_or_default();
     assert!(waits.contains("is too old"), "{waits}");
-    stage.crash(other);
-    stage.run.cluster.earlier.clear();
-    stage.run.boot(other).unwrap();
-    stage.end();
-}
-
-/// A data directory was lost between the update and the command. The member could not be replaced at the old level,
-/// and the level was not raised without it.
-#[test]
-fn a_lost_directory_does_not_keep_a_cluster_at_its_old_level() {
-    let mut random = Random::new(9);
-    let profile = Profile::plain(&mut random);
-    let mut run = Run::new(World::new(9), profile, Schedule::none(), random);
-    run.cluster.earlier = [1, 2, 3].into();
-    let mut stage = Stage::begin(run);
-    for id in [1, 2, 3] {
-        stage.crash(id);
-        stage.run.cluster.earlier.remove(&id);
-        stage.run.boot(id).unwrap();
-        stage.run_for(2_000);
-    }
-    let (lost, other) = followers(stage.leader());
-    let others = [stage.leader(), other];
-    stage.run.take_disk(lost).unwrap();
-    stage.run.boot(lost).unwrap();
-    stage.run_for(2_000);
-    for (waiting, level) in [(&[][..], 1), (&[lost], SPOKEN)] {
-        for id in others {
-            stage.run.workload.raise(id, waiting);
-            stage.run_for(1_000);
-        }
-        let uses = |id| stage.run.cluster.status(id).map(|status| status.feature_level);
-        assert_eq!(others.map(uses), [Some(level); 2]);
-    }
-    let replaced = |stage: &mut Stage| {
-        stage.run_for(200);
-        stage.run.ask_to_admit(lost, &[0].into())
-    };
-    assert!((0..100).any(|_| replaced(&mut stage)), "{:?}", stage.run.cluster.describe());
+    stage.crash(3);
+    stage.run.cluster.updated.insert(3);
+    stage.run.boot(3).unwrap();
     stage.end();
 }
 
