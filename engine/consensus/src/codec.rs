@@ -43,6 +43,15 @@ impl<'a> Input<'a> {
         Ok(u64::from_le_bytes(*number))
     }
 
+    /// A number that is 0 or 1. `part` names the owner of the flag in the error.
+    pub(crate) fn flag(&mut self, part: &'static str) -> Result<bool, DecodeError> {
+        match self.number()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(DecodeError::Contradiction(part)),
+        }
+    }
+
     /// A count of things that take at least `bytes` each: never more than there can be.
     pub(crate) fn count(&mut self, bytes: usize) -> Result<usize, DecodeError> {
         let count = self.number()?;

@@ -58,8 +58,8 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
             // A process that ended between the file's renaming and its directory's sync left a name that a
             // power loss may still take back, and with it who the members are. Nothing may rest on it before.
             fg.run(Op::SyncDir { path: options.data_dir.clone() })?;
-            if flaw.is_some() || identity.place.is_none() {
-                mend(&mut fg, &options.data_dir, &mut identity, flaw.as_ref())?;
+            if let Some(flaw) = flaw {
+                mend(&mut fg, &options.data_dir, &mut identity, &flaw)?;
             }
             identity
         }
@@ -187,24 +187,9 @@ pub(super) fn is_in_place(
 }
 
 /// Writes the file again, with two copies and its place, by the path that every change of it takes.
-fn mend(
-    fg: &mut Foreground<'_>,
-    dir: &Path,
-    identity: &mut Identity,
-    flaw: Option<&Flaw>,
-) -> Result<(), Error> {
+fn mend(fg: &mut Foreground<'_>, dir: &Path, identity: &mut Identity, flaw: &Flaw) -> Result<(), Error> {
     let file = dir.join("identity");
-    match flaw {
-        None => {
-            tracing::info!(file = %file.display(), "the identity file does not record its place yet, and is written again")
-        }
-        Some(flaw @ Flaw::OneCopy) => {
-            tracing::info!(file = %file.display(), "{flaw}: it is written again with two")
-        }
-        Some(flaw @ Flaw::Damaged { .. }) => {
-            tracing::warn!(file = %file.display(), "{flaw}. The other copy is good, and the file is written again from it. Check the disk");
-        }
-    }
+    tracing::warn!(file = %file.display(), "{flaw}. The other copy is good, and the file is written again from it. Check the disk");
     match identity.store(fg, dir) {
         // A full disk must still vote, and the good copy is in its place.
         Err(Error::Io(error)) if error.kind == IoErrorKind::NoSpace => {

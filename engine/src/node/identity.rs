@@ -7,7 +7,6 @@ mod file;
 
 pub use file::{Copy, FileError, Flaw, Found, Loaded, file_name};
 
-use crate::node::feature_level;
 use crate::node::formation::{Formed, Member};
 use crate::node::openings::Opening;
 use tidelog_io::Place;
@@ -17,14 +16,8 @@ use tidelog_types::{
 };
 
 const MAGIC: &[u8; 8] = b"TIDELOGI";
-const VERSION: u32 = 3;
-/// The version before: without marks and openings. A program of then would begin the replicas of a founder in
-/// a newcomer's directory, and would not name its openings.
-const VERSION_WITHOUT_OPENINGS: u32 = 2;
-/// The first version: without a place as well, and nothing barred.
-const VERSION_WITHOUT_PLACE: u32 = 1;
-const MARK_JOINED: u16 = 1;
-const LEVEL_SHIFT: u32 = 8;
+/// The version of the whole data directory: it rises when any format in the directory changes.
+const VERSION: u32 = 4;
 const BARRED_LACKS: u32 = 1;
 const BARRED_REPLACED: u32 = 2;
 const BARRED_OLDER: u32 = 3;
@@ -62,7 +55,7 @@ pub struct Identity {
     pub log_epoch: u32,
     /// The newest openings of the log that were written down, in order.
     pub openings: Vec<Opening>,
-    /// Where the file was written: a copy of it lies elsewhere. None in files of the version before.
+    /// Where the file was written: a copy of it lies elsewhere. None until it is stored.
     pub place: Option<Place>,
     /// Set when this directory turned out to lack what it once confirmed: it takes no part any more.
     pub barred: Option<Barred>,
@@ -195,8 +188,7 @@ impl Identity {
             put(88, &born_ns.unwrap_or(0).to_le_bytes());
         }
         let openings = self.listed(members.len());
-        let level = if self.feature_level == feature_level::FIRST { 0 } else { self.feature_level };
-        put(100, &[u8::from(self.joined), u8::try_from(level).unwrap_or(u8::MAX)]);
+        put(100, &[u8::from(self.joined), u8::try_from(self.feature_level).unwrap_or(u8::MAX)]);
         put(102, &(openings.len() as u16).to_le_bytes());
         match self.barred {
             Some(Barred::Lacks { partition, confirmed }) => {
@@ -248,7 +240,7 @@ impl Identity {
             return Err(IdentityError::Checksum { found, computed });
         }
         let version = u32_at(page, 12);
-        if ![VERSION, VERSION_WITHOUT_OPENINGS, VERSION_WITHOUT_PLACE].contains(&version) {
+        if version != VERSION {
             return Err(IdentityError::Version(version));
         }
         if u32_at(page, 60) as usize != PAYLOAD_BYTES_MAX {
@@ -282,14 +274,8 @@ impl Identity {
             (epoch, true) => epoch,
             _ => return Err(IdentityError::Field("log epoch")),
         };
-        let (place, barred) = match version {
-            VERSION_WITHOUT_PLACE => (None, None),
-            _ => (place(page)?, barred(page)?),
-        };
-        let (marks, openings) = match version {
-            VERSION => (u32_at(page, 100) as u16, openings(page, MEMBERS_AT + member_count * MEMBER_BYTES)?),
-            _ => (0, Vec::new()),
-        };
+        let (place, barred) = (place(page)?, barred(page)?);
+        let openings = openings(page, MEMBERS_AT + member_count * MEMBER_BYTES)?;
         let identity = Identity {
             cluster_name: name.to_owned(),
             node: NodeId(u64_at(page, 16)),
@@ -303,8 +289,8 @@ impl Identity {
             openings,
             place,
             barred,
-            joined: marks & MARK_JOINED != 0,
-            feature_level: u32::from(marks >> LEVEL_SHIFT).max(feature_level::FIRST),
+            joined: page[100] != 0,
+            feature_level: u32::from(page[101]),
         };
         if identity.node.get() == 0 || identity.incarnation.get() == 0 {
             return Err(IdentityError::Field("node id or incarnation"));
@@ -400,18 +386,6 @@ pub(super) mod tests {
             let read =
                 Identity::decode(&Identity { formed, openings: openings.clone(), ..sample() }.encode());
             assert_eq!(read.unwrap().openings, openings[64 - kept..], "{members} members");
-        }
-    }
-
-    #[test]
-    fn pages_of_earlier_versions_have_no_openings_and_no_place() {
-        let second = Identity { openings: Vec::new(), feature_level: 1, ..sample() };
-        for (version, identity) in [(1, Identity { place: None, ..second.clone() }), (2, second)] {
-            let mut page = identity.encode();
-            page[12] = version;
-            let crc = crc32c::crc32c(&page[12..]);
-            page[8..12].copy_from_slice(&crc.to_le_bytes());
-            assert_eq!(Identity::decode(&page), Ok(identity));
         }
     }
 

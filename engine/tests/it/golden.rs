@@ -41,7 +41,7 @@ fn identity() {
         let short: Vec<_> = [12, 48, 52, 56, 60, 64, 68, 72].iter().map(|at| number(page, *at, 4)).collect();
         assert_eq!(
             short,
-            [3, 3, 1, 0x1_0001, 2 << 20, 4, 0, 0],
+            [4, 3, 1, 0x1_0001, 2 << 20, 4, 0, 0],
             "version, replication, shards, hash, limit, name, members, log"
         );
         assert_eq!(&page[128..132], b"demo");
@@ -50,7 +50,8 @@ fn identity() {
             (1, 0x2a, 0x1234),
             "place"
         );
-        assert!(page[96..128].iter().chain(&page[132..]).all(|b| *b == 0));
+        assert_eq!(page[101], 1, "feature level");
+        assert!(page[96..101].iter().chain(&page[102..128]).chain(&page[132..]).all(|b| *b == 0));
     }
     assert_eq!(Found::decode(&file), Ok(Found { identity, flaw: None }));
 }

@@ -9,7 +9,7 @@ use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Commands, Node, Options};
 use tidelog::no_machines;
 use tidelog_io::{Foreground, Op, OpenMode};
-use tidelog_sim::{DiskFault, Moment, World};
+use tidelog_sim::{DiskFault, World};
 
 const NODE: u64 = 1;
 const DIR: &str = "/data/n";
@@ -97,40 +97,28 @@ fn without_a_birth_the_inode_decides() {
     assert!(taken > 0, "the simulated numbers do come back");
 }
 
-/// The build before wrote no place: the first start writes it, whatever happens meanwhile, and a copy made
-/// later is refused.
 #[test]
-fn a_directory_of_the_build_before_gets_its_place_at_the_first_start() {
-    let old = |seed| {
-        let world = World::new(seed);
+fn a_directory_of_an_earlier_format_is_refused_and_not_touched() {
+    for version in 1..=3 {
+        let world = World::new(1);
         start(&world, options()).unwrap();
         let mut page = load(&world).found.identity.encode();
-        page[12] = 1;
-        page[76..128].fill(0);
+        page[12] = version;
         let crc = crc32c::crc32c(&page[12..]);
         page[8..12].copy_from_slice(&crc.to_le_bytes());
         assert!(world.write_raw(NODE, "/data/n/identity", 0, &page.repeat(2)));
-        assert_eq!(load(&world).found.identity.place, None);
-        world
-    };
-    let operations = {
-        let world = old(1);
-        start(&world, options()).unwrap();
-        world.disk_ops(NODE)
-    };
-    for number in 0..operations {
-        for moment in [Moment::Before, Moment::Inside, Moment::After] {
-            let world = old(number);
-            world.crash_at(NODE, number, moment);
-            drop(start(&world, options()));
-            let identity = load(&world).found.identity;
-            assert!(identity.log_epoch > 0, "nothing else is lost: {identity:?}");
-            start(&world, options()).expect("it begins again");
-            let loaded = load(&world);
-            assert_eq!(loaded.found.identity.place, Some(loaded.place));
-            world.put_copy(NODE, &world.disk_image(NODE));
-            assert!(start(&world, options()).is_err());
+        let files = || {
+            let with_bytes = |(name, _): (String, _)| (world.read_raw(NODE, &name), name);
+            world.files(NODE).into_iter().map(with_bytes).collect::<Vec<_>>()
+        };
+        let before = files();
+        for joins in [false, true] {
+            let said = start(&world, Options { joins, ..options() }).unwrap_err();
+            let parts = [&format!("format {version} of an earlier version"), "Nothing was changed", DIR];
+            assert!(parts.iter().all(|part| said.contains(part)), "{said}");
         }
+        assert!(adopt(&mut world.node(NODE), Path::new(DIR), true, true).is_err());
+        assert!(files() == before, "the directory is left as it is");
     }
 }
 

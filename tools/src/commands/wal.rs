@@ -232,10 +232,7 @@ fn is_below(dirs: &[PathBuf], log: &Path) -> bool {
 
 /// Which copy of an identity is damaged; none if none is.
 fn damaged_copy(found: &Found) -> Option<String> {
-    match &found.flaw {
-        Some(flaw @ Flaw::Damaged { .. }) => Some(flaw.to_string()),
-        Some(Flaw::OneCopy) | None => None,
-    }
+    found.flaw.as_ref().map(Flaw::to_string)
 }
 
 /// A record's kind in one word.

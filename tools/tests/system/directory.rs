@@ -286,7 +286,7 @@ fn a_damaged_a_lost_and_a_foreign_identity() {
 }
 
 /// One damaged copy costs nothing but a line in the log: the node starts, and both are whole again before it
-/// serves. So does a file from before there were two.
+/// serves.
 #[test]
 fn an_identity_with_one_good_copy() {
     let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
@@ -307,7 +307,7 @@ fn an_identity_with_one_good_copy() {
         (&|sound| struck(sound, 40), "the first of its two copies is not whole"),
         (&|sound| struck(sound, 4096 + 40), "the second of its two copies is not whole"),
         (&|sound| sound[..5000].to_vec(), "the second of its two copies is not whole"),
-        (&|sound| sound[..4096].to_vec(), "it has one copy only"),
+        (&|sound| sound[..4096].to_vec(), "the second of its two copies is not whole"),
     ];
     for (spoil, said) in spoils {
         let sound = std::fs::read(&path).expect("the identity");
@@ -316,9 +316,8 @@ fn an_identity_with_one_good_copy() {
         let bytes = spoil(sound.clone());
         std::fs::write(&path, &bytes).expect("a file");
         let verdict = tidelog(&["wal", "verify", cluster.place(1).data_name()]);
-        let damaged = bytes.len() != 4096;
-        assert_eq!(verdict.code, i32::from(damaged), "{said}: {verdict:?}");
-        assert_eq!(verdict.stdout.contains(said), damaged, "{verdict:?}");
+        assert_eq!(verdict.code, 1, "{said}: {verdict:?}");
+        assert!(verdict.stdout.contains(said), "{verdict:?}");
         cluster.start_node(1);
         cluster.node(1).wait_logged(&[said, "identity"]);
         let mended = std::fs::read(&path).expect("the identity");

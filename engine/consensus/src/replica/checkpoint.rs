@@ -17,17 +17,12 @@ use crate::state::restored::Restored;
 use crate::state::sessions::Sessions;
 use tidelog_types::{Generation, Index, NodeId, Position, ReplicatedMs, Ticket};
 
-/// The version written now.
 const VERSION: u64 = 3;
-/// The last that knew no changes of the members.
-const VERSION_OF_FORMATION: u64 = 2;
-/// The oldest that is read: its sessions have neither expiry nor checksums.
-const VERSION_MIN: u64 = 1;
 
 /// Why bytes are not a replica's state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LoadError {
-    /// Written by a newer program.
+    /// Written by another version.
     #[error("a saved replica of version {0} is not known to this version")]
     Version(u64),
     /// A field contradicts another, or is out of its range.
@@ -133,7 +128,7 @@ impl Restored {
     pub fn load(bytes: &[u8]) -> Result<Restored, LoadError> {
         let mut input = Input::new(bytes);
         let version = input.number()?;
-        if !(VERSION_MIN..=VERSION).contains(&version) {
+        if version != VERSION {
             return Err(LoadError::Version(version));
         }
         let generation = Generation(input.number()?);
@@ -150,20 +145,12 @@ impl Restored {
         let log_size = LogSize::decode(&mut input)?;
         let damage = Damage::decode(&mut input, last)?;
         let unknown = IndexSet::decode(&mut input, last)?;
-        let sessions = Sessions::decode(&mut input, version, last, unknown)?;
-        let (mut added, mut removed) = (Position::ZERO, false);
-        let mut configurations = Configurations::default();
-        if version > VERSION_OF_FORMATION {
-            added = Position::new(Index(input.number()?), Generation(input.number()?));
-            removed = match input.number()? {
-                0 => false,
-                1 => true,
-                _ => return Err(LoadError::Contradiction("members")),
-            };
-            // A replica that has left keeps a configuration, but no log.
-            let last = if removed { Index(u64::MAX) } else { last };
-            configurations = Configurations::decode(&mut input, last)?;
-        }
+        let sessions = Sessions::decode(&mut input, last, unknown)?;
+        let added = Position::new(Index(input.number()?), Generation(input.number()?));
+        let removed = input.flag("members")?;
+        // A replica that has left keeps a configuration, but no log.
+        let configurations =
+            Configurations::decode(&mut input, if removed { Index(u64::MAX) } else { last })?;
         if !input.is_empty() {
             return Err(LoadError::Part(DecodeError::Length));
         }

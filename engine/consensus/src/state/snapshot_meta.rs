@@ -13,15 +13,9 @@ use crate::state::index_set::IndexSet;
 use crate::state::log::Run;
 use crate::state::sessions::Sessions;
 use std::sync::Arc;
-use tidelog_types::limits::VOTERS_MAX;
-use tidelog_types::{Generation, Index, NodeId, Position, ReplicatedMs};
+use tidelog_types::{Generation, Index, Position, ReplicatedMs};
 
-/// The version written now.
 const VERSION: u64 = 3;
-/// The last that had only the voters that the partition was formed with.
-const VERSION_OF_FORMATION: u64 = 2;
-/// The oldest that is read: its sessions have neither expiry nor checksums.
-const VERSION_MIN: u64 = 1;
 
 /// The state of a log up to and including `position`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -87,7 +81,7 @@ impl SnapshotMeta {
     pub fn decode(bytes: &[u8]) -> Result<SnapshotMeta, DecodeError> {
         let mut input = Input::new(bytes);
         let version = input.number()?;
-        if !(VERSION_MIN..=VERSION).contains(&version) {
+        if version != VERSION {
             return Err(DecodeError::Version(version));
         }
         let position = Position::new(Index(input.number()?), Generation(input.number()?));
@@ -95,18 +89,14 @@ impl SnapshotMeta {
             return Err(DecodeError::Contradiction("index and generation"));
         }
         let (stamp, log_start) = (ReplicatedMs(input.number()?), Index(input.number()?));
-        let configuration = if version <= VERSION_OF_FORMATION {
-            (Position::ZERO, Arc::new(formed(&mut input)?))
-        } else {
-            let at = Position::new(Index(input.number()?), Generation(input.number()?));
-            (at, Arc::new(Configuration::decode(&mut input)?))
-        };
+        let at = Position::new(Index(input.number()?), Generation(input.number()?));
+        let configuration = (at, Arc::new(Configuration::decode(&mut input)?));
         let runs = input.count(16)?;
         let run = |input: &mut Input<'_>| {
             Ok(Run { first: Index(input.number()?), generation: Generation(input.number()?) })
         };
         let runs: Vec<Run> = (0..runs).map(|_| run(&mut input)).collect::<Result<_, DecodeError>>()?;
-        let sessions = Sessions::decode(&mut input, version, position.index, IndexSet::default())?;
+        let sessions = Sessions::decode(&mut input, position.index, IndexSet::default())?;
         if !input.is_empty() {
             return Err(DecodeError::Length);
         }
@@ -132,22 +122,11 @@ impl SnapshotMeta {
     }
 }
 
-/// The voters that a partition was formed with, as earlier versions have them.
-fn formed(input: &mut Input<'_>) -> Result<Configuration, DecodeError> {
-    let voters = input.count(8)?;
-    let voters: Vec<NodeId> = (0..voters).map(|_| input.number().map(NodeId)).collect::<Result<_, _>>()?;
-    if !voters.is_sorted_by(|a, b| a < b) || !(1..=VOTERS_MAX).contains(&voters.len()) {
-        return Err(DecodeError::Contradiction("voters"));
-    }
-    Ok(Configuration::new(voters))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::sessions::Standing;
     use proptest::prelude::*;
-    use tidelog_types::{EntryMeta, RecordKind, Sequence, SessionId, SessionKey, SessionRef};
+    use tidelog_types::{EntryMeta, NodeId, RecordKind, Sequence, SessionId, SessionKey, SessionRef};
 
     fn entry(index: u64) -> EntryMeta {
         EntryMeta {
@@ -201,67 +180,6 @@ mod tests {
     fn the_encoding_is_pinned() {
         assert_eq!(sample().encode().len(), 8 * 56);
         assert_eq!(crc32c(&sample().encode()), 0x0bbeb2d3);
-    }
-
-    /// Version 2, whose members were those that the partition was formed with.
-    #[test]
-    fn a_base_of_version_2_is_read() {
-        let bytes = sample().encode();
-        let mut words: Vec<&[u8]> = bytes.chunks(8).collect();
-        // Without the configuration's entry, and the lists that it did not have.
-        words.drain(11..14);
-        words.drain(5..7);
-        let mut bytes = words.concat();
-        bytes[0] = 2;
-        assert_eq!((bytes.len(), crc32c(&bytes)), (8 * 51, 0x8a64_b527), "as it was pinned then");
-        assert_eq!(SnapshotMeta::decode(&bytes), Ok(sample()));
-    }
-
-    /// Version 1, as older builds wrote it: its sessions never expire, and their requests are not compared.
-    #[test]
-    fn a_base_of_version_1_is_read() {
-        let key = 7u128 << 70;
-        let numbers: [u64; 28] = [
-            1,
-            9,
-            4,
-            1_790_000_000_000,
-            3,
-            3,
-            1,
-            2,
-            5,
-            2,
-            1,
-            1,
-            6,
-            4, // up to the generations
-            0,
-            1,
-            2,
-            1,
-            key as u64,
-            (key >> 64) as u64,
-            0,
-            2,
-            1,
-            3,
-            2,
-            3,
-            8,
-            1, // the sessions
-        ];
-        let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
-        assert_eq!(crc32c(&bytes), 0xd266_caab, "as it was pinned then");
-        let meta = SnapshotMeta::decode(&bytes).unwrap();
-        let far = ReplicatedMs(u64::MAX);
-        let session = |sequence| SessionRef { session: SessionId(2), sequence: Sequence(sequence) };
-        for (sequence, standing) in
-            [(1, Standing::At(Index(3))), (3, Standing::At(Index(8))), (4, Standing::Next)]
-        {
-            assert_eq!(meta.sessions.standing(session(sequence), far, 77), standing);
-        }
-        assert_eq!(SnapshotMeta::decode(&meta.encode()), Ok(meta), "and written in the new version");
     }
 
     /// CRC32C, bit by bit: enough to pin a few hundred bytes.

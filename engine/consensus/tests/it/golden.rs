@@ -6,9 +6,7 @@
 mod worked;
 
 use core::time::Duration;
-use tidelog_consensus::{
-    Base, Config, Configuration, DamagedRange, Member, Reconfiguration, Replica, Restored,
-};
+use tidelog_consensus::{Base, Config, Configuration, DamagedRange, Reconfiguration, Replica, Restored};
 use tidelog_types::{
     Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position, RecordKind, ReplicatedMs,
     Sequence, SessionId, SessionKey, SessionRef, WallMs,
@@ -133,20 +131,6 @@ fn replica_state() {
     let loaded = Restored::load(&bytes).expect("it is a replica's state");
     assert_eq!((loaded.last(), loaded.check()), (Position::new(Index(8), Generation(3)), Ok(())));
     assert_eq!(save(loaded), bytes);
-}
-
-/// The example of version 2, which knew no changes of the members: it is read, and its members are those of
-/// the partition's formation.
-#[test]
-fn a_replica_state_of_version_2_is_read() {
-    let bytes = example(include_str!("earlier/replica_state_2.hex"), 0);
-    assert_eq!((number(&bytes, 0, 8), bytes.len()), (2, 0x278));
-    let restored = Restored::load(&bytes).expect("it is a replica's state");
-    assert_eq!((restored.last(), restored.check()), (Position::new(Index(7), Generation(3)), Ok(())));
-    let replica = Replica::new(config(), restored, Clock::default());
-    assert_eq!(replica.configured_at(), Position::ZERO);
-    assert_eq!(replica.configuration(), &config().configuration);
-    assert_eq!(replica.member(), Member::founder(NodeId(1)));
 }
 
 /// The content of a configuration, in `docs/formats/record.md`.

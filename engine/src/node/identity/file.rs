@@ -14,7 +14,7 @@
 //! Where no copy is whole, where both are whole and differ, or where a whole one is of a version that this
 //! program does not know, nothing is guessed: the directory is refused.
 
-use super::{Identity, IdentityError};
+use super::{Identity, IdentityError, VERSION};
 use crate::error::Error;
 use std::path::Path;
 use tidelog_io::{FileId, Foreground, IoError, IoErrorKind, Op, OpenMode, Output, Place};
@@ -60,20 +60,14 @@ pub struct Loaded {
     pub place: Place,
 }
 
-/// What is wrong with a file that is understood.
+/// The damage of a file that is understood: one of its copies is not whole.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Flaw {
-    /// It is as it was before there were two copies, or has lost its second page as a whole.
-    #[error("it has one copy only")]
-    OneCopy,
-    /// One of the copies is not whole.
-    #[error("the {copy} of its two copies is not whole: {why}")]
-    Damaged {
-        /// Which.
-        copy: Copy,
-        /// In which way.
-        why: IdentityError,
-    },
+#[error("the {copy} of its two copies is not whole: {why}")]
+pub struct Flaw {
+    /// The damaged copy.
+    pub copy: Copy,
+    /// Its damage.
+    pub why: IdentityError,
 }
 
 /// Why a file is not an identity.
@@ -131,15 +125,8 @@ impl Found {
         match (first, second) {
             (Ok(first), Ok(second)) if first != second => Err(FileError::Disagree),
             (Ok(identity), Ok(_)) => Ok(Found { identity, flaw: None }),
-            (Ok(identity), Err(_)) if bytes == PAGE_BYTES as u64 => {
-                Ok(Found { identity, flaw: Some(Flaw::OneCopy) })
-            }
-            (Ok(identity), Err(why)) => {
-                Ok(Found { identity, flaw: Some(Flaw::Damaged { copy: Copy::Second, why }) })
-            }
-            (Err(why), Ok(identity)) => {
-                Ok(Found { identity, flaw: Some(Flaw::Damaged { copy: Copy::First, why }) })
-            }
+            (Ok(identity), Err(why)) => Ok(Found { identity, flaw: Some(Flaw { copy: Copy::Second, why }) }),
+            (Err(why), Ok(identity)) => Ok(Found { identity, flaw: Some(Flaw { copy: Copy::First, why }) }),
             (Err(first), Err(second)) => Err(FileError::Neither { first, second }),
         }
     }
@@ -194,6 +181,12 @@ impl Identity {
         let place = place?;
         let found = Found::judge(bytes, first, second).map_err(|why| {
             let next = match why {
+                FileError::NotKnown { why: IdentityError::Version(found @ ..VERSION), .. } => {
+                    let why = format!(
+                        "it has the format {found} of an earlier version of tidelog, and this version reads only format {VERSION}. Nothing was changed. Read its records with the version that wrote them, or use another [node] data_dir"
+                    );
+                    return Error::Directory { path: directory.to_owned(), why };
+                }
                 FileError::NotKnown { why: IdentityError::Version(_), .. } => {
                     "A later version of tidelog has used this directory: start the node with that version"
                 }
@@ -327,7 +320,7 @@ mod tests {
             assert_eq!(found.identity, sample(), "byte {at}");
             let struck = if at < PAGE_BYTES { Copy::First } else { Copy::Second };
             assert!(
-                matches!(&found.flaw, Some(Flaw::Damaged { copy, .. }) if *copy == struck),
+                matches!(&found.flaw, Some(Flaw { copy, .. }) if *copy == struck),
                 "byte {at}: {:?}",
                 found.flaw
             );
@@ -344,10 +337,9 @@ mod tests {
             let found = Found::decode(&good[..bytes]);
             match bytes {
                 0..PAGE_BYTES => assert!(matches!(found, Err(FileError::Neither { .. })), "{bytes}"),
-                PAGE_BYTES => assert_eq!(found, Ok(Found { identity: sample(), flaw: Some(Flaw::OneCopy) })),
                 _ => {
                     let why = IdentityError::Size(bytes - PAGE_BYTES);
-                    let flaw = Some(Flaw::Damaged { copy: Copy::Second, why });
+                    let flaw = Some(Flaw { copy: Copy::Second, why });
                     assert_eq!(found, Ok(Found { identity: sample(), flaw }));
                 }
             }
@@ -400,7 +392,7 @@ mod tests {
             assert_eq!(found.identity, sample());
             let why = |why: &IdentityError| matches!(why, IdentityError::Unreadable(_));
             assert!(
-                matches!(&found.flaw, Some(Flaw::Damaged { copy, why: w }) if *copy == struck && why(w)),
+                matches!(&found.flaw, Some(Flaw { copy, why: w }) if *copy == struck && why(w)),
                 "{:?}",
                 found.flaw
             );

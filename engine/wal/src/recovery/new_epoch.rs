@@ -73,7 +73,6 @@ impl Opening<'_, '_> {
             prev_epoch_end: judged.end,
             recycled: false,
             durable: Lsn(0),
-            footers_apart: true,
         };
         let mut free = VecDeque::new();
         let mut spare_number = 1;

@@ -175,7 +175,6 @@ mod tests {
             prev_epoch_end: Lsn(prev_epoch_end),
             recycled: false,
             durable: Lsn(0),
-            footers_apart: true,
         }
     }
 

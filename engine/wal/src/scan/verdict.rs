@@ -158,7 +158,7 @@ impl Scanner<'_> {
             window.view(disk, from, len as usize)?;
             return Ok(window.unreadable(from, u64::from(len)));
         }
-        if !source.header.footers_apart || self.footer_at(disk, at, invalid.lsn, u64::MAX)?.is_some() {
+        if self.footer_at(disk, at, invalid.lsn, u64::MAX)?.is_some() {
             return Ok(true);
         }
         let behind = offset + PAGE;

@@ -286,7 +286,6 @@ mod tests {
                 prev_epoch_end: Lsn(0),
                 recycled: false,
                 durable: Lsn(0),
-                footers_apart: true,
             };
             files.insert(&header, "a.wal".into(), None);
         }

@@ -296,24 +296,6 @@ fn one_unreadable_page_at_the_logs_end_is_not_all_that_is_left_of_a_batch() {
     }
 }
 
-/// A segment of the version before may have batches of a single page.
-#[test]
-fn one_unreadable_page_may_be_all_that_is_left_in_a_segment_of_an_earlier_version() {
-    let mut rig = closed_log(6);
-    let (file, offset, len, _) = batches(&mut rig).last().unwrap().clone();
-    let raw = rig.world.read_raw(NODE, &file).unwrap();
-    let header = SegmentHeader::decode(&raw).unwrap();
-    let mut page = [0; 4096];
-    SegmentHeader { footers_apart: false, durable: Lsn(0), ..header }.encode(&mut page);
-    rig.world.write_raw(NODE, &file, 0, &page);
-    rig.world.write_raw(NODE, &file, 4096, &page);
-    rig.world.make_unreadable(NODE, &file, offset + len, 4096);
-    match rig.open() {
-        Err(OpenError::Damaged(f)) => assert_eq!(f.verdict, Verdict::Unknown),
-        other => panic!("{other:?}"),
-    }
-}
-
 /// A file that was a segment before may have such pages where the log has not come to yet.
 #[test]
 fn a_page_that_no_batch_begins_in_is_no_reason_not_to_open() {

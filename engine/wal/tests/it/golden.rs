@@ -150,7 +150,6 @@ fn segment() {
         prev_epoch_end: Lsn(0x3000),
         recycled: false,
         durable: Lsn(0x40_4000),
-        footers_apart: true,
     };
     let mut page = [0; 4096];
     header.encode(&mut page);

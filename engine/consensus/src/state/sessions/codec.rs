@@ -1,7 +1,4 @@
 //! The table as bytes, in snapshots and checkpoints; `docs/formats/snapshot.md` has the fields.
-//!
-//! Tables of version 1 know neither expiry nor checksums nor times: their sessions never expire, and a retry
-//! of one of their requests is not compared.
 
 use super::fences::Fences;
 use super::session::Session;
@@ -85,24 +82,20 @@ impl Sessions {
         }
     }
 
-    /// The table, written in `version`, of a log that ends at `last`, in which the entries `unknown` are not
+    /// The table of a log that ends at `last`, in which the entries `unknown` are not
     /// known.
     ///
     /// # Errors
     /// In which way the bytes are not such a table.
     pub(crate) fn decode(
         input: &mut Input<'_>,
-        version: u64,
         last: Index,
         unknown: IndexSet,
     ) -> Result<Sessions, DecodeError> {
-        let timed = version > 1;
         let mut table = Sessions { forgotten: Index(input.number()?), unknown, ..Sessions::default() };
         // A log that began behind a base may end before the entries that the base told of.
         let last = last.max(table.forgotten);
-        if timed {
-            table.time = times(input, 1, last)?;
-        }
+        table.time = times(input, 1, last)?;
         let mut before = 0;
         let count = input.number()?;
         let kind = count & (FENCED | FLOORED);
@@ -111,15 +104,11 @@ impl Sessions {
             let keyed = input.number()?;
             let key = u128::from(input.number()?) | u128::from(input.number()?) << 64;
             let mut session = Session { key: (keyed == 1).then_some(SessionKey(key)), ..Session::default() };
-            if timed {
-                session.expiry_ms = input.number()?;
-                session.used = times(input, id, last)?;
-            }
+            session.expiry_ms = input.number()?;
+            session.used = times(input, id, last)?;
             session.forgotten = input.number()?;
             session.runs = table.runs(input, id, session.forgotten, last)?;
-            if timed {
-                session.sums = sums(input, session.next() - 1 - session.forgotten)?;
-            }
+            session.sums = sums(input, session.next() - 1 - session.forgotten)?;
             let opened = session.key.is_some() || table.unknown.contains(Index(id));
             // One that expires is known to have been used: when it was opened.
             let used = session.used.last().is_some() || session.expiry_ms == 0;

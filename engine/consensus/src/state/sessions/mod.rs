@@ -637,7 +637,7 @@ mod tests {
                 let mut bytes = Vec::new();
                 sessions.encode(&mut bytes);
                 let end = Index(log.len() as u64);
-                let read = Sessions::decode(&mut Input::new(&bytes), 2, end, IndexSet::default());
+                let read = Sessions::decode(&mut Input::new(&bytes), end, IndexSet::default());
                 prop_assert_eq!(read.as_ref(), Ok(&sessions));
             }
         }

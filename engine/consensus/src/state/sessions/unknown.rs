@@ -466,7 +466,7 @@ mod tests {
             let mut bytes = Vec::new();
             table.encode(&mut bytes);
             let last = Index(log.len() as u64);
-            let read = Sessions::decode(&mut Input::new(&bytes), 2, last, IndexSet::default()).unwrap();
+            let read = Sessions::decode(&mut Input::new(&bytes), last, IndexSet::default()).unwrap();
             prop_assert_eq!(&read, &table);
             let keep = keep.max(high_water.0).min(last.0);
             log.truncate(keep as usize);
