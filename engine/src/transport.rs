@@ -116,8 +116,8 @@ pub struct PeerMessage {
 
 /// Most leaderships that one beat ends.
 pub const ENDED_MAX: usize = 1000;
-/// Most high-water marks in one beat. A frame has room for one more, which a pledge takes.
-pub const MARKS_MAX: usize = 1999;
+/// Most high-water marks in one beat.
+pub const MARKS_MAX: usize = 2000;
 
 /// A sign of life of a shard, the answer to one, or both.
 #[derive(Clone, PartialEq, Eq, Debug)]

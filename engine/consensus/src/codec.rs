@@ -54,13 +54,7 @@ impl<'a> Input<'a> {
 
     /// A count of things that take at least `bytes` each: never more than there can be.
     pub(crate) fn count(&mut self, bytes: usize) -> Result<usize, DecodeError> {
-        let count = self.number()?;
-        self.fitting(count, bytes)
-    }
-
-    /// A count that was read already, if so many things can follow.
-    pub(crate) fn fitting(&self, count: u64, bytes: usize) -> Result<usize, DecodeError> {
-        let count = usize::try_from(count).map_err(|_| DecodeError::Length)?;
+        let count = usize::try_from(self.number()?).map_err(|_| DecodeError::Length)?;
         let fits = count.checked_mul(bytes).is_some_and(|bytes| bytes <= self.rest.len());
         if fits { Ok(count) } else { Err(DecodeError::Length) }
     }

@@ -8,14 +8,11 @@ use tidelog_protocol::frame::{FrameHeader, Reader, WireError};
 use tidelog_types::{Generation, Index, PartitionId, WallMs};
 
 /// Bytes of the metadata in front of the leaderships that have ended.
-const FIXED_BYTES: usize = 32;
+const FIXED_BYTES: usize = 40;
 /// Bytes of one of those.
 const ENDED_BYTES: usize = 16;
 /// Bytes of a high-water mark behind them.
 const MARK_BYTES: usize = 24;
-/// In the place of a mark's partition: a pledge. No partition has this number, and earlier programs pass over marks of
-/// partitions that they do not have.
-const PLEDGE: u64 = u64::MAX;
 
 /// The fields of the frame, behind the two that each frame between replicas has.
 pub fn beat_fields(durable: [u64; 2], beat: &Beat) -> [u64; 5] {
@@ -34,6 +31,7 @@ pub fn encode_beat(beat: &Beat) -> Vec<u8> {
     put(beat.wall.0);
     put(beat.disk.oldest_ms);
     put(health_code(beat.disk.health));
+    put(u64::try_from(beat.pledge.as_micros()).unwrap_or(0));
     put(beat.ended.len() as u64);
     for (partition, generation) in &beat.ended {
         put(partition.0);
@@ -43,9 +41,6 @@ pub fn encode_beat(beat: &Beat) -> Vec<u8> {
         put(partition.0);
         put(generation.0);
         put(mark.0);
-    }
-    if !beat.pledge.is_zero() {
-        [PLEDGE, u64::try_from(beat.pledge.as_micros()).unwrap_or(0), 0].into_iter().for_each(put);
     }
     meta
 }
@@ -58,6 +53,7 @@ pub fn decode_beat(header: &FrameHeader, meta: &[u8]) -> Result<Beat, WireError>
     let [_, _, opening, number, answers] = header.fields;
     let mut r = Reader::new(meta);
     let (wall, disk) = (WallMs(r.u64()?), Disk { oldest_ms: r.u64()?, health: health_of(r.u64()?)? });
+    let pledge = Duration::from_micros(r.u64()?);
     let ends = usize::try_from(r.u64()?).unwrap_or(usize::MAX);
     if ends > ENDED_MAX {
         return Err(WireError::Field("leaderships of a beat"));
@@ -67,16 +63,10 @@ pub fn decode_beat(header: &FrameHeader, meta: &[u8]) -> Result<Beat, WireError>
         ended.push((PartitionId(r.u64()?), Generation(r.u64()?)));
     }
     let mut marks = Vec::new();
-    let mut pledge = Duration::ZERO;
     while !r.is_empty() {
-        match [r.u64()?, r.u64()?, r.u64()?] {
-            [PLEDGE, micros, _] => pledge = Duration::from_micros(micros),
-            [partition, generation, mark] => {
-                marks.push((PartitionId(partition), Generation(generation), Index(mark)));
-            }
-        }
+        marks.push((PartitionId(r.u64()?), Generation(r.u64()?), Index(r.u64()?)));
     }
-    if marks.len() > MARKS_MAX + 1 {
+    if marks.len() > MARKS_MAX {
         return Err(WireError::Field("marks of a beat"));
     }
     Ok(Beat { opening, number, answers, wall, disk, ended, marks, pledge })

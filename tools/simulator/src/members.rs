@@ -42,23 +42,13 @@ impl Members {
     pub(crate) fn decode(payload: &[u8]) -> Option<Members> {
         let (numbers, rest) = payload.as_chunks::<8>();
         let mut numbers = numbers.iter().map(|number| u64::from_le_bytes(*number));
-        let head: Vec<u64> = numbers.by_ref().take(4).collect();
+        let head: Vec<u64> = numbers.by_ref().take(5).collect();
         let [voters, outgoing, learners] = [list(&mut numbers)?, list(&mut numbers)?, list(&mut numbers)?];
-        // With newcomers, the number of added members is larger by 2^32, and a list of theirs follows.
-        let (joined, count) = match (head.first()?, numbers.next()?) {
-            (1, count) => (false, count),
-            (2, count) => (true, count.checked_sub(1 << 32)?),
-            (3, count) => (count >> 32 == 1, count & u64::from(u32::MAX)),
-            _ => return None,
-        };
+        let count = numbers.next()?;
         let added: Vec<u64> = numbers.by_ref().take(usize::try_from(3 * count.min(128)).ok()?).collect();
-        let newcomers = if joined { numbers.next()? } else { 0 };
+        let newcomers = numbers.next()?;
         let left = numbers.count() as u64;
-        if !rest.is_empty()
-            || added.len() as u64 != 3 * count
-            || left != 5 * newcomers
-            || joined != (left > 0)
-        {
+        if !rest.is_empty() || added.len() as u64 != 3 * count || left != 5 * newcomers || head[0] != 1 {
             return None;
         }
         let named = |nodes: Vec<u64>| {
@@ -69,7 +59,7 @@ impl Members {
             voters: named(voters),
             outgoing: named(outgoing),
             learners: named(learners),
-            recovers: head.first() == Some(&3),
+            recovers: head[1] == 1,
         })
     }
 

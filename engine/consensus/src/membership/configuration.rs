@@ -66,9 +66,6 @@ pub struct Configuration {
     newcomers: Vec<Newcomer>,
 }
 
-/// Added to the number of members that entries added if the newcomers follow.
-const WITH_NEWCOMERS: u64 = 1 << 32;
-
 impl Configuration {
     /// Of voters alone.
     ///
@@ -261,22 +258,20 @@ impl Configuration {
         quorum::blocked(count(&self.voters, &denies), self.voters.len())
     }
 
-    /// Appends its bytes: four lists, each with its length before it, and a fifth one if there are newcomers.
+    /// Appends its bytes: five lists, each with its length before it.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         for list in [&self.voters, &self.outgoing, &self.learners] {
             put(out, list.len() as u64);
             list.iter().for_each(|node| put(out, node.0));
         }
-        put(out, self.added.len() as u64 | if self.newcomers.is_empty() { 0 } else { WITH_NEWCOMERS });
+        put(out, self.added.len() as u64);
         for (node, added) in &self.added {
             put(out, node.0);
             put(out, added.index.0);
             put(out, added.generation.0);
         }
-        if !self.newcomers.is_empty() {
-            put(out, self.newcomers.len() as u64);
-            self.newcomers.iter().for_each(|newcomer| newcomer.encode(out));
-        }
+        put(out, self.newcomers.len() as u64);
+        self.newcomers.iter().for_each(|newcomer| newcomer.encode(out));
     }
 
     /// Reads it back.
@@ -293,21 +288,15 @@ impl Configuration {
         };
         let (voters, outgoing, learners) = (list(VOTERS_MAX)?, list(VOTERS_MAX)?, list(LEARNERS_MAX)?);
         let mut added = Vec::new();
-        let numbers = input.number()?;
-        let named = numbers & WITH_NEWCOMERS != 0;
-        for _ in 0..input.fitting(numbers & !WITH_NEWCOMERS, 24)? {
+        for _ in 0..input.count(24)? {
             let node = NodeId(input.number()?);
             added.push((node, Position::new(Index(input.number()?), Generation(input.number()?))));
         }
-        let mut newcomers = Vec::new();
-        if named {
-            let count = input.count(8 * newcomer::NUMBERS)?;
-            newcomers = (0..count).map(|_| Newcomer::decode(input)).collect::<Result<_, _>>()?;
-        }
+        let count = input.count(8 * newcomer::NUMBERS)?;
+        let newcomers = (0..count).map(|_| Newcomer::decode(input)).collect::<Result<_, _>>()?;
         let read = Configuration { voters, outgoing, learners, added, newcomers };
         let came = |node: NodeId| read.added.iter().any(|(added, _)| *added == node);
-        let named = named != read.newcomers.is_empty()
-            && read.newcomers.is_sorted_by(|a, b| a.node < b.node)
+        let named = read.newcomers.is_sorted_by(|a, b| a.node < b.node)
             && read.newcomers.iter().all(|newcomer| came(newcomer.node));
         let numbers = read.added.is_sorted_by(|a, b| a.0 < b.0)
             && read

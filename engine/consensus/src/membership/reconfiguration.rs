@@ -6,12 +6,7 @@ use super::{Configuration, Newcomer};
 use crate::codec::{DecodeError, Input, put};
 use tidelog_types::{Generation, Index, NodeId, Position};
 
-/// The version of a configuration without newcomers.
 const VERSION: u64 = 1;
-/// The version of one with newcomers. Programs from before there were any refuse it.
-const VERSION_WITH_NEWCOMERS: u64 = 2;
-/// The version of one with which a partition goes on whose majority is lost.
-const VERSION_OF_RECOVERY: u64 = 3;
 
 /// The content of a configuration entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,8 +28,9 @@ impl Reconfiguration {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let Position { index, generation } = self.replaces;
-        let version = version_of(&self.configuration, self.recovers);
-        [version, self.map_version, index.0, generation.0].iter().for_each(|number| put(&mut out, *number));
+        for number in [VERSION, u64::from(self.recovers), self.map_version, index.0, generation.0] {
+            put(&mut out, number);
+        }
         self.configuration.encode(&mut out);
         out
     }
@@ -46,28 +42,20 @@ impl Reconfiguration {
     pub fn decode(payload: &[u8]) -> Result<Reconfiguration, DecodeError> {
         let mut input = Input::new(payload);
         let version = input.number()?;
-        if ![VERSION, VERSION_WITH_NEWCOMERS, VERSION_OF_RECOVERY].contains(&version) {
+        if version != VERSION {
             return Err(DecodeError::Version(version));
         }
+        let recovers = input.flag("members")?;
         let map_version = input.number()?;
         let replaces = Position::new(Index(input.number()?), Generation(input.number()?));
         let configuration = Configuration::decode(&mut input)?;
         if !input.is_empty() {
             return Err(DecodeError::Length);
         }
-        let recovers = version == VERSION_OF_RECOVERY;
-        if version != version_of(&configuration, recovers) || recovers && !configuration.is_of_one() {
+        if recovers && !configuration.is_of_one() {
             return Err(DecodeError::Contradiction("members"));
         }
         Ok(Reconfiguration { replaces, map_version, configuration, recovers })
-    }
-}
-
-fn version_of(configuration: &Configuration, recovers: bool) -> u64 {
-    match configuration.newcomers() {
-        _ if recovers => VERSION_OF_RECOVERY,
-        [] => VERSION,
-        _ => VERSION_WITH_NEWCOMERS,
     }
 }
 
@@ -177,9 +165,8 @@ mod tests {
         }
     }
 
-    /// A log without newcomers is what it was before there were any.
     #[test]
-    fn the_version_tells_of_newcomers() {
+    fn newcomers_come_back_and_unknown_numbers_are_refused() {
         let address = "127.0.0.1:7104".parse().unwrap();
         let newcomer = Newcomer::new(NodeId(6), tidelog_types::Incarnation(66), address);
         let at = Position::new(Index(12), Generation(2));
@@ -188,11 +175,8 @@ mod tests {
         let configuration = configuration.left().changed_with(at, &voters, &learners, &[newcomer]);
         let with = Reconfiguration { configuration, ..sample() };
         let mut bytes = with.encode();
-        assert_eq!((bytes[0], sample().encode()[0]), (2, 1));
         assert_eq!(Reconfiguration::decode(&bytes), Ok(with));
-        bytes[0] = 1;
-        assert_eq!(Reconfiguration::decode(&bytes), Err(DecodeError::Contradiction("members")));
-        bytes[0] = 3;
+        bytes[8] = 2;
         assert_eq!(Reconfiguration::decode(&bytes), Err(DecodeError::Contradiction("members")));
         bytes[0] = 4;
         assert_eq!(Reconfiguration::decode(&bytes), Err(DecodeError::Version(4)));
@@ -203,7 +187,6 @@ mod tests {
         let at = Position::new(Index(12), Generation(70_000));
         let configuration = sample().configuration.recovered(at, NodeId(3), &[]);
         let recovery = Reconfiguration { configuration, recovers: true, ..sample() };
-        assert_eq!(recovery.encode()[0], 3);
         assert_eq!(Reconfiguration::decode(&recovery.encode()), Ok(recovery.clone()));
         let member = recovery.configuration.member(NodeId(3)).unwrap();
         assert_eq!((recovery.configuration.members(), member.added), (vec![NodeId(3)], at));

@@ -178,8 +178,8 @@ mod tests {
 
     #[test]
     fn the_encoding_is_pinned() {
-        assert_eq!(sample().encode().len(), 8 * 56);
-        assert_eq!(crc32c(&sample().encode()), 0x0bbeb2d3);
+        assert_eq!(sample().encode().len(), 8 * 58);
+        assert_eq!(crc32c(&sample().encode()), 0x49ea9fac);
     }
 
     /// CRC32C, bit by bit: enough to pin a few hundred bytes.

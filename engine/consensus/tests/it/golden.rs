@@ -119,11 +119,13 @@ fn replica_state() {
     assert_eq!(take(2), [0, 1], "its runs: none forgotten, one");
     assert_eq!(take(3), [1, 3, 2], "sequence 1 at index 3, two of them");
     assert_eq!(take(3), [2, 1 << 32 | 0x1003, 1 << 32 | 0x1004], "checksums of their payloads");
+    assert_eq!(take(1), [0], "no fences");
     assert_eq!(take(3), [0, 0, 0], "the partition was formed with the replica, and has it");
     assert_eq!(take(4), [0, 1, 6, 3], "none forgotten; one configuration, of entry 6 of generation 3");
     assert_eq!(take(4), [3, 1, 2, 3], "its voters");
     assert_eq!(take(3), [0, 1, 4], "no outgoing voters; one learner");
     assert_eq!(take(4), [1, 4, 6, 3], "which that entry added");
+    assert_eq!(take(1), [0], "no newcomers");
     assert_eq!(take(1), [0], "no configuration is lost");
     assert_eq!(at, bytes.len());
 
@@ -147,10 +149,10 @@ fn the_payload_of_a_configuration() {
 
     let bytes = example(RECORD, 2);
     let numbers: Vec<u64> = (0..bytes.len() / 8).map(|at| number(&bytes, 8 * at, 8)).collect();
-    assert_eq!(numbers[..4], [1, 0, 7, 2], "version, map version, the configuration before");
-    assert_eq!(numbers[4..12], [3, 2, 3, 4, 3, 1, 2, 3], "voters, outgoing voters");
-    assert_eq!(numbers[12..15], [2, 1, 5], "learners");
-    assert_eq!(numbers[15..], [2, 4, 9, 2, 5, 9, 2], "who was added by which entry");
+    assert_eq!(numbers[..5], [1, 0, 0, 7, 2], "version, no recovery, map version, the configuration before");
+    assert_eq!(numbers[5..13], [3, 2, 3, 4, 3, 1, 2, 3], "voters, outgoing voters");
+    assert_eq!(numbers[13..16], [2, 1, 5], "learners");
+    assert_eq!(numbers[16..], [2, 4, 9, 2, 5, 9, 2, 0], "who was added by which entry; no newcomers");
     assert_eq!(Reconfiguration::decode(&bytes), Ok(change));
 }
 
@@ -173,8 +175,8 @@ fn the_payload_of_a_base() {
     let numbers: Vec<u64> = (0..bytes.len() / 8).map(|at| number(&bytes, 8 * at, 8)).collect();
     assert_eq!(numbers[..3], [1, 2, 1], "version, the entry behind which the log begins");
     assert_eq!(numbers[3..6], [0, 0, 3], "the members are those of formation; the log start");
-    assert_eq!(numbers[6..13], [3, 1, 2, 3, 0, 0, 0], "the members");
-    assert_eq!(numbers[13..16], [3, 4, 3], "as in a snapshot of entry 4: version, index, generation");
+    assert_eq!(numbers[6..14], [3, 1, 2, 3, 0, 0, 0, 0], "the members");
+    assert_eq!(numbers[14..17], [3, 4, 3], "as in a snapshot of entry 4: version, index, generation");
     assert_eq!(Base::decode(&bytes), Ok(base));
     for len in 0..bytes.len() {
         assert!(Base::decode(&bytes[..len]).is_err(), "{len}");

@@ -9,11 +9,6 @@ use crate::state::index_set::IndexSet;
 use std::collections::VecDeque;
 use tidelog_types::{Index, ReplicatedMs, SessionId, SessionKey};
 
-/// Added to the number of sessions if fences follow them. Earlier versions take it for a wrong number: they would
-/// not heed the fences.
-const FENCED: u64 = 1 << 32;
-/// The same if the fences have a floor.
-const FLOORED: u64 = 2 << 32;
 const WRONG: DecodeError = DecodeError::Contradiction("sessions");
 
 fn put_times(out: &mut Vec<u8>, times: &Times) {
@@ -44,7 +39,7 @@ impl Sessions {
         let session = |session: &Session| {
             10 + 2 * session.used.iter().len() + 3 * session.runs.len() + session.sums.len()
         };
-        8 * (3 + 2 * self.time.iter().len() + self.sessions.values().map(session).sum::<usize>())
+        8 * (4 + 2 * self.time.iter().len() + self.sessions.values().map(session).sum::<usize>())
             + self.fences.bytes()
     }
 
@@ -54,12 +49,7 @@ impl Sessions {
         ids.sort_unstable();
         put(out, self.forgotten.0);
         put_times(out, &self.time);
-        let kind = match self.fences.floor() {
-            0 if self.fences.is_empty() => 0,
-            0 => FENCED,
-            _ => FLOORED,
-        };
-        put(out, ids.len() as u64 + kind);
+        put(out, ids.len() as u64);
         for id in ids {
             let Some(session) = self.sessions.get(&id) else { continue };
             put(out, id.0);
@@ -77,6 +67,7 @@ impl Sessions {
                 put(out, sum.map_or(0, |sum| 1 << 32 | u64::from(sum)));
             }
         }
+        put(out, u64::from(!self.fences.is_empty()));
         if !self.fences.is_empty() {
             self.fences.encode(out);
         }
@@ -97,9 +88,7 @@ impl Sessions {
         let last = last.max(table.forgotten);
         table.time = times(input, 1, last)?;
         let mut before = 0;
-        let count = input.number()?;
-        let kind = count & (FENCED | FLOORED);
-        for _ in 0..input.fitting(count - kind, 48)? {
+        for _ in 0..input.count(48)? {
             let id = input.number()?;
             let keyed = input.number()?;
             let key = u128::from(input.number()?) | u128::from(input.number()?) << 64;
@@ -118,10 +107,8 @@ impl Sessions {
             before = id;
             table.sessions.insert(SessionId(id), session);
         }
-        match kind {
-            0 => {}
-            FENCED | FLOORED => table.fences = Fences::decode(input, kind == FLOORED, last)?.into(),
-            _ => return Err(WRONG),
+        if input.flag("sessions")? {
+            table.fences = Fences::decode(input, last)?.into();
         }
         table.find_keys();
         if table.keys_contradict() { Err(WRONG) } else { Ok(table) }

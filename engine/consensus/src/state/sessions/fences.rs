@@ -210,11 +210,9 @@ impl Fences {
         self.tokens.is_empty() && self.floor == 0
     }
 
-    /// Appends the bytes: the floor comes first if there is one.
+    /// Appends the bytes.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        if self.floor > 0 {
-            put(out, self.floor);
-        }
+        put(out, self.floor);
         put(out, self.tokens.len() as u64);
         for (resource, token) in &self.tokens {
             put_resource(out, *resource);
@@ -228,18 +226,12 @@ impl Fences {
         }
     }
 
-    /// The fences of a log that ends at `last`. `has_floor`: whether a floor comes first.
+    /// The fences of a log that ends at `last`.
     ///
     /// # Errors
     /// In which way the bytes are not such.
-    pub(super) fn decode(input: &mut Input<'_>, has_floor: bool, last: Index) -> Result<Fences, DecodeError> {
-        let mut fences = Fences::default();
-        if has_floor {
-            fences.floor = input.number()?;
-            if fences.floor == 0 {
-                return Err(WRONG);
-            }
-        }
+    pub(super) fn decode(input: &mut Input<'_>, last: Index) -> Result<Fences, DecodeError> {
+        let mut fences = Fences { floor: input.number()?, ..Fences::default() };
         let mut before = None;
         for _ in 0..input.count(24)? {
             let (resource, token) = (take_resource(input)?, input.number()?);
