@@ -278,6 +278,10 @@ impl LocalCluster {
             .arg(self.config_path(node))
             // Held as long as the child is: whatever ends this process, its nodes stop.
             .arg("--until-stdin-closes");
+        // Settings for another node, such as its data directory, must not reach these.
+        for variable in tidelog::config::Environment::of_process().names() {
+            command.env_remove(variable);
+        }
         if self.joined.contains(&node) {
             let founders: Vec<String> = self.addresses.iter().take(2).map(ToString::to_string).collect();
             command.arg("--join").arg(founders.join(","));

@@ -3,7 +3,7 @@
 //! The builder writes the text that a person would write, and that text is read like any other. Keys, bounds
 //! and complaints are the same for both.
 
-use super::{Config, ConfigError};
+use super::{Config, ConfigError, Environment, document};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::net::SocketAddr;
@@ -75,12 +75,12 @@ impl ConfigBuilder {
         self
     }
 
-    /// The configuration, checked.
+    /// The configuration, checked. Variables `TIDELOG_SECTION_KEY` of the environment override its keys.
     ///
     /// # Errors
     /// Everything that is wrong with it. Places refer to the text that the builder wrote, one key a line.
     pub fn build(&self) -> Result<Config, ConfigError> {
-        Config::parse(&self.to_toml(), "the builder's configuration")
+        document::read(&self.to_toml(), "the builder's configuration", None, &Environment::of_process())
     }
 
     fn to_toml(&self) -> String {

@@ -1,10 +1,10 @@
-//! A configuration's text is read in this order: profiles, keys, missing keys, relations. Every complaint has
+//! A configuration's text is read in this order: profiles, keys, the environment, missing keys, relations. Every complaint has
 //! its place in the text.
 
 use super::error::{At, Complaint, ConfigError};
 use super::profile::{self, Profile, ProfileKind};
 use super::relation::RELATIONS;
-use super::{Config, Founder, Origin, keys, table};
+use super::{Config, Environment, Founder, Origin, keys, table};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -15,7 +15,12 @@ use toml::de::{DeTable, DeValue};
 const VALUE_CHARS_MAX: usize = 60;
 
 /// `listen`: this node listens there, whatever the text says.
-pub(super) fn read(text: &str, origin: &str, listen: Option<SocketAddr>) -> Result<Config, ConfigError> {
+pub(super) fn read(
+    text: &str,
+    origin: &str,
+    listen: Option<SocketAddr>,
+    environment: &Environment,
+) -> Result<Config, ConfigError> {
     let (root, errors) = DeTable::parse_recoverable(text);
     let mut reading = Reading { text, origin, complaints: Vec::new(), wrong: BTreeSet::new() };
     for error in &errors {
@@ -40,6 +45,10 @@ pub(super) fn read(text: &str, origin: &str, listen: Option<SocketAddr>) -> Resu
         if name.get_ref() != "profile" {
             reading.section(&mut config, name.get_ref(), name.span(), value);
         }
+    }
+    for (key, complaint) in environment.apply(&mut config) {
+        reading.wrong.extend(key);
+        reading.complaints.push(complaint);
     }
     reading.missing(&config, root.get_ref());
     config.derive_rest();

@@ -1,4 +1,5 @@
-//! The configuration of a Tidelog node: a TOML text with profiles and keys. Keys override profiles.
+//! The configuration of a Tidelog node: a TOML text with profiles and keys. Keys override profiles, and the
+//! environment overrides keys.
 //!
 //! One table ([`keys`]) lists every key with its name, type, bounds, default and effect. Reading, checking
 //! and explaining a configuration follow that table, and so does the page `docs/configuration.md`.
@@ -19,6 +20,7 @@
 
 mod builder;
 mod document;
+mod environment;
 mod error;
 mod key;
 mod page;
@@ -30,6 +32,7 @@ mod tests;
 pub mod unit;
 
 pub use builder::ConfigBuilder;
+pub use environment::Environment;
 pub use error::{At, Complaint, ConfigError};
 pub use key::{Key, SHARDS_MAX, Scope};
 pub use page::{Explanation, reference};
@@ -323,6 +326,8 @@ pub enum Origin {
     Derived(&'static str),
     /// A profile sets it.
     Profile(&'static str),
+    /// This variable of the environment sets it.
+    Environment(String),
     /// The configuration's text sets it.
     Text {
         /// The name of the text.
@@ -338,19 +343,20 @@ impl fmt::Display for Origin {
             Origin::Default => f.write_str("default"),
             Origin::Derived(rule) => write!(f, "default, {rule}"),
             Origin::Profile(name) => write!(f, "profile {name}"),
+            Origin::Environment(variable) => write!(f, "environment {variable}"),
             Origin::Text { origin, at } => write!(f, "{origin}:{}:{}", at.line, at.column),
         }
     }
 }
 
 impl Config {
-    /// Reads and checks a file.
+    /// Reads and checks a file. Variables `TIDELOG_SECTION_KEY` of the environment override its keys.
     ///
     /// # Errors
     /// If the file cannot be read, or everything that is wrong with the configuration.
     pub fn load(path: impl AsRef<Path>) -> Result<Config, ConfigError> {
         let path = path.as_ref();
-        document::read(&Config::text(path)?, &path.display().to_string(), None)
+        document::read(&Config::text(path)?, &path.display().to_string(), None, &Environment::of_process())
     }
 
     /// The same for a node that listens at `listen`. Its entry in `cluster.nodes` may have another address,
@@ -360,7 +366,12 @@ impl Config {
     /// As [`Config::load`].
     pub fn load_at(path: impl AsRef<Path>, listen: SocketAddr) -> Result<Config, ConfigError> {
         let path = path.as_ref();
-        document::read(&Config::text(path)?, &path.display().to_string(), Some(listen))
+        document::read(
+            &Config::text(path)?,
+            &path.display().to_string(),
+            Some(listen),
+            &Environment::of_process(),
+        )
     }
 
     fn text(path: &Path) -> Result<String, ConfigError> {
@@ -375,7 +386,7 @@ impl Config {
             .map_err(|e| unreadable(format!("it is not UTF-8 at byte {}", e.utf8_error().valid_up_to())))
     }
 
-    /// Reads and checks a text. Complaints and origins call it `origin`.
+    /// Reads and checks a text. Complaints and origins call it `origin`. The environment has no say.
     ///
     /// ```
     /// use tidelog_config::Config;
@@ -399,7 +410,7 @@ impl Config {
     /// # Errors
     /// Everything that is wrong with it.
     pub fn parse(text: &str, origin: &str) -> Result<Config, ConfigError> {
-        document::read(text, origin, None)
+        document::read(text, origin, None, &Environment::default())
     }
 
     /// A cluster of one node with one partition, for development. It listens on a free port of the loopback
@@ -443,6 +454,14 @@ impl Config {
     /// Everything that is wrong with it. Places refer to the text of [`Config::to_toml`].
     pub fn checked(&self) -> Result<Config, ConfigError> {
         Config::parse(&self.to_toml(), "configuration")
+    }
+
+    /// This configuration with the keys that the environment overrides, checked.
+    ///
+    /// # Errors
+    /// As [`Config::checked`].
+    pub fn overridden(&self) -> Result<Config, ConfigError> {
+        document::read(&self.to_toml(), "configuration", None, &Environment::of_process())
     }
 
     /// Checks the configuration for a node with so many shards, for which `node.shards = "auto"` stands.

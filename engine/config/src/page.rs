@@ -167,6 +167,10 @@ election_timeout = "500ms"
 every = "64MiB"
 ```
 
+The environment overrides any key: `TIDELOG_WAL_SEGMENT_SIZE=32MiB` sets `segment_size` of `[wal]`. A value has no quotes, but
+`TIDELOG_CLUSTER_NODES` is written as in the file. A variable that names a section and none of its keys is refused. `TIDELOG_CLUSTER`
+is no key: it is the default of `--cluster`.
+
 The program writes this page from the table by which it checks configurations. A test compares the two.
 "#;
 

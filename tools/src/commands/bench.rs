@@ -50,7 +50,7 @@ All tails share the connections of one client. The delay of a record counts from
 #[derive(Debug, clap::Args)]
 pub(crate) struct OnClusterArgs {
     /// Addresses of the nodes of a running cluster, separated by commas
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', required = true, value_parser = flag::address)]
+    #[arg(long, value_name = "A,B,C", env = "TIDELOG_CLUSTER", value_delimiter = ',', required = true, value_parser = flag::address)]
     pub(crate) cluster: Vec<SocketAddr>,
     /// Number of the partition
     #[arg(long, value_name = "P", default_value_t = 0)]

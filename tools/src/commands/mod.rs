@@ -29,7 +29,7 @@ use tidelog_net::{Client, ClientOptions};
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterArgs {
     /// Addresses of the cluster's nodes, separated by commas. One that answers is enough
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', required = true, value_parser = flag::address)]
+    #[arg(long, value_name = "A,B,C", env = "TIDELOG_CLUSTER", value_delimiter = ',', required = true, value_parser = flag::address)]
     pub(crate) cluster: Vec<SocketAddr>,
 }
 

@@ -73,7 +73,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             None => Config::load(path)?,
         },
         (None, Some(dir)) => {
-            let mut config = Config::single(dir);
+            // The flags win over the environment.
+            let mut config = Config::single(&dir).overridden()?;
+            config.node.data_dir = dir;
             let listen = args.listen.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
             for founder in &mut config.cluster.nodes {
                 founder.addresses = vec![listen];

@@ -1,0 +1,135 @@
+//! Keys from the environment: `TIDELOG_SECTION_KEY` overrides `key` of `[section]`.
+//!
+//! A variable that names a section and none of its keys is refused, like an unknown key in a file. Variables that name
+//! no section, such as `TIDELOG_LOG` and `TIDELOG_CLUSTER`, belong to others.
+
+use super::key::{Key, Kind};
+use super::{Complaint, Config, Origin, keys};
+use std::collections::BTreeMap;
+use toml::de::DeValue;
+
+const PREFIX: &str = "TIDELOG_";
+
+/// The variables that override keys, by name.
+#[derive(Clone, Debug, Default)]
+pub struct Environment(BTreeMap<String, String>);
+
+impl Key {
+    /// The variable that overrides the key, such as `TIDELOG_WAL_SEGMENT_SIZE`.
+    pub fn variable(&self) -> String {
+        format!("{PREFIX}{}_{}", self.section(), self.short()).to_uppercase()
+    }
+}
+
+impl Environment {
+    /// The variables of this process.
+    pub fn of_process() -> Environment {
+        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        Environment::of(std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+    }
+
+    pub(super) fn of(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
+        Environment(variables.into_iter().filter(|(name, _)| section_of(name).is_some()).collect())
+    }
+
+    /// The names of the variables.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    /// Sets the keys. Returns a complaint for each wrong variable, with its key if it has one.
+    pub(super) fn apply(&self, config: &mut Config) -> Vec<(Option<&'static str>, Complaint)> {
+        let mut complaints = Vec::new();
+        for (name, text) in &self.0 {
+            let key = keys().iter().find(|key| key.variable() == *name);
+            match key.ok_or_else(|| unknown(name)).and_then(|key| set(key, config, text).map(|()| key)) {
+                Ok(key) => _ = config.origins.insert(key.name, Origin::Environment(name.clone())),
+                Err(problem) => {
+                    let complaint =
+                        Complaint { at: None, key: name.clone(), value: format!("{text:?}"), problem };
+                    complaints.push((key.map(|key| key.name), complaint));
+                }
+            }
+        }
+        complaints
+    }
+}
+
+/// The section that a variable's name begins with.
+fn section_of(name: &str) -> Option<&'static str> {
+    let (section, _) = name.strip_prefix(PREFIX)?.split_once('_')?;
+    keys().iter().map(Key::section).find(|known| known.to_uppercase() == section)
+}
+
+fn unknown(name: &str) -> String {
+    let section = section_of(name);
+    let known: Vec<String> =
+        keys().iter().filter(|key| Some(key.section()) == section).map(Key::variable).collect();
+    format!("this variable of the environment names no key; there are {}", known.join(", "))
+}
+
+/// A value has no quotes. The list of founders is written as in a file.
+fn set(key: &Key, config: &mut Config, text: &str) -> Result<(), String> {
+    if !matches!(key.kind, Kind::Founders(_)) {
+        return key.set_text(config, text);
+    }
+    let value = DeValue::parse(text).map_err(|error| format!("not TOML: {}", error.message()))?;
+    let mut problems = Vec::new();
+    key.read(config, &value, &mut |_, problem| problems.push(problem));
+    if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ConfigError, document};
+
+    const FILE: &str = "profile = \"laptop\"\n[node]\ndata_dir = \"d\"\n[cluster]\nname = \"c\"\npartitions = 1\n\
+                        nodes = [{ id = 1, address = \"127.0.0.1:1\" }]\n";
+
+    fn read(variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
+        let environment =
+            Environment::of(variables.iter().map(|(name, value)| ((*name).into(), (*value).into())));
+        document::read(FILE, "node.toml", None, &environment)
+    }
+
+    #[test]
+    fn variables_override_files_and_profiles_and_supply_missing_keys() {
+        let nodes = (1..=3).map(|id| format!("{{ id = {id}, address = \"10.0.0.{id}:7101\" }}"));
+        let config = read(&[
+            ("TIDELOG_NODE_ID", "2"),
+            ("TIDELOG_NODE_DATA_DIR", "17"),
+            ("TIDELOG_WAL_SEGMENT_SIZE", "32MiB"),
+            ("TIDELOG_CLUSTER_NODES", &format!("[{}]", nodes.collect::<Vec<_>>().join(", "))),
+            ("TIDELOG_CLUSTER", "127.0.0.1:7101"),
+            ("TIDELOG_LOG", "info"),
+            ("TIDELOG_TEST_ROUNDS", "5"),
+            ("TIDELOG_LONG_START", "1"),
+        ]);
+        let config = config.unwrap();
+        assert_eq!((config.node.id.get(), config.node.data_dir.to_str()), (2, Some("17")));
+        assert_eq!((config.wal.segment_size, config.cluster.replication), (32 << 20, 3));
+        assert_eq!(config.origin("wal.segment_size").to_string(), "environment TIDELOG_WAL_SEGMENT_SIZE");
+    }
+
+    #[test]
+    fn every_key_has_a_variable_of_its_own() {
+        let config = read(&[("TIDELOG_NODE_ID", "1")]).unwrap();
+        for (key, value) in keys().iter().filter_map(|key| Some((key, key.value(&config)?))) {
+            let set = read(&[("TIDELOG_NODE_ID", "1"), (&key.variable(), value.trim_matches('"'))]);
+            let set = set.unwrap_or_else(|error| panic!("{}: {error}", key.name));
+            assert_eq!(set.origin(key.name), &Origin::Environment(key.variable()));
+            assert_eq!(key.value(&set), Some(value));
+        }
+    }
+
+    #[test]
+    fn wrong_variables_are_named_all_at_once() {
+        let wrong =
+            [("TIDELOG_NODE_ID", "one"), ("TIDELOG_WAL_SINC", "auto"), ("TIDELOG_CLUSTER_NODES", "[")];
+        let error = read(&wrong).unwrap_err();
+        let named: Vec<&str> = error.complaints().iter().map(|complaint| complaint.key.as_str()).collect();
+        assert_eq!(named, ["TIDELOG_CLUSTER_NODES", "TIDELOG_NODE_ID", "TIDELOG_WAL_SINC"], "{error}");
+        assert!(error.to_string().contains("TIDELOG_WAL_SYNC"), "{error}");
+    }
+}
