@@ -57,6 +57,7 @@ pub use handle::pin::{Pin, PinFor};
 pub use handle::request_queue::{Completed, RequestQueue};
 pub use handle::reserve::{Permit, Reserving};
 pub use handle::tail::{BlockingTail, Tail};
+pub use node::data_dir::init;
 pub use shard::MachineFactory;
 pub use state_machine::StateMachine;
 pub use tidelog_config as config;

@@ -25,6 +25,8 @@ pub struct Options {
     pub cores: Vec<u16>,
     /// Its data directory.
     pub data_dir: PathBuf,
+    /// Whether a missing or empty data directory is created. A node that joins always creates it.
+    pub creates: bool,
     /// Whether a data directory that lies elsewhere than it was written is refused.
     pub place_checked: bool,
     /// Name of the cluster.
@@ -173,6 +175,7 @@ impl From<&Config> for Options {
             shards: config.node.shards,
             cores: config.node.cores.clone(),
             data_dir: config.node.data_dir.clone(),
+            creates: config.node.create,
             place_checked: config.node.place == PlaceCheck::Checked,
             cluster_name: config.cluster.name.clone(),
             nodes: config

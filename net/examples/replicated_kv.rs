@@ -53,6 +53,8 @@ fn start(
         builder = builder.founder(id, *address);
     }
     let builder = builder.set("cluster.partitions", 1).set("cluster.replication", 3);
+    // The example makes its own cluster. A service calls `tidelog::init` once instead.
+    let builder = builder.set("node.create", true);
     // A node that lacks more than this gets a snapshot.
     let builder = builder.set("retention.follower_bytes", "1MiB");
     let mut config = builder.set("snapshot.every", format!("{every}MiB")).build()?;

@@ -16,6 +16,8 @@ const MESSAGES_OF_A_PARTITION: usize = 4;
 /// Opens a node of the configured cluster and listens. The call does not wait for other nodes. The cluster is
 /// formed when all founding nodes are connected, and a partition accepts appends when it has a leader.
 ///
+/// The data directory must exist ([`tidelog::init`]), unless `node.create` is set or the node joins a running cluster.
+///
 /// # Errors
 /// If the directory cannot be used, the log cannot be recovered, the address is not free, or the process may
 /// not have as many descriptors as the log, the peers and the configured connections need.

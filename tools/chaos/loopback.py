@@ -42,7 +42,7 @@ class Cluster:
 
     def configure(self, i, shards):
         with open(f'{self.root}/n{i}.toml', 'w') as config:
-            config.write(f'profile = ["laptop", "balanced"]\n[node]\nid = {i}\nshards = {shards}\ndata_dir = "{self.dir(i)}"\n{self.common}')
+            config.write(f'profile = ["laptop", "balanced"]\n[node]\nid = {i}\nshards = {shards}\ncreate = true\ndata_dir = "{self.dir(i)}"\n{self.common}')
 
     def newcomer(self):
         """Starts one more node, which waits for `member add`."""

@@ -21,7 +21,7 @@ class C2(Cluster):
         mem = ',\n'.join(f'{{ id = {i+1}, address = "127.0.0.1:{p}" }}' for i, p in enumerate(ports))
         for i in range(3):
             open(f'{root}/n{i+1}.toml', 'w').write(
-                f'profile = ["laptop","balanced"]\n[node]\nid = {i+1}\ndata_dir = "{root}/n{i+1}"\n[cluster]\nname = "jepsen"\nnodes = [\n{mem}\n]\npartitions = 1\nreplication = 3\n'
+                f'profile = ["laptop","balanced"]\n[node]\nid = {i+1}\ncreate = true\ndata_dir = "{root}/n{i+1}"\n[cluster]\nname = "jepsen"\nnodes = [\n{mem}\n]\npartitions = 1\nreplication = 3\n'
             )
 
     def start(self, i, wait=True, timeout=60):

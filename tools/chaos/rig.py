@@ -56,7 +56,7 @@ class Cluster:
         mem = ',\n'.join(f'{{ id = {i+1}, address = "{a[0]}:{a[1]}" }}' for i, a in enumerate(self.addrs))
         for i in range(n):
             open(f'{root}/n{i+1}.toml', 'w').write(
-                f'profile = {profile}\n[node]\nid = {i+1}\nshards = {shards[i % len(shards)]}\ndata_dir = "{self.dirs[i]}"\n[cluster]\nname = "jepsen"\nnodes = [\n{mem}\n]\npartitions = {partitions}\nreplication = {n}\n{extra}\n'
+                f'profile = {profile}\n[node]\nid = {i+1}\nshards = {shards[i % len(shards)]}\ncreate = true\ndata_dir = "{self.dirs[i]}"\n[cluster]\nname = "jepsen"\nnodes = [\n{mem}\n]\npartitions = {partitions}\nreplication = {n}\n{extra}\n'
             )
 
     def start(self, i, wait=True, timeout=60, join=False):

@@ -1,7 +1,7 @@
 //! The command line: names, flags and examples. Scripts rely on them.
 
 use crate::commands::{
-    append, bench, cluster, config, demo, doctor, keys, leader, leases, member, node, read, serve, sim,
+    append, bench, cluster, config, demo, doctor, init, keys, leader, leases, member, node, read, serve, sim,
     snapshot, status, tail, wal,
 };
 use crate::failure::{Exit, Failure};
@@ -30,6 +30,9 @@ pub(crate) enum Command {
     /// check that no record was lost
     #[command(after_help = demo::EXAMPLES)]
     Demo(demo::Args),
+    /// Create the data directory of a node of a new cluster
+    #[command(after_help = init::EXAMPLES)]
+    Init(init::Args),
     /// Run one node in the foreground, until SIGTERM or SIGINT
     #[command(after_help = serve::EXAMPLES)]
     Serve(serve::Args),
@@ -109,6 +112,7 @@ impl Command {
     pub(crate) fn run(self) -> Result<Exit, Failure> {
         match self {
             Command::Demo(args) => demo::run(args),
+            Command::Init(args) => init::run(&args),
             Command::Serve(args) => serve::run(args),
             Command::Append(args) => append::run(args),
             Command::Read(args) => read::run(args),

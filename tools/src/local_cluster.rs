@@ -282,6 +282,7 @@ impl LocalCluster {
         for variable in tidelog::config::Environment::of_process().names() {
             command.env_remove(variable);
         }
+        command.env("TIDELOG_NODE_CREATE", "true");
         if self.joined.contains(&node) {
             let founders: Vec<String> = self.addresses.iter().take(2).map(ToString::to_string).collect();
             command.arg("--join").arg(founders.join(","));

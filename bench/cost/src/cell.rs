@@ -69,7 +69,7 @@ impl Cell {
             .map(|(id, address)| format!("{{ id = {id}, address = \"{address}\" }}"))
             .collect();
         let text = format!(
-            "[node]\nid = {id}\ndata_dir = {dir:?}\n\
+            "[node]\nid = {id}\ndata_dir = {dir:?}\ncreate = true\n\
              [cluster]\nname = \"cost\"\npartitions = {}\nnodes = [{}]\n\
              [wal]\nsegment_size = \"16MiB\"\n",
             self.partitions,

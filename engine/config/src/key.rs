@@ -83,6 +83,7 @@ pub(super) enum Kind {
     Sync(Field<SyncMethod>),
     Place(Field<PlaceCheck>),
     Switch(Field<Switch>),
+    Flag(Field<bool>),
     Founders(Field<Vec<Founder>>),
 }
 
@@ -126,6 +127,7 @@ impl Key {
             Kind::Cores(_) => "a list of cores such as \"0-3,8\", or \"any\"",
             Kind::Name(_) => "a name: letters, digits, '-', '_' and '.'",
             Kind::Path(_) => "a path",
+            Kind::Flag(_) => "true or false",
             Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => "a word",
             Kind::Founders(_) => "a list of { id, address } or { id, addresses = [one for each shard] }",
         }
@@ -151,6 +153,7 @@ impl Key {
             Kind::Sync(_) => words(&SYNCS),
             Kind::Place(_) => words(&PLACES),
             Kind::Switch(_) => words(&SWITCHES),
+            Kind::Flag(_) => "false, true".into(),
             Kind::Founders(_) => {
                 format!("1 to {FOUNDERS_MAX} nodes, each id and each address once")
             }
@@ -188,6 +191,7 @@ impl Key {
             Kind::BackEnd(field) => quoted(word(&BACK_ENDS, (field.get)(config))),
             Kind::Sync(field) => quoted(word(&SYNCS, (field.get)(config))),
             Kind::Place(field) => quoted(word(&PLACES, (field.get)(config))),
+            Kind::Flag(field) => (field.get)(config).to_string(),
             Kind::Switch(field) => quoted(word(&SWITCHES, (field.get)(config))),
             Kind::Founders(field) => {
                 let founders = (field.get)(config).iter().map(|founder| match founder.addresses.as_slice() {
@@ -221,6 +225,7 @@ impl Key {
                 }
                 return;
             }
+            (DeValue::Boolean(flag), Kind::Flag(_)) => self.set_string(config, &flag.to_string()),
             (DeValue::String(text), _) => self.set_string(config, text),
             (DeValue::Integer(number), _) => match u64::from_str_radix(number.as_str(), number.radix()) {
                 Ok(number) => self.set_number(config, number),
@@ -292,6 +297,10 @@ impl Key {
             Kind::BackEnd(field) => *(field.set)(config) = chosen(&BACK_ENDS, text)?,
             Kind::Sync(field) => *(field.set)(config) = chosen(&SYNCS, text)?,
             Kind::Place(field) => *(field.set)(config) = chosen(&PLACES, text)?,
+            Kind::Flag(field) => {
+                *(field.set)(config) =
+                    text.parse().map_err(|_| format!("must be one of {}", self.bounds()))?
+            }
             Kind::Switch(field) => *(field.set)(config) = chosen(&SWITCHES, text)?,
             Kind::Count { .. } | Kind::NodeId(_) | Kind::Shards(_) | Kind::Founders(_) => {
                 return Err(format!("must be {}, not text", self.unit()));

@@ -91,6 +91,8 @@ pub struct NodeSection {
     pub id: NodeId,
     /// Its data directory. A relative path begins at the working directory.
     pub data_dir: PathBuf,
+    /// Whether a start creates the data directory if there is none.
+    pub create: bool,
     /// Number of its shards. 0: as many as the process may use cores when the data directory is created, and
     /// as many as that has afterwards.
     pub shards: u32,
@@ -414,7 +416,7 @@ impl Config {
     }
 
     /// A cluster of one node with one partition, for development. It listens on a free port of the loopback
-    /// interface.
+    /// interface, and creates its data directory.
     ///
     /// ```
     /// let config = tidelog_config::Config::single("data");
@@ -424,6 +426,7 @@ impl Config {
         let mut config = Config::defaults();
         config.node.id = NodeId(1);
         config.node.data_dir = dir.into();
+        config.node.create = true;
         config.cluster.name = "dev".into();
         let listen = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0));
         config.cluster.nodes = vec![Founder { id: NodeId(1), addresses: vec![listen] }];
@@ -504,6 +507,7 @@ impl Config {
             node: NodeSection {
                 id: NodeId(0),
                 data_dir: PathBuf::new(),
+                create: false,
                 shards: 0,
                 cores: Vec::new(),
                 place: PlaceCheck::Checked,

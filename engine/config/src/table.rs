@@ -68,7 +68,15 @@ static KEYS: &[Key] = &[
         scope: Scope::Identity,
         kind: Kind::Path(field!(node.data_dir)),
         default: Default::Required,
-        effect: "Directory of this node's log and identity. It is created if it is missing, and only one process at a time can use it. A relative path begins at the working directory.",
+        effect: "Directory of this node's log and identity. `tidelog init` creates it, and only one process at a time can use it. A relative path begins at the working directory.",
+        later: None,
+    },
+    Key {
+        name: "node.create",
+        scope: Scope::Node,
+        kind: Kind::Flag(field!(node.create)),
+        default: Default::Given("false"),
+        effect: "Whether a start creates the data directory if it is missing or empty. Otherwise the node refuses such a directory, unless it joins a running cluster. Set the key for the first start only, or use `tidelog init`. If it stays set and no node finds its volume, the nodes form a second, empty cluster of the same name.",
         later: None,
     },
     Key {

@@ -56,8 +56,11 @@ fn complaint(key: &Key, value: &str) -> Complaint {
 #[test]
 fn every_key_refuses_a_wrong_type() {
     for key in keys() {
-        for wrong in ["true", "1.5", "{ a = 1 }", "1979-05-27"] {
+        for wrong in ["1.5", "{ a = 1 }", "1979-05-27"] {
             complaint(key, wrong);
+        }
+        if !matches!(key.kind, Kind::Flag(_)) {
+            complaint(key, "true");
         }
         if !matches!(key.kind, Kind::Founders(_)) {
             complaint(key, "[]");
@@ -105,6 +108,7 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
                 vec![]
             }
             Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => vec!["\"magic\"".into()],
+            Kind::Flag(_) => vec!["\"yes\"".into()],
             Kind::Founders(_) => {
                 complaint(key, "[]");
                 vec![]

@@ -73,7 +73,8 @@ pub struct Ready {
 }
 
 impl Engine {
-    /// Opens a single node without a network: the configuration names one node.
+    /// Opens a single node without a network: the configuration names one node. It creates its data directory if
+    /// there is none.
     ///
     /// # Errors
     /// If the configuration names more nodes, the directory cannot be used, or the log cannot be recovered.
@@ -108,11 +109,12 @@ impl Engine {
     /// assert_eq!(at.result.as_deref(), Some(&b"1"[..]));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Error> {
+    pub fn open_with(mut config: Config, machines: MachineFactory) -> Result<Engine, Error> {
         if config.cluster.nodes.len() > 1 {
             let why = "[cluster] nodes lists several nodes, which need the network: open this node with tidelog_net::open";
             return Err(Error::Config { why: why.into() });
         }
+        config.node.create = true;
         Engine::start(config, Box::new(|_| Ok(Box::new(NoTransport))), machines)
     }
 

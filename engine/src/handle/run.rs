@@ -45,6 +45,7 @@ pub(super) fn run(
         let dir = &config.node.data_dir;
         let mut own_transport = transport(&options)?;
         tidelog_io::may_lock_directory(dir).map_err(|e| data_dir::unusable(dir, &e))?;
+        data_dir::expect(&mut *io, &options)?;
         let shards = data_dir::shards(&mut *io, &options)?;
         config.check_shards(shards).map_err(|error| Error::Config { why: error.to_string() })?;
         let mut check_addresses = |io: &mut dyn Io| {

@@ -4,12 +4,15 @@
 //! Opening it checks that it belongs to this node and lies where it was written. A directory that fails a
 //! check is refused and stays as it is.
 
+use crate::config::Config;
 use crate::error::Error;
 use crate::node::feature_level::FIRST;
 use crate::node::identity::{Flaw, Found, Identity, Loaded, file_name};
 use crate::options::Options;
 use std::path::{Path, PathBuf};
-use tidelog_io::{Foreground, Io, IoErrorKind, LockError, Op, Output, Place};
+use tidelog_io::{
+    BackEnd, Foreground, Io, IoErrorKind, IoOptions, LockError, Op, Output, Place, open_back_end,
+};
 use tidelog_types::{Incarnation, ShardId};
 
 /// How keys find their replicas: the version of the key hash in the low half, of the placement in the high
@@ -22,14 +25,14 @@ pub fn wal_dir(data_dir: &Path, shard: ShardId) -> PathBuf {
 }
 
 /// Reads the identity of the configured data directory and checks that it is this node's, and where it was
-/// written; an empty directory gets a new one. A file with one good copy has two again before this returns.
+/// written; an empty directory gets a new one if the options allow that. A file with one good copy has two again before this returns.
 ///
 /// A directory that is to join a running cluster is marked so when it is made, and stays marked. One that was
 /// made for a formation and took part in none becomes another directory: a cluster may have been formed with
 /// it, and not have told it.
 ///
 /// # Errors
-/// If the directory belongs to another node or cluster, is not empty but has no identity, or cannot be used.
+/// If the directory belongs to another node or cluster, has no identity and may not get one, or cannot be used.
 pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error> {
     let incarnation = Incarnation(io.random().max(1));
     let mut fg = Foreground::new(io);
@@ -63,11 +66,68 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
             }
             identity
         }
-        None => create(&mut fg, options, incarnation)?,
+        None if options.creates || options.joins => create(&mut fg, options, incarnation)?,
+        None => return missing(&mut fg, options),
     };
     // The transport has not started: nobody else has operations in flight.
     drop(fg.finish());
     Ok(identity)
+}
+
+/// Refuses a start that would have to create the data directory and may not. It changes nothing.
+pub(crate) fn expect(io: &mut dyn Io, options: &Options) -> Result<(), Error> {
+    let mut fg = Foreground::new(io);
+    if !options.creates && !options.joins && Identity::load(&mut fg, &options.data_dir)?.is_none() {
+        return missing(&mut fg, options);
+    }
+    drop(fg.finish());
+    Ok(())
+}
+
+/// The refusal of a directory without an identity. If every node created one, they would form a second cluster.
+fn missing<T>(fg: &mut Foreground<'_>, options: &Options) -> Result<T, Error> {
+    check_empty(fg, options)?;
+    let why = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. A new or emptied node of a running cluster starts with --join";
+    refuse(options, why.into())
+}
+
+/// Creates the data directory of a node of a new cluster, as `tidelog init` does. The node does not start.
+///
+/// # Errors
+/// If the directory is that of a node already, is not empty, or cannot be written.
+///
+/// # Examples
+/// ```
+/// # let dir = tempfile::tempdir()?;
+/// let config = tidelog::config::Config::single(dir.path());
+/// tidelog::init(&config)?;
+/// assert!(tidelog::init(&config).is_err(), "a directory is created once");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub fn init(config: &Config) -> Result<(), Error> {
+    let (options, dir) = (Options::from(config), &config.node.data_dir);
+    config.check_shards(options.shards_of_new()).map_err(|error| Error::Config { why: error.to_string() })?;
+    let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small())
+        .map_err(|error| Error::Host { why: error.to_string() })?;
+    let check_new = |io: &mut dyn Io| {
+        let mut fg = Foreground::new(io);
+        let Some(Loaded { found: Found { identity, .. }, .. }) = Identity::load(&mut fg, dir)? else {
+            return check_empty(&mut fg, &options);
+        };
+        let (node, cluster) = (identity.node, identity.cluster_name);
+        let why = format!(
+            "it is the data directory of node {node} of the cluster {cluster:?} already. Nothing was changed. `tidelog serve` starts the node"
+        );
+        refuse(&options, why)
+    };
+    tidelog_io::may_lock_directory(dir).map_err(|e| unusable(dir, &e))?;
+    // The first check leaves no lock in a foreign directory. The second one decides.
+    check_new(&mut *io)?;
+    make(&mut *io, dir).map_err(|e| unusable(dir, &e))?;
+    let _lock = tidelog_io::lock_directory(dir).map_err(|e| not_held(dir, e))?;
+    check_new(&mut *io)?;
+    let incarnation = Incarnation(io.random().max(1));
+    create(&mut Foreground::new(&mut *io), &options, incarnation).map(drop)
 }
 
 /// Shards of the node: those of its data directory, or as many as a new one is to have.

@@ -97,6 +97,24 @@ fn without_a_birth_the_inode_decides() {
     assert!(taken > 0, "the simulated numbers do come back");
 }
 
+/// The volume was not mounted on any node. They formed a second cluster, which acknowledged appends.
+#[test]
+fn an_empty_directory_is_created_only_by_order() {
+    let plain = || Options { creates: false, ..options() };
+    for mounted in [false, true] {
+        let world = World::new(1);
+        if mounted {
+            world.make_directory(NODE, DIR);
+        }
+        let said = start(&world, plain()).unwrap_err();
+        assert!(said.contains("missing or empty") && said.contains("tidelog init"), "{said}");
+        assert!(world.files(NODE).is_empty());
+        start(&world, options()).unwrap();
+        start(&world, plain()).expect("it is there now");
+    }
+    start(&World::new(1), Options { joins: true, ..plain() }).expect("a node that joins forms no cluster");
+}
+
 #[test]
 fn a_directory_of_an_earlier_format_is_refused_and_not_touched() {
     for version in 1..=3 {

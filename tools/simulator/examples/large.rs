@@ -14,7 +14,7 @@ use tidelog_metadata::{Command, Map};
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_net::{ClientCore, ClientOptions, ClientRequest};
 use tidelog_sim::{SimIo, Step, World};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::NodeId;
 
 const PORT: u16 = 7000;
 const CLIENT: u64 = 200;
@@ -34,8 +34,10 @@ impl Cluster {
     fn start(count: u64, partitions: i64) -> Result<Cluster, Box<dyn Error>> {
         let (world, mut nodes) = (World::new(1), BTreeMap::new());
         for id in 1..=count {
-            let config =
-                Config::builder("large").node(id, "/data/node").set("cluster.partitions", partitions);
+            let config = Config::builder("large")
+                .node(id, "/data/node")
+                .set("node.create", true)
+                .set("cluster.partitions", partitions);
             let config = (1..=count).fold(config, |config, id| config.founder(id, world.address(id, PORT)));
             let options =
                 Options::from(&config.set("wal.segment_size", "16MiB").set("node.shards", 1).build()?);

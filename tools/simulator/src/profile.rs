@@ -440,6 +440,7 @@ impl Profile {
             shards: self.shards_of(node),
             cores: Vec::new(),
             data_dir: PathBuf::from("/data/node"),
+            creates: true,
             place_checked: true,
             cluster_name: "simulated".into(),
             nodes,

@@ -143,6 +143,11 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
                 complain(format!("the node would start, but not vote or confirm records: {barred}"));
             config.warnings.push(warning);
         }
+        Ok(None) if !config.node.create => {
+            let warning =
+                complain("it is missing or empty: run `tidelog init`, or start the node with --join".into());
+            config.warnings.push(warning);
+        }
         Ok(_) => {}
         Err(Error::Directory { why, .. }) => return Err(refused(why)),
         Err(error) => return Err(refused(error.to_string())),

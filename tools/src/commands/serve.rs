@@ -21,6 +21,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog serve --dev --dir data --listen 127.0.0.1:7101
   tidelog serve --config node4.toml --join 127.0.0.1:7101,127.0.0.1:7201
 
+The data directory must exist: `tidelog init` creates it. With --dev, --join or [node] create = true, the node creates it.
+
 With --join, a new or an emptied node joins a running cluster. It waits until `tidelog member add` or `tidelog member replace` \
 admits it. Later starts need no --join, and may have it.
 

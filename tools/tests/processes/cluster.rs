@@ -64,7 +64,7 @@ impl Cluster {
         let place = |id: u64| {
             let place = Place { config: dir.join(format!("n{id}.toml")), data: dir.join(format!("n{id}")) };
             let text = format!(
-                "profile = [\"laptop\", \"balanced\"]\n[node]\nid = {id}\ndata_dir = {:?}\n\
+                "profile = [\"laptop\", \"balanced\"]\n[node]\nid = {id}\ndata_dir = {:?}\ncreate = true\n\
                  [cluster]\nname = {:?}\nnodes = [\n{founders}]\npartitions = {}\n{}{}",
                 place.data,
                 shape.name,

@@ -3,7 +3,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, STEADY, Shape};
-use crate::command::{Said, tidelog};
+use crate::command::{PROGRAM, Said, run, tidelog};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -58,6 +58,33 @@ fn a_wrong_configuration() {
         .refused(2, &["/nonexistent/node.toml", "next: "]);
     cluster.place(2).edit("[node]\n", "[node]\nshards = 65\n");
     tidelog(&["serve", "--config", cluster.place(2).config_name()]).refused(2, &["node.shards", "n2.toml:"]);
+}
+
+#[test]
+fn a_directory_is_created_by_init_or_by_a_key() {
+    let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
+    let place = cluster.place(1).clone();
+    place.edit("create = true\n", "");
+    serve(&cluster, 1).refused(1, &[place.data_name(), "missing or empty", "tidelog init"]);
+    assert!(check(&cluster, 1).stdout.contains("tidelog init"));
+    assert!(!place.data.exists(), "nothing is made for a node that is refused");
+    let init = || tidelog(&["init", "--config", place.config_name(), "--output", "json"]);
+    assert_eq!(init().json()[0]["data_dir"], place.data_name());
+    let before = content(&place.data);
+    init().refused(1, &["node 1", "already", "Nothing was changed"]);
+    assert!(content(&place.data) == before);
+    cluster.start_all();
+    let with = |name: &str, value: &str, args: &[&str]| {
+        run(std::process::Command::new(PROGRAM).env(name, value).args(args), Vec::new())
+    };
+    let status = with("TIDELOG_CLUSTER", &cluster.contact(), &["status"]);
+    assert_eq!(status.code, 0, "{status:?}");
+    cluster.stop();
+
+    let serve = ["serve", "--config", place.config_name()];
+    with("TIDELOG_NODE_CREATE", "maybe", &serve).refused(2, &["TIDELOG_NODE_CREATE", "true"]);
+    let shown = with("TIDELOG_NODE_CREATE", "true", &["config", "show", place.config_name()]);
+    assert!(shown.stdout.contains("create = true # environment TIDELOG_NODE_CREATE"), "{shown:?}");
 }
 
 #[test]

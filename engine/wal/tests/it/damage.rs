@@ -7,7 +7,6 @@ use std::time::Duration;
 use tidelog_io::{Foreground, Op};
 use tidelog_sim::Random;
 use tidelog_types::{Incarnation, Index, Lsn, NodeId, PartitionId, RecordKind, ShardId};
-use tidelog_wal::format::SegmentHeader;
 use tidelog_wal::inspect::{self, Item};
 use tidelog_wal::{OpenError, Options, ReadError, Verdict};
 

@@ -5,7 +5,7 @@ use super::*;
 use crate::platter::{self, Item, kind};
 use tidelog::internal::feature_level::SPOKEN;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};
-use tidelog_consensus::{Free, Message, Repair};
+use tidelog_consensus::Repair;
 use tidelog_types::{Generation, Index, PartitionId};
 
 mod beats;

@@ -1,0 +1,43 @@
+//! `tidelog init`: creates the data directory of a node.
+
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, OutputArgs, Printer};
+use serde::Serialize;
+use std::path::PathBuf;
+use tidelog::config::Config;
+
+pub(crate) const EXAMPLES: &str = "Example:
+  tidelog init --config node.toml
+
+Run it once on each node of a new cluster, and then `tidelog serve`. `serve` refuses an empty directory, so that nodes \
+whose volumes are not mounted do not form a second cluster. A node that joins a running cluster needs no `init`.";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Configuration file of the node
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct Created<'a> {
+    node: u64,
+    cluster: &'a str,
+    data_dir: &'a str,
+}
+
+pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
+    let config = Config::load(&args.config)?;
+    tidelog::init(&config).map_err(Failure::failed)?;
+    let (node, cluster) = (config.node.id.get(), &config.cluster.name);
+    let data_dir = &config.node.data_dir.to_string_lossy();
+    let mut out = Printer::new();
+    match args.output.output {
+        Output::Json => out.object(&Created { node, cluster, data_dir })?,
+        Output::Text => out.line(format!("created {data_dir} for node {node} of cluster {cluster:?}"))?,
+    }
+    out.flush()?;
+    Ok(Exit::Done)
+}
