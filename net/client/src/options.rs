@@ -18,9 +18,10 @@ use std::net::SocketAddr;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientOptions {
-    /// Addresses of nodes of the cluster. One is enough: the nodes name each other.
+    /// Addresses of nodes of the cluster. One is enough: the nodes name each other. If they belong to different
+    /// clusters when the client meets the first one, it refuses all requests.
     pub addresses: Vec<SocketAddr>,
-    /// The cluster's name; a node of another cluster is refused. Empty: any cluster.
+    /// The cluster's name; a node of another cluster is refused. Empty: the first cluster that the client meets.
     pub cluster: String,
     /// Connections to each node that is used. The lanes of requests are spread over them.
     pub connections_per_node: u32,

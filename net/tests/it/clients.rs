@@ -419,6 +419,42 @@ fn another_cluster_s_node_is_refused() {
     assert_eq!(cluster.nodes[&1].asked, 0);
 }
 
+/// A node of a test cluster got an address that clients of another cluster still had in their list, and took their records.
+#[test]
+fn addresses_of_two_clusters_are_refused_unless_the_client_names_one() {
+    for (other_name, named, is_served) in
+        [("other", "", false), ("other", "test", true), ("test", "test", false)]
+    {
+        for order in [[1, 2, 3], [3, 2, 1]] {
+            let mut cluster = cluster(32, 2);
+            cluster.kill(1);
+            let mut other = hello(1);
+            other.cluster_name = other_name.into();
+            other.formed.as_mut().unwrap().cluster.0 += 1;
+            cluster.start(other);
+            cluster.node(1).mood = Mood::Leads;
+            let seeds = order.map(|node| cluster.address(node)).to_vec();
+            cluster.client(20, ClientOptions::new(seeds).cluster(named));
+            for n in 0..2 {
+                cluster.ask(20, n, ClientRequest::append(P, payload(n)));
+                assert!(cluster.run_until(SECOND, |c| c.done(20).len() as u64 > n));
+                match &cluster.done(20)[n as usize].result {
+                    Ok(_) => assert!(is_served),
+                    Err(ClientError::Refused(error)) if !is_served => {
+                        let (why, wrong) = (error.to_string(), cluster.address(1).to_string());
+                        assert!(why.contains("different clusters") && why.contains(&wrong), "{why}");
+                    }
+                    Err(error) => panic!("{error}"),
+                }
+            }
+            assert_eq!(
+                (cluster.nodes[&1].asked, cluster.nodes[&2].log.len()),
+                (0, 2 * usize::from(is_served))
+            );
+        }
+    }
+}
+
 #[test]
 fn lanes_have_connections_of_their_own_and_the_client_its_bounds() {
     let mut cluster = cluster(12, 1);

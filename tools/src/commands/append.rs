@@ -20,7 +20,7 @@ use std::time::Duration;
 use tidelog::Level;
 use tidelog::internal::request::{Reply, RequestError};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, Completed, RequestQueue};
+use tidelog_net::{Client, ClientError, ClientRequest, Completed, RequestQueue};
 use tidelog_types::{
     AppendOptions, Expect, Fence, Generation, Index, PartitionId, Position, RecordHeader, ResourceId,
     Sequence, SessionId, SessionKey, SessionRef,
@@ -278,9 +278,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     };
     let partition = PartitionId(args.records.partition);
     // One more for the question of `Silence`.
-    let options = ClientOptions::new(args.cluster.cluster.clone())
-        .timeout(args.timeout)
-        .in_flight_max(args.in_flight as usize + 1);
+    let options = args.cluster.options().timeout(args.timeout).in_flight_max(args.in_flight as usize + 1);
     let client = Client::connect(options).map_err(Failure::failed)?;
     let session = match &args.session {
         Some(name) => Some(open_session(&client, partition, name, args.timeout)?),

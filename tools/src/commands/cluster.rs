@@ -9,7 +9,7 @@ use serde::Serialize;
 use std::time::Duration;
 use tidelog::internal::request::NodeStatus;
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientOptions, ClientRequest};
+use tidelog_net::{Client, ClientRequest};
 use tidelog_types::NodeId;
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -56,8 +56,7 @@ struct Raised {
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Raise(args) = command;
-    let client =
-        Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
     let until = clock::now().after(args.timeout);
     loop {
         let nodes = all_nodes(&client, &args.cluster)?;

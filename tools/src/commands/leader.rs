@@ -10,7 +10,7 @@ use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog::{RequestError, TransferReason};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, Completed, RequestQueue};
+use tidelog_net::{Client, ClientError, ClientRequest, Completed, RequestQueue};
 use tidelog_types::{NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -78,8 +78,7 @@ struct Line {
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Transfer(args) = command;
-    let client =
-        Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
     // Each with whether a node may know its leader.
     let mut partitions = match args.partition {
         Some(partition) if !args.dry_run => vec![(partition, true)],

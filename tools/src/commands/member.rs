@@ -23,7 +23,7 @@ use std::io::Write;
 use std::time::Duration;
 use tidelog::internal::request::{Level, NodeStatus, PartitionStatus, Reply, RequestError};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, Target};
+use tidelog_net::{Client, ClientError, ClientRequest, Target};
 use tidelog_types::{Index, NodeId, PartitionId, Position};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -240,7 +240,7 @@ pub(crate) struct Cluster<'a> {
 
 impl Cluster<'_> {
     pub(crate) fn connect(args: &ClusterArgs) -> Result<Cluster<'_>, Failure> {
-        let client = Client::connect(ClientOptions::new(args.cluster.clone())).map_err(Failure::failed)?;
+        let client = Client::connect(args.options()).map_err(Failure::failed)?;
         Ok(Cluster { client, args, leaders: RefCell::default() })
     }
 

@@ -32,12 +32,21 @@ pub(crate) struct ClusterArgs {
     /// Addresses of the cluster's nodes, separated by commas. One that answers is enough
     #[arg(long, value_name = "A,B,C", env = "TIDELOG_CLUSTER", value_delimiter = ',', required = true, value_parser = flag::address)]
     pub(crate) cluster: Vec<SocketAddr>,
+    /// Use only nodes of the cluster of this name
+    #[arg(long, value_name = "NAME", env = "TIDELOG_CLUSTER_NAME")]
+    cluster_name: Option<String>,
+}
+
+impl ClusterArgs {
+    /// The settings of a client of this cluster.
+    pub(crate) fn options(&self) -> ClientOptions {
+        ClientOptions::new(self.cluster.clone()).cluster(self.cluster_name.clone().unwrap_or_default())
+    }
 }
 
 /// The consistent core of a cluster.
 fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
-    let client = Client::connect(ClientOptions::new(args.cluster.clone())).map_err(Failure::failed)?;
-    Ok(client.consistent_core())
+    Ok(Client::connect(args.options()).map_err(Failure::failed)?.consistent_core())
 }
 
 /// The log that records go to or come from, and how they lie in a stream of bytes.

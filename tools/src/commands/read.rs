@@ -10,7 +10,7 @@ use serde::Serialize;
 use std::io::Write;
 use std::time::Duration;
 use tidelog::internal::request::{Level as EngineLevel, Patience, Record, Reply, RequestError, Token};
-use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, Target};
+use tidelog_net::{Client, ClientError, ClientRequest, Target};
 use tidelog_types::{Index, NodeId, PartitionId};
 
 pub(crate) const READ_EXAMPLES: &str = "Examples:
@@ -212,8 +212,7 @@ fn read(args: Args) -> Result<Exit, Failure> {
     {
         return Err(Failure::usage(format!("--from {from} is behind --to {to}")));
     }
-    let client =
-        Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
     let reading = Reading {
         partition: PartitionId(args.records.partition),
         from: args.from.map(Index),

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, Completed, RequestQueue, Target};
+use tidelog_net::{Client, ClientError, ClientRequest, Completed, RequestQueue, Target};
 use tidelog_types::PartitionId;
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -66,7 +66,7 @@ const TOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Take(args) = command;
-    let options = ClientOptions::new(args.cluster.cluster.clone());
+    let options = args.cluster.options();
     let client = Client::connect(options).map_err(Failure::failed)?;
     let mut queue = client.request_queue();
     let mut asked: Vec<Asked> = args.cluster.cluster.iter().map(|address| Asked::new(*address)).collect();

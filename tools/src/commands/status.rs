@@ -17,7 +17,7 @@ use tidelog::internal::request::{
 };
 use tidelog::internal::space::about;
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientOptions, ClientRequest, RequestQueue, Target};
+use tidelog_net::{Client, ClientError, ClientRequest, RequestQueue, Target};
 use tidelog_types::{Generation, PartitionId, filled};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -136,8 +136,7 @@ impl Asked {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
-    let client =
-        Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
     let mut lines = ask_all(&client, &args.cluster.cluster)?;
     forget_who_left(&mut lines, &args.cluster.cluster);
     add_lag(&mut lines);

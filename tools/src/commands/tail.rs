@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 use tidelog::{From, RequestError, TailError, Tailed};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientError, ClientOptions, Target};
+use tidelog_net::{Client, ClientError, Target};
 use tidelog_types::{Index, NodeId, PartitionId, ReplicatedMs};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -89,8 +89,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 fn follow(args: &Args) -> Result<Exit, Failure> {
-    let client =
-        Client::connect(ClientOptions::new(args.cluster.cluster.clone())).map_err(Failure::failed)?;
+    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
     let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
     let mut tail = client.tail(PartitionId(args.records.partition), args.from, target).within(args.timeout);
     interrupted::on_reader_gone(|| Exit::Done)?;

@@ -79,6 +79,9 @@ fn a_directory_is_created_by_init_or_by_a_key() {
     };
     let status = with("TIDELOG_CLUSTER", &cluster.contact(), &["status"]);
     assert_eq!(status.code, 0, "{status:?}");
+    for (name, code) in [("acceptance", 0), ("elsewhere", 1)] {
+        assert_eq!(cluster.command(&["status", "--cluster-name", name]).code, code, "{name}");
+    }
     cluster.stop();
 
     let serve = ["serve", "--config", place.config_name()];

@@ -36,6 +36,11 @@ impl ClientCore {
         deadline.since(now) / shares
     }
 
+    /// The time for which a request with this deadline waits for the hello of a node.
+    pub(super) fn greeting_patience(&self, deadline: Monotonic, now: Monotonic) -> Duration {
+        self.share(deadline, now).clamp(GREETING.0, GREETING.1)
+    }
+
     /// The longest silence that is accepted from a node with unanswered requests. It sends a sign of life
     /// every 0.4 s. The default of 0.6 s is a little less than the usual time until a silent leader has a successor.
     fn silence_max(&self) -> Duration {
@@ -45,10 +50,11 @@ impl ClientCore {
     /// A request was queued for a connection, or sent over it: from now on the node's silence counts.
     pub(super) fn watch(&mut self, link: Key, deadline: Monotonic, now: Monotonic) {
         let (share, silence_max) = (self.share(deadline, now), self.silence_max());
+        let greeting = self.greeting_patience(deadline, now);
         let Some(link) = self.links.get_mut(link) else { return };
         let patience = match link.state {
             State::Up => share.max(ANSWER_MIN).min(silence_max),
-            _ => share.clamp(GREETING.0, GREETING.1),
+            _ => greeting,
         };
         if link.watched.is_none_or(|(_, least)| patience < least) {
             let since = link.watched.map_or(now, |(since, _)| since);

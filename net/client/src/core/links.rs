@@ -127,6 +127,13 @@ impl ClientCore {
     }
 
     fn greeted(&mut self, key: Key, hello: &ServerHello) -> Result<(), String> {
+        // The first cluster may be met at an address that an unformed seed has named.
+        let address = self.links.get(key).map(|link| link.address);
+        if let Some(address) =
+            address.filter(|at| self.cluster.is_none() || self.options.addresses.contains(at))
+        {
+            self.seeds.meet(address, hello);
+        }
         if let (Some(ours), Some(theirs)) = (self.cluster, hello.cluster)
             && ours != theirs
         {
@@ -194,7 +201,7 @@ impl ClientCore {
     pub fn deadline(&self) -> Option<Monotonic> {
         let held = self.waiting.iter().filter_map(|key| self.routes.get(key)).map(|r| r.opens_at()).min();
         let check = (!self.links.is_empty()).then(|| self.last_check.after(CHECK));
-        [self.sweep_at, held, check, self.doubt_at].into_iter().flatten().min()
+        [self.sweep_at, held, check, self.doubt_at, self.seeds.deadline()].into_iter().flatten().min()
     }
 
     /// Handles everything that is due by time.
@@ -213,6 +220,7 @@ impl ClientCore {
         if now >= self.last_check.after(CHECK) {
             self.check(io, now);
         }
+        self.compare_seeds(io);
         self.look_for_doubts(now);
         self.pump(io);
     }

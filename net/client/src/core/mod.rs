@@ -5,6 +5,7 @@ mod links;
 mod outcomes;
 mod patience;
 mod routing;
+mod seeds;
 
 pub use routing::Routing;
 
@@ -204,6 +205,7 @@ pub struct Done {
 #[derive(Debug)]
 pub struct ClientCore {
     options: ClientOptions,
+    seeds: seeds::Seeds,
     cluster: Option<u32>,
     partitions: Option<NonZeroU64>,
     addresses: Vec<SocketAddr>,
@@ -246,6 +248,7 @@ impl ClientCore {
     /// A client without connections. It connects when the first request comes.
     pub fn new(options: ClientOptions) -> ClientCore {
         ClientCore {
+            seeds: seeds::Seeds::default(),
             cluster: None,
             partitions: None,
             addresses: options.addresses.clone(),
@@ -549,13 +552,14 @@ impl ClientCore {
 
     /// Sends queued requests, all of one connection in one send.
     pub fn flush(&mut self, io: &mut dyn Io) {
+        self.compare_seeds(io);
         self.pump(io);
         let now = io.clock().now;
         let mut unformed = Vec::new();
         for key in std::mem::take(&mut self.dirty) {
             let Some(link) = self.links.get_mut(key) else { continue };
             link.dirty = false;
-            if !link.is_ready() {
+            if !link.is_ready() || link.is_formed && !self.seeds.agree() {
                 continue; // it is marked again when it becomes ready
             }
             let mut gather = Gather::new();

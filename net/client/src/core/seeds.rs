@@ -1,0 +1,103 @@
+//! The comparison of the seeds: the addresses that the client was given must belong to one cluster.
+//!
+//! When the first node has named its cluster, the client connects to the other seeds too. It sends no request to a cluster
+//! until they have answered or failed, but waits no longer than for any other hello. If two seeds belong to different
+//! clusters, nobody can say which one is meant, and the client refuses every request for the rest of its life. Otherwise
+//! it keeps to the first cluster, and does not use a node of another one that it meets later.
+
+use super::ClientCore;
+use crate::ClientError;
+use crate::link::State;
+use std::net::SocketAddr;
+use tidelog_io::Io;
+use tidelog_protocol::frame::ServerHello;
+use tidelog_protocol::{InvalidReason, RequestError};
+use tidelog_types::Monotonic;
+
+/// The state of the comparison.
+#[derive(Debug, Default)]
+pub(super) enum Seeds {
+    /// No node has named its cluster.
+    #[default]
+    Unknown,
+    /// The client waits for the other seeds. `until` is none before it has dialled them.
+    Comparing { cluster: u32, first: String, until: Option<Monotonic> },
+    /// No seed has contradicted the first one in time.
+    Agree,
+    /// Two seeds belong to different clusters.
+    Disagree { why: String },
+}
+
+impl Seeds {
+    /// Takes the hello of the seed at `address`.
+    pub(super) fn meet(&mut self, address: SocketAddr, hello: &ServerHello) {
+        let Some(theirs) = hello.cluster else { return };
+        let met =
+            || format!("{address} is node {} of cluster {:?} ({theirs:08x})", hello.node, hello.cluster_name);
+        match self {
+            Seeds::Unknown => *self = Seeds::Comparing { cluster: theirs, first: met(), until: None },
+            Seeds::Comparing { cluster, first, .. } if *cluster != theirs => {
+                let why = format!(
+                    "the addresses belong to different clusters: {first}, and {}. Nothing was sent. Correct the addresses, or name the cluster (--cluster-name)",
+                    met()
+                );
+                *self = Seeds::Disagree { why };
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether requests may go to nodes that have named their cluster.
+    pub(super) fn agree(&self) -> bool {
+        matches!(self, Seeds::Agree)
+    }
+
+    /// The end of the wait for other seeds.
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
+        if let Seeds::Comparing { until, .. } = self { *until } else { None }
+    }
+}
+
+impl ClientCore {
+    /// Takes the next step of the comparison.
+    pub(super) fn compare_seeds(&mut self, io: &mut dyn Io) {
+        let until = match &self.seeds {
+            Seeds::Unknown | Seeds::Agree => return,
+            Seeds::Comparing { until, .. } => *until,
+            Seeds::Disagree { why } => {
+                let error = RequestError::invalid(InvalidReason::NotPermitted, why.clone());
+                for key in self.requests.keys() {
+                    self.finish(key, Err(ClientError::Refused(error.clone())));
+                }
+                return;
+            }
+        };
+        let now = io.clock().now;
+        let until = until.unwrap_or_else(|| {
+            for seed in self.options.addresses.clone() {
+                if self.states_of(seed).next().is_none() {
+                    self.link(io, seed, 0, now);
+                }
+            }
+            now.after(self.greeting_patience(self.sweep_at.unwrap_or(now), now))
+        });
+        let is_awaited = |seed: &SocketAddr| {
+            let mut states = self.states_of(*seed).peekable();
+            states.peek().is_some() && states.all(|state| state != State::Up) && !self.is_doubted(*seed)
+        };
+        let waits = now < until && self.options.addresses.iter().any(is_awaited);
+        match &mut self.seeds {
+            Seeds::Comparing { until: end, .. } if waits => *end = Some(until),
+            seeds => {
+                *seeds = Seeds::Agree;
+                self.links.keys().into_iter().for_each(|key| self.mark(key));
+            }
+        }
+    }
+
+    /// The states of the connections to an address.
+    fn states_of(&self, address: SocketAddr) -> impl Iterator<Item = State> {
+        let lanes = self.by_place.range((address, 0)..=(address, u32::MAX));
+        lanes.filter_map(|(_, key)| Some(self.links.get(*key)?.state))
+    }
+}
