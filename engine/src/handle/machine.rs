@@ -114,7 +114,7 @@ pub enum MachineRefusal {
     },
     /// The state machine says that it has applied entries that the log does not have.
     #[error(
-        "partition {partition}: the state machine has applied entries up to {applied}, but the log of this node ends at {last}. It holds the state of another log, or of a newer state of this one"
+        "partition {partition}: the state machine has applied entries up to {applied}, but the log of this node ends at {last}. It holds the state of another log, or of a newer state of this one. Start with the log that belongs to this state, or with an empty state"
     )]
     Ahead {
         /// The partition.

@@ -200,6 +200,8 @@ impl Node {
             node.publish(|_| {});
             if node.record.identity.formed.is_some() {
                 node.open_log(io)?;
+            } else {
+                node.shard.make_first_machines()?;
             }
         }
         let address = node.shard.listen(io, node.hello(), known)?;

@@ -102,6 +102,8 @@ impl Sibling {
             let known = peer_memory::load(io, &self.options)?;
             if identity.formed.is_some() {
                 self.open_log(io)?;
+            } else {
+                self.shard.make_first_machines()?;
             }
             let address = self.shard.listen(io, self.hello(), known)?;
             self.shard.meet(io);

@@ -77,6 +77,11 @@ impl Machine {
         self.machine
     }
 
+    /// It cannot go on, and is given nothing more.
+    pub(super) fn fail(&mut self) {
+        self.failed = true;
+    }
+
     fn may_apply(&self) -> bool {
         !self.failed && !self.is_away()
     }
@@ -92,7 +97,7 @@ impl Machine {
     }
 
     /// What it has made durable itself.
-    pub(super) fn durable(&self) -> Index {
+    pub(crate) fn durable(&self) -> Index {
         self.machine.as_ref().map_or(Index::ZERO, |machine| machine.applied())
     }
 
@@ -236,7 +241,7 @@ impl LocalReplica {
             let answers = match machine.take(&header, payload, &mut result) {
                 Ok(answers) => answers,
                 Err(why) => {
-                    machine.failed = true;
+                    machine.fail();
                     let why = why.to_string();
                     let error = Error::StateMachine { partition: id, index: header.index, why };
                     cx.shared.failed.get_or_insert(error);

@@ -5,6 +5,7 @@
 //! the program's factory, too.
 
 use super::{Context, LocalReplica, Machine};
+use crate::error::{Error, RecoveryReason};
 use crate::handle::machine::{Detached, MachineError, MachineRefusal};
 use crate::snapshot::Restore;
 use tidelog_consensus::Replica;
@@ -38,7 +39,37 @@ impl Start {
     }
 }
 
+/// Refuses a state machine that has applied entries which the log does not have. It would skip the entries that get
+/// these indexes.
+///
+/// A replica that was added to its partition is excused until its log has reached the entry that added it: the node
+/// may have lost its log and kept its state.
+pub(crate) fn refuse_ahead(
+    partition: PartitionId,
+    replica: &Replica,
+    applied: Index,
+) -> Result<(), MachineRefusal> {
+    let last = replica.last().index;
+    if applied > last && last >= replica.member().added.index {
+        return Err(MachineRefusal::Ahead { partition, applied, last });
+    }
+    Ok(())
+}
+
 impl LocalReplica {
+    /// A leader has every committed entry. A state machine that was excused by [`refuse_ahead`] and is still ahead
+    /// holds the state of another log, so the node ends before it acknowledges an entry that is never applied.
+    pub(super) fn check_machine_of_new_leader(&mut self, cx: &mut Context<'_>) {
+        let Some(machine) = self.machine.as_mut().filter(|_| self.replica.is_leader()) else { return };
+        // The last entry is the first one of this leadership.
+        let (partition, applied, last) = (self.id, machine.durable(), self.replica.last().index.prev());
+        if applied > last.max(self.replica.marks().high_water) {
+            machine.fail();
+            let why = MachineRefusal::Ahead { partition, applied, last }.to_string();
+            cx.shared.failed.get_or_insert(Error::recovery(RecoveryReason::StateMachine, why));
+        }
+    }
+
     /// Whether it has a state machine that is being restored, and can neither apply nor leave.
     pub(crate) fn is_restoring(&self) -> bool {
         self.machine.as_deref().is_some_and(Machine::is_away)
@@ -51,16 +82,14 @@ impl LocalReplica {
         cx: &mut Context<'_>,
         machine: Detached,
     ) -> Result<Option<Restore>, MachineError> {
-        let (partition, last) = (self.id, self.replica.marks().last);
+        let partition = self.id;
         let start = match machine.of {
             _ if self.machine.is_some() => Err(MachineRefusal::Occupied(partition)),
             Some((cluster, of)) if (cluster, of) != (cx.cluster, partition) => {
                 Err(MachineRefusal::OtherLog(of))
             }
-            _ if machine.applied > last => {
-                Err(MachineRefusal::Ahead { partition, applied: machine.applied, last })
-            }
-            _ => Start::of(partition, &self.replica, machine.applied),
+            _ => refuse_ahead(partition, &self.replica, machine.applied)
+                .and_then(|()| Start::of(partition, &self.replica, machine.applied)),
         };
         match start {
             Err(reason) => Err(MachineError::new(reason, Some(machine))),

@@ -34,7 +34,7 @@ pub(crate) mod waiters;
 pub(crate) mod waits;
 
 pub(crate) use apply::Machine;
-pub(crate) use attach::Start;
+pub(crate) use attach::{Start, refuse_ahead};
 use catch_up::Bases;
 pub(crate) use context::{Context, Origin, Shared};
 use log_writes::{Source, Write};
@@ -393,6 +393,7 @@ impl LocalReplica {
                 leader = self.replica.leader().map(NodeId::get),
                 "role"
             );
+            self.check_machine_of_new_leader(cx);
             self.look_after_transfer(cx);
         }
         if let Some(high_water) = effects.committed.take() {

@@ -9,7 +9,7 @@ use super::{CLOSE_MAX, FAILURE_WINDOW, FAILURES_MAX, Shard};
 use crate::core_machine::CoreMachine;
 use crate::error::{Error, RecoveryReason};
 use crate::node::identity::Identity;
-use crate::replica::{LocalReplica, Machine, Shared, Start};
+use crate::replica::{LocalReplica, Machine, Shared, Start, refuse_ahead};
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::batch_delay::Returning;
 use crate::shard::reads::Reads;
@@ -52,7 +52,8 @@ fn open_snapshot(
         return Err(Error::recovery(RecoveryReason::Snapshot, why));
     }
     let Some(machine) = machine else { return Ok(()) };
-    let start = Start::of(partition, replica, machine.applied());
+    let start = refuse_ahead(partition, replica, machine.durable())
+        .and_then(|()| Start::of(partition, replica, machine.applied()));
     let start = start.map_err(|gap| Error::recovery(RecoveryReason::StateMachine, gap.to_string()))?;
     if start == Start::Snapshot(covered) {
         let state =

@@ -5,15 +5,16 @@
 
 use super::Shard;
 use super::turn::split;
-use crate::error::Error;
+use crate::error::{Error, RecoveryReason};
 use crate::handle::machine::{MachineError, MachineOrder, MachineRefusal, Moved, ORDERS_MAX};
 use crate::replica::Machine;
 use crate::request::{RequestError, UnavailableReason};
 use crate::snapshot::{Restored, Restores};
 use futures_channel::oneshot;
 use std::collections::{BTreeMap, VecDeque};
+use tidelog_cluster::{Placement, Ring};
 use tidelog_io::Io;
-use tidelog_types::PartitionId;
+use tidelog_types::{Index, PartitionId};
 
 /// See the module.
 pub(super) struct Orders {
@@ -32,6 +33,24 @@ impl Orders {
 }
 
 impl Shard {
+    /// Makes the state machines of a founder whose cluster is not formed yet. Its logs will be empty, so a state
+    /// machine with entries is refused now, while the program's call to open the node can still fail.
+    pub(crate) fn make_first_machines(&mut self) -> Result<(), Error> {
+        let options = &self.options;
+        let founders = Ring::new(options.nodes.iter().map(|(node, _)| *node));
+        let placement = Placement::initial(&founders, options.partitions, options.replication);
+        let Some(placement) = placement.ok().filter(|_| !options.joins) else { return Ok(()) };
+        for partition in placement.held_by(options.node).filter(|id| options.is_here(*id)) {
+            let machine = (self.machines)(partition).map(Machine::new);
+            if let Some(applied) = machine.as_ref().map(Machine::applied).filter(|at| *at > Index::ZERO) {
+                let ahead = MachineRefusal::Ahead { partition, applied, last: Index::ZERO };
+                return Err(Error::recovery(RecoveryReason::StateMachine, ahead.to_string()));
+            }
+            self.machines_kept.insert(partition, machine);
+        }
+        Ok(())
+    }
+
     /// Carries out the orders that can be carried out now.
     pub(super) fn take_orders(&mut self, io: &mut dyn Io) {
         self.restore_installed(io);

@@ -9,7 +9,8 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
-use tidelog::internal::Options;
+use tidelog::internal::transport::NoTransport;
+use tidelog::internal::{Commands, Node, Options};
 use tidelog::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use tidelog::{
     Detached, Engine, Error, Index, MachineRefusal, NodeId, Partition, RequestError, UnavailableReason,
@@ -190,6 +191,37 @@ fn entries_that_are_gone_are_named_and_a_state_machine_that_can_do_without_them_
     // It has more than there is: it is of another log.
     let ahead = node.run(node.log().attach(Durable(Index(1_000_000), given))).unwrap_err();
     assert!(matches!(ahead.reason(), MachineRefusal::Ahead { .. }), "{ahead}");
+}
+
+/// A cluster was formed anew under databases that were kept. They skipped its first entries.
+#[test]
+fn an_opening_refuses_a_state_machine_that_is_ahead_of_its_log() {
+    let open = |world: &World, options: Options, applied: u64| {
+        let machines =
+            move |_| Some(Box::new(Durable(Index(applied), Arc::default())) as Box<dyn StateMachine>);
+        let (transport, commands) = (Box::new(NoTransport), Commands::none());
+        Node::open(&mut world.node(NODE), options, transport, commands, Box::new(machines)).map(drop)
+    };
+    let is_refused = |opened: Result<(), Error>, end: u64| {
+        let said = opened.expect_err("the state machine is ahead").to_string();
+        assert!(said.contains(&format!("the log of this node ends at {end}.")), "{said}");
+    };
+    is_refused(open(&World::new(1), turned::options(), 100), 0);
+
+    // A founder that still waits for the others.
+    let mut founder = Options { replication: 2, ..turned::options() };
+    founder.nodes.push((NodeId(2), "127.0.0.1:7201".parse().unwrap()));
+    is_refused(open(&World::new(2), founder.clone(), 100), 0);
+    open(&World::new(3), Options { joins: true, ..founder }, 100).expect("it has lost its log, and joins");
+
+    // An older copy of the log.
+    let world = World::new(4);
+    let mut node = Turned::open(world.clone(), turned::options());
+    node.append(0..3);
+    node.stop();
+    drop(node);
+    is_refused(open(&world, turned::options(), 5), 4);
+    open(&world, turned::options(), 4).expect("the log has all of its entries");
 }
 
 #[test]
