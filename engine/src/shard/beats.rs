@@ -219,12 +219,17 @@ impl Beats {
         }
     }
 
+    /// Whether a beat says that the log of its sender is closed, or is another one than before.
+    fn ends_log(&self, from: PeerShard, beat: &Beat) -> bool {
+        let before = self.pairs.get(&from).and_then(|pair| pair.opening);
+        before.is_some_and(|before| before != 0 && before != beat.opening)
+    }
+
     /// A beat, or an answer, has come. The partitions that it names are the caller's.
     pub(super) fn hear(&mut self, clock: Clock, from: PeerShard, beat: &Beat) -> News {
-        let newest = self.number;
+        let (newest, over) = (self.number, self.ends_log(from, beat));
         let Some(pair) = self.pairs.get_mut(&from) else { return News::default() };
-        let before = pair.opening.replace(beat.opening);
-        let over = before.is_some_and(|before| before != 0 && before != beat.opening);
+        pair.opening = Some(beat.opening);
         if over {
             (pair.heard, pair.answered) = (None, None);
             self.version += 1;
@@ -414,6 +419,9 @@ impl Shard {
     /// the other that they are there: thousands at once would hold up the beats to all other nodes.
     pub(super) fn greet(&mut self, peer: PeerShard) {
         let Some(Life { shared, replicas, .. }) = &mut self.life else { return };
+        if shared.beats.pairs.contains_key(&peer) {
+            replicas.keep_answers(peer, &shared.beats, self.clock);
+        }
         shared.beats.connected(peer);
         let (clock, longest) = (self.clock, self.options.election_timeout / 4);
         let Replicas { partitions, touched, ticks, .. } = replicas;
@@ -441,6 +449,9 @@ impl Shard {
             split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
         {
             for (from, beat) in &came {
+                if cx.shared.beats.ends_log(*from, beat) {
+                    replicas.keep_answers(*from, &cx.shared.beats, cx.clock);
+                }
                 let news = cx.shared.beats.hear(cx.clock, *from, beat);
                 if news.over {
                     replicas.visit_shared(*from, |p| {
@@ -500,6 +511,12 @@ impl Shard {
 }
 
 impl Replicas {
+    /// The replicas take over a peer's last answer, and the pledges to it, before the shard forgets its beats. A quiet
+    /// leader has not looked at them for long. Without the answer it would count the peer as silent since then.
+    pub(super) fn keep_answers(&mut self, peer: PeerShard, beats: &Beats, clock: Clock) {
+        self.shared_with(peer).for_each(|p| p.hear_beats(beats, clock));
+    }
+
     /// Does something with each replica of a partition that this shard has in common with a peer's, and looks
     /// at it at the end of the turn.
     fn visit_shared(&mut self, peer: PeerShard, mut visit: impl FnMut(&mut crate::replica::LocalReplica)) {

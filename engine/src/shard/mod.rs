@@ -532,6 +532,7 @@ impl Shard {
                         news.push(News::Down(peer.node));
                     }
                     if let Some(Life { shared, replicas, .. }) = &mut self.life {
+                        replicas.keep_answers(peer, &shared.beats, self.clock);
                         let heard = shared.beats.disconnected(peer);
                         // What comes over the next channel may be of another process, and must not follow it.
                         replicas.arrivals.forget(peer);
@@ -539,7 +540,6 @@ impl Shard {
                         replicas.messages.retain(|(from, message)| !lost(*from, message.partition));
                         self.beats.retain(|(from, _)| *from != peer);
                         replicas.shared_with(peer).for_each(|p| {
-                            p.note_pledge(&shared.beats, self.clock);
                             heard.into_iter().for_each(|heard| p.unvouch(peer.node, heard));
                             p.peer_down(self.clock, peer.node);
                         });

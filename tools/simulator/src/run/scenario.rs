@@ -11,6 +11,7 @@ mod client;
 mod behind;
 mod keys;
 mod leases;
+mod quiet;
 mod reads;
 mod slow;
 mod transfer;
