@@ -234,6 +234,7 @@ impl LocalReplica {
         let id = self.id;
         let machine = self.machine.as_mut().expect("only called with a state machine");
         let begun = cx.io.moment();
+        let (until, mut bytes) = (cx.shared.applying.end_of_run(begun), 0);
         let mut result = std::mem::take(&mut cx.shared.result);
         let records = run.pieces.iter().flat_map(|piece| record::records(piece));
         for record in records {
@@ -255,13 +256,17 @@ impl LocalReplica {
                     cx.acknowledge(position, waiter, own);
                 });
             }
+            bytes += header.record_bytes();
+            if cx.io.moment() >= until {
+                break;
+            }
         }
         // One long result does not hold memory for ever.
         if result.capacity() <= 2 * RESULT_BYTES_MAX {
             cx.shared.result = result;
         }
         machine.pace.note(cx.io.moment().since(begun));
-        cx.shared.applying.took(run.bytes);
+        cx.shared.applying.took(bytes);
     }
 
     /// Answers those whose entries are committed and are not going to be applied while they wait.

@@ -1,8 +1,9 @@
 //! The share of a turn that state machines may use, so that a slow one delays mainly its own partition.
 //!
 //! All partitions of a shard divide one share, limited by time and bytes. Entries beyond the share wait for
-//! the next turn, which comes at once and takes the waiting partitions in order. A call of `apply` is never
-//! interrupted, so a turn may be longer by one run of records.
+//! the next turn, which comes at once and takes the waiting partitions in rotation. The clock is read after each
+//! entry. A call of `apply` is never interrupted, so a turn may be longer by one call, and by one more for each
+//! read from the disk that ends in it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,6 +11,8 @@ use tidelog_types::{Monotonic, PartitionId};
 
 /// Time that state machines have in a turn. Heartbeats and other partitions' appends wait no longer for them.
 const TURN_TIME_MAX: Duration = Duration::from_millis(10);
+/// Time that a run of records has even if the share is used up. A read from the disk would be wasted otherwise.
+const RUN_TIME_MIN: Duration = Duration::from_millis(1);
 /// Record bytes that they are given in a turn.
 const TURN_BYTES_MAX: usize = 4 << 20;
 /// Record bytes given in one go: fewer where that takes long.
@@ -24,11 +27,17 @@ pub(crate) struct Applying {
 }
 
 impl Applying {
-    /// A turn begins: those that waited.
+    /// Begins a turn, and returns the partitions that waited. The first in line used up the last share, and goes last.
     pub(crate) fn begin(&mut self, now: Monotonic) -> VecDeque<PartitionId> {
         self.until = now.after(TURN_TIME_MAX);
         self.bytes_left = TURN_BYTES_MAX;
+        self.waiting.rotate_left(self.waiting.len().min(1));
         std::mem::take(&mut self.waiting)
+    }
+
+    /// The time after which a run that began at `begun` gives its state machine no further entry.
+    pub(super) fn end_of_run(&self, begun: Monotonic) -> Monotonic {
+        self.until.max(begun.after(RUN_TIME_MIN))
     }
 
     /// Whether somebody waits for a turn.
@@ -89,7 +98,7 @@ mod tests {
         assert!(applying.begin(at(1)).is_empty());
         assert!(applying.may(A, at(1)) && applying.may(A, at(10)) && !applying.is_waited_for());
         assert!(!applying.may(A, at(11)) && !applying.may(B, at(11)) && !applying.may(A, at(11)));
-        assert_eq!(applying.begin(at(20)), [A, B]);
+        assert_eq!(applying.begin(at(20)), [B, A]);
         assert!(!applying.is_waited_for());
         applying.took(TURN_BYTES_MAX);
         assert!(!applying.may(B, at(20)));

@@ -101,3 +101,36 @@ fn the_end_of_the_node_does_not_wait_for_it() {
     let (_node, again) = open(&world, Duration::ZERO);
     assert_eq!(again.applied(), ENTRIES);
 }
+
+/// A turn applied a whole run of entries without a look at the clock. That took longer than an election time-out.
+#[test]
+fn a_turn_ends_with_the_first_entry_that_exceeds_its_time() {
+    let (mut node, slow) = open(&World::new(1), Duration::from_millis(50));
+    let (log, mut queue) = (node.log(), node.handles.request_queue(64));
+    (0..64).for_each(|n| queue.append(&log, n, "small").unwrap());
+    let mut before = 0;
+    node.until(|_| {
+        let applied = slow.applied();
+        assert!(applied - before <= 1, "one turn applied the entries {before} to {applied}");
+        before = applied;
+        (applied == 64).then_some(())
+    });
+}
+
+/// The partition that had used up the time of a turn was the first in line again.
+#[test]
+fn two_slow_state_machines_take_turns() {
+    let work = Work::default();
+    let machine = || Slow { each: Duration::from_millis(20), work: work.clone(), ..Slow::default() };
+    let both = [machine(), machine()];
+    let own = both.clone();
+    let machines = move |id: PartitionId| Some(Box::new(own[id.0 as usize].clone()) as Box<dyn StateMachine>);
+    let options = Options { partitions: 2, ..turned::options() };
+    let mut node = Turned::open_working(World::new(1), options, Box::new(machines), &work);
+    let mut queue = node.handles.request_queue(200);
+    for n in 0..200 {
+        queue.append(&node.handles.partition_by_id(PartitionId(n % 2)).unwrap(), n, "small").unwrap();
+    }
+    node.until(|_| both.iter().any(|slow| slow.applied() == 100).then_some(()));
+    assert!(both.iter().all(|slow| slow.applied() >= 90), "{:?}", both.each_ref().map(Slow::applied));
+}
