@@ -526,7 +526,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Size { field: number!(retention.pin_bytes), min: 0, max: 1 << 50, step: 1 },
         default: Default::Given("1GiB"),
-        effect: "Most bytes of a partition's log that a pin of a reader or a backup keeps on this node. A pin that would keep more ends.",
+        effect: "Most bytes of a partition's log that a pin of a reader or a backup keeps on this node. A pin that would keep more ends. As much is kept for a replica that catches up from a snapshot, so the value must exceed the bytes that are appended while a snapshot is taken and sent.",
         later: None,
     },
     Key {

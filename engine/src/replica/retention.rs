@@ -142,7 +142,7 @@ impl LocalReplica {
         }
         // A state machine that lived before the log was opened again may be ahead of the mark for a moment.
         // And the present snapshot stays while a peer fetches it.
-        let fetched = self.fetcher(now).is_some() || self.lacks_snapshot().is_some();
+        let fetched = self.is_fetched(now) || self.lacks_snapshot().is_some();
         if covered > applicable || fetched || self.replica.is_marking() {
             return Beginning::Later;
         }
@@ -172,6 +172,7 @@ impl LocalReplica {
     pub(crate) fn shorten(&mut self, cx: &mut Context<'_>) {
         let (now, retention) = (cx.clock.now, self.keep.retention);
         self.done.shortage.look(cx.wal, &self.replica, now);
+        self.forget_fetchers(now);
         if retention.is_bounded()
             && self.replica.is_leader()
             && now.since(self.done.retain) >= self.retain_every()
@@ -213,6 +214,11 @@ impl LocalReplica {
             self.replica.raise_low_water(first, &mut cx.shared.effects);
             self.settle(cx, Source::None);
         }
+    }
+
+    /// Whether the disk had little space at the last look.
+    pub(super) fn is_short_of_space(&self) -> bool {
+        self.done.shortage.short
     }
 
     fn retain_every(&self) -> Duration {
@@ -300,13 +306,9 @@ impl LocalReplica {
     /// Tells `hold` what the peers need of this log, or may need, as far as the settings and the disk allow.
     fn hold_for_peers(&self, now: Monotonic, hold: &mut impl FnMut(Index, HeldBy)) {
         let (keep, shortage) = (&self.keep, self.done.shortage);
-        if let Some((peer, next)) = self.fetcher(now)
-            && !shortage.outlasts(now, now)
-        {
-            hold(next, HeldBy::Follower(peer));
-        }
         // A peer that asks again and again is not waited for longer than others are.
         if !shortage.outlasts(now, now) {
+            self.kept_for_fetchers(now).for_each(|(peer, next)| hold(next, HeldBy::Follower(peer)));
             for (peer, at) in self.lacking(now) {
                 if self.replica.bytes_from(at) <= keep.follower_bytes {
                     hold(at, HeldBy::Follower(peer));

@@ -1,8 +1,9 @@
 //! Snapshots between replicas: who needs one, which one is of use to a peer, and how a log
 //! begins behind one that came.
 //!
-//! The shard moves the bytes (`crate::snapshot`). A replica keeps its snapshot, and its log behind that,
-//! while a peer fetches it, within the bounds that hold for replicas that are behind.
+//! The shard moves the bytes (`crate::snapshot`). A replica keeps its log for a peer that has asked for a
+//! snapshot: while the snapshot is taken, while it travels, and until the peer has nearly caught up. A large state
+//! takes long for all that, so the bound is that of a pin.
 
 use super::log_writes::Source;
 use super::{Context, LocalReplica, Machine};
@@ -26,8 +27,17 @@ pub(crate) struct Heard {
     pub(crate) bytes: Bytes,
 }
 
-/// The peers that fetch this replica's snapshot: the last entry covered, and when they asked last.
-pub(super) type Fetchers = BTreeMap<NodeId, (Index, Monotonic)>;
+/// A peer that has asked for a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Fetcher {
+    /// The last entry that its snapshot covers. If that snapshot is still to be taken: the least that it will cover.
+    covered: Index,
+    /// The time of its last request.
+    asked: Monotonic,
+}
+
+/// The peers that have asked for a snapshot, and have not caught up since.
+pub(super) type Fetchers = BTreeMap<NodeId, Fetcher>;
 
 impl LocalReplica {
     /// Whether only a snapshot of a peer brings this replica on: the entry that it must cover at least.
@@ -67,19 +77,54 @@ impl LocalReplica {
         let covered = self.replica.snapshot();
         let goes_on = covered.index.next() >= self.replica.marks().low_water;
         if covered == Position::ZERO || covered.index < above || !goes_on {
-            self.fetchers.remove(&to);
+            // The next snapshot is of use only if the log goes on behind it.
+            let waiting = self.fetchers.remove(&to).map(|fetcher| fetcher.covered);
+            let next = waiting.filter(|at| *at > covered.index).or(self.applied());
+            let next = next.filter(|at| *at > covered.index);
+            self.fetchers.extend(next.map(|covered| (to, Fetcher { covered, asked: now })));
             return None;
         }
-        self.fetchers.insert(to, (covered.index, now));
+        self.fetchers.insert(to, Fetcher { covered: covered.index, asked: now });
         Some(covered)
     }
 
-    /// A peer that fetches the present snapshot, if that and the log behind it are still kept for it.
-    pub(super) fn fetcher(&self, now: Monotonic) -> Option<(NodeId, Index)> {
+    /// Whether a peer fetches the present snapshot, or is about to. A newer one would make it begin again.
+    pub(super) fn is_fetched(&self, now: Monotonic) -> bool {
         let own = self.replica.snapshot().index;
-        let fresh = |(covered, at): &(Index, Monotonic)| *covered == own && now.since(*at) <= KEPT_FOR;
-        let (node, _) = self.fetchers.iter().find(|(_, fetcher)| fresh(fetcher))?;
-        (self.replica.bytes_from(own.next()) <= self.keep.follower_bytes).then_some((*node, own.next()))
+        let fetches = |fetcher: &Fetcher| fetcher.covered <= own && now.since(fetcher.asked) <= KEPT_FOR;
+        self.fetchers.values().any(fetches) && self.may_keep_for_fetchers(own.next())
+    }
+
+    /// The peers that have asked for a snapshot, and the first entry that is kept for each.
+    pub(super) fn kept_for_fetchers(&self, now: Monotonic) -> impl Iterator<Item = (NodeId, Index)> {
+        self.fetchers.iter().filter_map(move |(node, of)| Some((*node, self.kept_for(*node, *of, now)?)))
+    }
+
+    /// Forgets the peers that ask no more, and for which nothing is kept.
+    pub(super) fn forget_fetchers(&mut self, now: Monotonic) {
+        if !self.fetchers.is_empty() {
+            let kept: Vec<NodeId> = self.kept_for_fetchers(now).map(|(node, _)| node).collect();
+            self.fetchers.retain(|node, of| kept.contains(node) || now.since(of.asked) <= KEPT_FOR);
+        }
+    }
+
+    /// The first entry that is kept for a peer. None if it is silent, too far behind, or so close that
+    /// `retention.follower_bytes` is enough. Only a leader sees what the peer does after its last request.
+    fn kept_for(&self, node: NodeId, fetcher: Fetcher, now: Monotonic) -> Option<Index> {
+        let (keep, peer) = (&self.keep, self.replica.followers().find(|peer| peer.node == node));
+        let patience = if peer.is_some() { KEPT_FOR.max(keep.follower_age) } else { KEPT_FOR };
+        let follows = peer.filter(|peer| peer.matched >= fetcher.covered);
+        let next = follows.map_or(fetcher.covered, |peer| peer.matched).next();
+        let moved = follows.map_or(fetcher.asked, |peer| peer.moved);
+        let is_close = follows.is_some() && self.replica.bytes_from(next) <= keep.follower_bytes;
+        (!is_close && now.since(moved) <= patience && self.may_keep_for_fetchers(next)).then_some(next)
+    }
+
+    /// Whether the log from `first` on is there, and within the bounds.
+    fn may_keep_for_fetchers(&self, first: Index) -> bool {
+        let pin_bytes = if self.is_short_of_space() { 0 } else { self.keep.pin_bytes };
+        first >= self.replica.marks().low_water
+            && self.replica.bytes_from(first) <= pin_bytes.max(self.keep.follower_bytes)
     }
 
     /// A snapshot that `from` gave lies on the disk, whole: the log begins behind it. The state machine gets

@@ -46,3 +46,39 @@ fn a_follower_learns_of_commits_and_of_a_base_in_one_turn() {
         s.converge();
     });
 }
+
+/// The log was kept for the follower only up to `retention.follower_bytes`. More than that was appended while it
+/// fetched a snapshot, so it needed the next one, without end.
+#[test]
+fn a_follower_comes_back_although_its_snapshot_takes_longer_than_retention() {
+    scenario_with(
+        |profile| {
+            profile.machines = true;
+            profile.leave_behind();
+        },
+        |s| {
+            let leader = s.leader(P0);
+            let behind = s.others(leader)[0];
+            let marks = |node| s.run.borrow().cluster.replica(node, P0).map(|replica| replica.marks());
+            let last = marks(behind).expect("it runs").last;
+            s.kill(behind);
+            let text = "x".repeat(4 << 10);
+            let append =
+                async move |client: &Client| client.append_with(P0, AppendOptions::new(), &text).await;
+            let _load = s.client().repeat(ms(10), append);
+            let removed = |node| marks(node).is_some_and(|marks| marks.low_water > last.next());
+            s.until(PATIENCE, "the others remove what it lacks", || {
+                s.others(behind).into_iter().all(removed)
+            });
+
+            s.start(behind);
+            s.world.slow_disk(behind, 300);
+            s.until(secs(20), "the follower catches up", || {
+                let run = s.run.borrow();
+                let leader = run.cluster.replica(leader, P0).expect("it runs");
+                let close = Index(leader.marks().last.0.saturating_sub(30)).max(last.next());
+                leader.followers().any(|peer| peer.node.0 == behind && peer.matched >= close)
+            });
+        },
+    );
+}
