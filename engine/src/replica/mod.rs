@@ -115,13 +115,10 @@ impl Wanted {
         self.origin.is_awaited() || self.others.iter().any(Origin::is_awaited)
     }
 
-    /// Forgets those who are gone. None: that was everybody.
-    pub(crate) fn without(mut self, gone: &impl Fn(&Origin) -> bool) -> Option<Wanted> {
+    /// Forgets the readers that are gone. False if none is left.
+    pub(crate) fn forget(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
         self.others.retain(|origin| !gone(origin));
-        if gone(&self.origin) {
-            self.origin = self.others.pop()?;
-        }
-        Some(self)
+        !gone(&self.origin) || self.others.pop().map(|other| self.origin = other).is_some()
     }
 }
 

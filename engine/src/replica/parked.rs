@@ -51,6 +51,8 @@ pub(super) struct Parked {
     rests_until: Monotonic,
     /// ... though there are some that could have an answer.
     rests: bool,
+    /// The turn in which it was full and was last searched for reads that nobody awaits.
+    swept: Monotonic,
 }
 
 impl Unused for Parked {
@@ -60,6 +62,7 @@ impl Unused for Parked {
         last: 0,
         rests_until: Monotonic(0),
         rests: false,
+        swept: Monotonic(0),
     };
 }
 
@@ -102,6 +105,26 @@ impl Parked {
         self.remove(place)
     }
 
+    /// Forgets the readers that are gone. A read stays as long as one of its readers does.
+    fn forget(&mut self, gone: &impl Fn(&Origin) -> bool) {
+        let deadlines = &mut self.deadlines;
+        self.reads.retain(|place, wanted| {
+            let stays = wanted.forget(gone);
+            if let Some(until) = wanted.until.filter(|_| !stays) {
+                deadlines.remove(&(until, *place));
+            }
+            stays
+        });
+    }
+
+    /// Whether another read may wait. Reads that the program has dropped give up their places for it.
+    fn make_room(&mut self, now: Monotonic) -> bool {
+        if self.len() >= PARKED_MAX && std::mem::replace(&mut self.swept, now) != now {
+            self.forget(&|origin| !origin.is_awaited());
+        }
+        self.len() < PARKED_MAX
+    }
+
     /// Everybody who waits.
     pub(super) fn take(&mut self) -> impl Iterator<Item = Wanted> + use<> {
         self.deadlines.clear();
@@ -112,11 +135,7 @@ impl Parked {
 impl LocalReplica {
     /// Forgets the reads of those who are gone. Whether others wait.
     pub(crate) fn forget_readers(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
-        let gone_too = |_: &Place, wanted: &mut Wanted| gone(&wanted.origin);
-        let Some(parked) = self.parked.used() else { return false };
-        for (place, wanted) in parked.reads.extract_if(.., gone_too) {
-            wanted.until.into_iter().for_each(|until| _ = parked.deadlines.remove(&(until, place)));
-        }
+        self.parked.used().into_iter().for_each(|parked| parked.forget(gone));
         self.parked.len() > 0
     }
 
@@ -128,7 +147,7 @@ impl LocalReplica {
     /// A read waits until its entry is committed or applied. It is answered now if it may not wait.
     pub(super) fn park(&mut self, cx: &mut Context<'_>, place: impl FnOnce(u64) -> Place, wanted: Wanted) {
         match wanted.until.filter(|until| *until > cx.clock.now) {
-            Some(_) if self.parked.len() >= PARKED_MAX => {
+            Some(_) if !self.parked.make_room(cx.clock.now) => {
                 let busy = RequestError::busy(cx.retry_after);
                 cx.respond_reader(wanted, Err(busy));
             }
@@ -183,6 +202,7 @@ impl LocalReplica {
             match &mut together {
                 Some(same) if (same.from, same.to) == (wanted.from, wanted.to) => {
                     same.others.push(wanted.origin);
+                    same.others.append(&mut wanted.others);
                     same.bytes_max = same.bytes_max.min(wanted.bytes_max);
                     same.fresh = same.fresh.min(wanted.fresh);
                 }
@@ -240,5 +260,47 @@ impl LocalReplica {
             }))),
         };
         cx.respond_reader(wanted, answer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::{Level, Until};
+    use crate::transport::ClientRef;
+
+    fn client(connection: u64) -> Origin {
+        Origin::Client(ClientRef { connection, request: 0 })
+    }
+
+    fn of(connection: u64) -> impl Fn(&Origin) -> bool {
+        move |origin| matches!(origin, Origin::Client(client) if client.connection == connection)
+    }
+
+    /// The read was dropped with its first reader, and the others never got an answer.
+    #[test]
+    fn a_merged_read_waits_as_long_as_one_of_its_readers_does() {
+        let (mut parked, until) = (Parked::default(), Monotonic(9));
+        let wanted = Wanted {
+            origin: client(1),
+            others: vec![client(2), client(3)],
+            from: Index(5),
+            to: None,
+            bytes_max: 1,
+            level: Level::Local,
+            awaits: Until::FirstRecord,
+            query: None,
+            until: Some(until),
+            came: Monotonic(0),
+            fresh: None,
+        };
+        parked.put(|number| Place::Durable(Index(5), number), until, wanted);
+        parked.forget(&of(1));
+        parked.forget(&of(3));
+        let left = parked.reads.values().next().expect("one reader is left");
+        assert!(of(2)(&left.origin) && left.others.is_empty());
+        assert_eq!(parked.deadline(), Some(until));
+        parked.forget(&of(2));
+        assert_eq!((parked.len(), parked.deadline()), (0, None));
     }
 }

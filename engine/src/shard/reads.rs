@@ -169,9 +169,7 @@ impl Reads {
 
     /// Those in line that nobody waits for any more leave it.
     pub(crate) fn forget(&mut self, gone: impl Fn(&Origin) -> bool) {
-        let waiting = std::mem::take(&mut self.waiting);
-        let left = waiting.into_iter().filter_map(|(id, wanted)| Some((id, wanted.without(&gone)?)));
-        self.waiting = left.collect();
+        self.waiting.retain_mut(|(_, wanted)| wanted.forget(&gone));
     }
 
     /// One more request for damaged entries goes out; false if there are too many.

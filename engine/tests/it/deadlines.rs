@@ -1,7 +1,7 @@
 //! Deadlines of waits: the outcome that they tell, and what they leave behind.
 
 use crate::turned::{NODE, Turned, options};
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::internal::Options;
 use tidelog::{Index, Level, Outcome, RequestError};
@@ -67,4 +67,29 @@ fn every_wait_is_a_future_that_can_be_spawned() {
     spawnable(async { node.handles.events(1).recv().await });
     let (mut queue, mut done) = (node.handles.request_queue(1), Vec::new());
     spawnable(async { queue.next(&mut done).await });
+}
+
+/// The reads of dropped tails kept their places at the partition, until live tails were refused.
+#[test]
+fn dropped_tails_give_up_their_places() {
+    let mut node = Turned::open(World::new(1), options());
+    let log = node.log();
+    let parked = |node: &tidelog::internal::Node| {
+        node.status().bounds.into_iter().find(|bound| bound.name == "parked_reads").expect("it is a bound")
+    };
+    let (limit, began) = (parked(node.node()).limit, node.now());
+    let mut cx = Context::from_waker(Waker::noop());
+    for _ in 0..limit / 500 + 2 {
+        let mut tails = Vec::from_iter((0..500).map(|_| log.tail(tidelog::From::Now)));
+        for _ in 0..8 {
+            for tail in &mut tails {
+                while let Poll::Ready(said) = tail.poll_next(&mut cx) {
+                    said.expect("a live tail has its place");
+                }
+            }
+            node.turn_at_once();
+        }
+        assert!(parked(node.node()).used >= 500, "the tails wait");
+    }
+    assert!(node.now().since(began) < Duration::from_secs(20), "no read has ended by its deadline");
 }

@@ -23,11 +23,12 @@ pub struct ClientOptions {
     pub addresses: Vec<SocketAddr>,
     /// The cluster's name; a node of another cluster is refused. Empty: the first cluster that the client meets.
     pub cluster: String,
-    /// Connections to each node that is used. The lanes of requests are spread over them.
+    /// Connections to each node that is used. The lanes of requests are spread over them. Tails and watches wait on
+    /// as many further ones.
     pub connections_per_node: u32,
     /// Time for a request that has no time of its own, retries included.
     pub timeout: Duration,
-    /// Most requests in flight.
+    /// Most requests in flight. Tails and watches that wait for news may have as many again.
     pub in_flight_max: usize,
     /// Most bytes of payload in flight.
     pub in_flight_bytes_max: usize,

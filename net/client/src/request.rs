@@ -56,6 +56,16 @@ pub struct ClientRequest {
     pub timeout: Option<Duration>,
 }
 
+/// See [`ClientRequest::awaits_news`].
+pub(crate) fn awaits_news(request: &Request) -> bool {
+    match request {
+        Request::Read { patience, .. } | Request::Query { patience, .. } => {
+            matches!(patience.until, Until::FirstRecord | Until::Answered)
+        }
+        _ => false,
+    }
+}
+
 impl ClientRequest {
     /// A request to the partition's leader.
     pub fn new(request: Request) -> ClientRequest {
@@ -251,12 +261,7 @@ impl ClientRequest {
 
     /// Whether it waits for a record or a change that may never come, as those of tails and watches do.
     pub(crate) fn awaits_news(&self) -> bool {
-        match &self.request {
-            Request::Read { patience, .. } | Request::Query { patience, .. } => {
-                matches!(patience.until, Until::FirstRecord | Until::Answered)
-            }
-            _ => false,
-        }
+        awaits_news(&self.request)
     }
 
     /// Bytes of its payload.

@@ -5,10 +5,11 @@ use crate::leases::Keeper;
 use crate::request_queue::Completed;
 use crate::reserve::{Ask, Waiting};
 use crate::{ClientCore, ClientError, ClientOptions, ClientRequest, Done};
+use core::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use futures_channel::mpsc::UnboundedSender;
 use futures_channel::oneshot;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::AtomicU64;
@@ -18,6 +19,9 @@ use tidelog_connection::{Key, Slab};
 use tidelog_io::{Completion, Io, TokenClass, Wait, Waker};
 use tidelog_protocol::Reply;
 use tidelog_types::{Monotonic, NodeId};
+
+/// Least time between two searches for long polls that were dropped, unless their room is used up.
+const CANCEL_EVERY: Duration = Duration::from_millis(100);
 
 pub(crate) type Outcome = Result<Reply, ClientError>;
 
@@ -109,6 +113,8 @@ pub(crate) struct Worker {
     done: Vec<Done>,
     /// Callers who wait for room.
     waiting: Waiting,
+    /// The time of the last search for long polls that were dropped.
+    cancelled_at: Monotonic,
     /// All handles are gone.
     closed: bool,
 }
@@ -125,6 +131,7 @@ impl Worker {
             completions: Vec::new(),
             done: Vec::new(),
             waiting: Waiting::default(),
+            cancelled_at: Monotonic(0),
             closed: false,
         }
     }
@@ -142,6 +149,9 @@ impl Worker {
     /// Sends new requests to the nodes, and results to the callers.
     pub(crate) fn send(&mut self) {
         self.take_commands();
+        if self.core.has_long_polls() && self.now().since(self.cancelled_at) >= CANCEL_EVERY {
+            self.cancel_dropped();
+        }
         self.core.flush(self.io.as_mut());
         self.deliver();
     }
@@ -219,10 +229,28 @@ impl Worker {
     /// Hands a request to the core. Room that becomes free belongs to those who wait for it: appends without
     /// a permit are refused meanwhile.
     fn submit(&mut self, request: ClientRequest, sink: Sink, has_permit: bool) {
-        let key = self.sinks.insert((sink, request.awaits_news()));
+        let awaits_news = request.awaits_news();
+        if awaits_news && !self.core.has_room_for_long_poll() && self.cancelled_at != self.now() {
+            self.cancel_dropped();
+        }
+        let key = self.sinks.insert((sink, awaits_news));
         let kept_out = !has_permit && !self.waiting.is_empty() && request.bytes() > 0;
         if kept_out || self.core.submit(self.io.as_mut(), request, key.0).is_err() {
             self.done.push(Done { tag: key.0, result: Err(ClientError::Full) });
+        }
+    }
+
+    /// Cancels the long polls whose tails, watches or queues were dropped.
+    fn cancel_dropped(&mut self) {
+        self.cancelled_at = self.now();
+        let is_dropped = |sink: &Sink| match sink {
+            Sink::One(reply) => reply.is_canceled(),
+            Sink::Queue { queue, .. } => !self.queues.contains_key(queue),
+        };
+        let dropped = self.sinks.iter().filter(|(_, (sink, awaits_news))| *awaits_news && is_dropped(sink));
+        let tags: BTreeSet<u64> = dropped.map(|(key, _)| key.0).collect();
+        if !tags.is_empty() {
+            self.core.cancel_long_polls(self.io.as_mut(), &tags);
         }
     }
 

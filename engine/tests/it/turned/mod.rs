@@ -91,6 +91,12 @@ impl Turned {
         }
     }
 
+    /// A turn that waits for nothing.
+    pub(crate) fn turn_at_once(&mut self) {
+        self.wait = Wait::No;
+        self.turn();
+    }
+
     /// Turns until `look` sees something.
     pub(crate) fn until<T>(&mut self, mut look: impl FnMut(&Node) -> Option<T>) -> T {
         for _ in 0..1_000_000 {

@@ -2,6 +2,7 @@
 
 mod doubts;
 mod links;
+mod long_polls;
 mod outcomes;
 mod patience;
 mod routing;
@@ -230,6 +231,8 @@ pub struct ClientCore {
     requests: Slab<Asked>,
     /// The client's own requests among them.
     questions: BTreeMap<RouteKey, Key>,
+    /// The number of [long polls](long_polls) among them.
+    long_polls: usize,
     request_bytes: usize,
     /// Requests for which room is kept, and the bytes of their payloads.
     reserved: usize,
@@ -268,6 +271,7 @@ impl ClientCore {
             dirty: Vec::new(),
             requests: Slab::new(),
             questions: BTreeMap::new(),
+            long_polls: 0,
             request_bytes: 0,
             reserved: 0,
             reserved_bytes: 0,
@@ -289,7 +293,7 @@ impl ClientCore {
     /// Whether a request with a payload of this size would be accepted now.
     pub fn has_room(&self, payload_bytes: usize) -> bool {
         let bytes = self.request_bytes + self.reserved_bytes;
-        self.in_flight() + self.reserved < self.options.in_flight_max
+        self.in_flight() - self.long_polls + self.reserved < self.options.in_flight_max
             && (bytes == 0 || bytes + payload_bytes <= self.options.in_flight_bytes_max)
     }
 
@@ -331,7 +335,9 @@ impl ClientCore {
     #[allow(clippy::result_large_err)] // the request itself, given back
     pub fn submit(&mut self, io: &mut dyn Io, asked: ClientRequest, tag: u64) -> Result<(), ClientRequest> {
         let bytes = asked.bytes();
-        if !self.has_room(bytes) {
+        let is_long_poll = asked.awaits_news();
+        let has_room = if is_long_poll { self.has_room_for_long_poll() } else { self.has_room(bytes) };
+        if !has_room {
             return Err(asked);
         }
         let now = io.clock().now;
@@ -359,7 +365,7 @@ impl ClientCore {
             return Ok(());
         }
         let lanes = u64::from(self.options.connections_per_node.max(1));
-        let lane = asked.lane.map_or(partition.0, u64::from) % lanes;
+        let lane = asked.lane.map_or(partition.0, u64::from) % lanes + if is_long_poll { lanes } else { 0 };
         let timeout = asked.timeout.unwrap_or(self.options.timeout);
         let deadline = now.after(timeout);
         self.orders += 1;
@@ -383,6 +389,7 @@ impl ClientCore {
             self.sessions.entry(session).or_default().insert(sequence);
         }
         self.request_bytes += bytes;
+        self.long_polls += usize::from(is_long_poll);
         self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
         let key = self.requests.insert(asked);
         let open = self.routes.entry(route).or_default().is_open(now);

@@ -4,6 +4,7 @@ use super::routing::as_meant;
 use super::{ClientCore, Done, Place};
 use crate::ClientError;
 use crate::link::State;
+use crate::request::awaits_news;
 use crate::route::RouteKey;
 use core::time::Duration;
 use std::collections::BTreeSet;
@@ -22,8 +23,11 @@ const GATHER_MAX: Duration = Duration::from_millis(250);
 impl ClientCore {
     pub(super) fn finish(&mut self, key: Key, result: Result<Reply, ClientError>) {
         let Some(asked) = self.requests.remove(key) else { return };
-        if let Request::Append { payload, .. } | Request::Command { command: payload } = &asked.request {
-            self.request_bytes -= payload.len();
+        match &asked.request {
+            Request::Append { payload, .. } | Request::Command { command: payload } => {
+                self.request_bytes -= payload.len()
+            }
+            request => self.long_polls -= usize::from(awaits_news(request)),
         }
         if let Some((session, sequence)) = asked.session()
             && let Some(sequences) = self.sessions.get_mut(&session)

@@ -82,3 +82,40 @@ fn reads_of_all_nodes_are_linearizable_while_leaders_stop_and_die() {
         },
     );
 }
+
+/// The reads of tails used up the requests that a node takes of a connection, also after the tails were dropped.
+#[test]
+fn tails_hold_up_no_append_and_dropped_ones_are_cancelled() {
+    scenario_with(
+        |profile| profile.partitions = 2,
+        |s| {
+            const OTHER: PartitionId = PartitionId(1);
+            let leader = s.leader(P0);
+            s.make_leader(leader, OTHER);
+            let client = s.client_with(s.options(&[leader]).in_flight_max(4200));
+            let next = From::Index(s.wait(client.append(P0)).unwrap().index.next());
+            let parked = || {
+                let bounds = s.status(leader).bounds;
+                bounds.into_iter().find(|bound| bound.name == "parked_reads").expect("it is a bound").used
+            };
+            let kept = client.tail(P0, next, Target::Leader);
+            let mut tails = Vec::from_iter((0..4199).map(|_| client.handle.tail(P0, next, Target::Leader)));
+            for _ in 0..20 {
+                for tail in &mut tails {
+                    while tail.poll_next(&mut Context::from_waker(Waker::noop())).is_ready() {}
+                }
+                s.pass(ms(50));
+            }
+            assert_eq!(parked(), 4096, "the node takes no more of one connection");
+            s.wait_within(ms(100), client.append(OTHER)).unwrap();
+
+            drop(tails);
+            s.pass(secs(2));
+            assert_eq!(parked(), 1);
+            kept.take();
+            let at = s.wait(client.append(P0)).unwrap().index;
+            s.progress(&kept, 1);
+            assert!(matches!(&kept.take()[..], [Ok(Tailed::Record(record))] if record.index == at));
+        },
+    );
+}
