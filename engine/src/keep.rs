@@ -23,6 +23,8 @@ pub struct Keep {
     pub pin_bytes: u64,
     /// Longest time that a pin holds without moving.
     pub pin_age: Duration,
+    /// Time for which the log of a removed replica stays.
+    pub removed_age: Duration,
 }
 
 /// Why a log does not begin later than it does.

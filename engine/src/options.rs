@@ -223,6 +223,7 @@ impl From<&Config> for Options {
                 follower_age: retention.follower_age,
                 pin_bytes: retention.pin_bytes,
                 pin_age: retention.pin_age,
+                removed_age: retention.removed_age,
             },
         }
     }

@@ -307,6 +307,8 @@ pub struct RetentionSection {
     pub pin_bytes: u64,
     /// Longest time for which a pin that does not move keeps them.
     pub pin_age: Duration,
+    /// Time for which the log of a removed replica stays.
+    pub removed_age: Duration,
 }
 
 /// Scrubbing: the search for damage in the log.
@@ -558,6 +560,7 @@ impl Config {
                 follower_age: Duration::ZERO,
                 pin_bytes: 0,
                 pin_age: Duration::ZERO,
+                removed_age: Duration::ZERO,
             },
             scrub: ScrubSection { rate: 0, every: Duration::ZERO },
             joins: false,

@@ -538,6 +538,14 @@ static KEYS: &[Key] = &[
         later: None,
     },
     Key {
+        name: "retention.removed_age",
+        scope: Scope::Node,
+        kind: Kind::Time { field: field!(retention.removed_age), min: ms(0), max: YEARS },
+        default: Default::Given("24h"),
+        effect: "Time for which a node keeps the log of a replica that was removed from its partition, counted from the removal or from the node's last start. Only `tidelog wal` reads that log. It is deleted sooner if the disk is short of space, so a configuration needs no space for it.",
+        later: None,
+    },
+    Key {
         name: "scrub.rate",
         scope: Scope::Node,
         kind: Kind::Size { field: number!(scrub.rate), min: 0, max: 64 * GIB, step: 1 },

@@ -1,6 +1,7 @@
 //! The life of a shard's log: opening it, starting the replicas, draining it after a failure, and closing it.
 
 use super::arrivals::Arrivals;
+use super::kept_logs::KeptLogs;
 use super::members::{Former, FormerReplicas};
 use super::schedule::Partitions;
 use super::space::is_of_space;
@@ -178,7 +179,7 @@ impl Shard {
             wal.doubt_space(until);
         }
         let mut partitions = Partitions::default();
-        let mut former = FormerReplicas::default();
+        let (mut former, mut kept_logs) = (FormerReplicas::default(), KeptLogs::default());
         for id in recovering.partitions() {
             let Some(voters) = founding.voters(id) else { continue };
             let founder = directory == Incarnation(0) && voters.contains(&self.options.node);
@@ -193,6 +194,9 @@ impl Shard {
             })?;
             if restored.is_removed() {
                 former.insert(id, Former::of(&restored));
+                if wal.last(id) != Position::ZERO {
+                    kept_logs.keep(id, restored.added(), clock.now.after(self.options.keep.removed_age));
+                }
                 continue;
             }
             if !founder && restored.added() == Position::ZERO {
@@ -224,7 +228,8 @@ impl Shard {
         shared.granted = self.granted();
         shared.damaged.extend(partitions.iter().filter(|(_, p)| p.is_damaged()).map(|(id, _)| id));
         let arrivals = Arrivals::new(self.options.peer_bytes_max);
-        let mut replicas = Replicas { partitions, arrivals, former, directory, ..Replicas::default() };
+        let mut replicas =
+            Replicas { partitions, arrivals, former, kept_logs, directory, ..Replicas::default() };
         for peer in &self.connected {
             shared.beats.connected(*peer);
             replicas.shared_with(*peer).for_each(|p| p.peer_up(clock, peer.node));

@@ -2,8 +2,8 @@
 //!
 //! A leader sends to every member of its configuration. A node that has no such replica begins one, durably,
 //! when the first of these messages comes; the message itself is dropped, and the leader sends it again. A
-//! replica that is told of a committed configuration without it ends: its log is given back, and only its
-//! promise is kept, with the entry that had added it. So no vote of this node is given twice, and a late
+//! replica that is told of a committed configuration without it ends. Its log stays for a while
+//! ([`super::kept_logs`]), and its promise for ever, with the entry that had added it. So no vote of this node is given twice, and a late
 //! message does not bring that replica back.
 
 use super::Shard;
@@ -69,6 +69,7 @@ impl Shard {
     /// Ends the replicas that have left their partitions, and begins those that leaders send to.
     pub(super) fn follow_members(&mut self, io: &mut dyn Io) {
         let Some(life) = &mut self.life else { return };
+        life.replicas.kept_logs.release(&mut life.wal, self.clock.now);
         let left = std::mem::take(&mut life.shared.left);
         let mut joining = std::mem::take(&mut life.shared.joining);
         let ended = !left.is_empty();
@@ -125,13 +126,14 @@ impl Shard {
         };
         let Some(partition) = replicas.partitions.get(id) else { return };
         let added = partition.replica().member().added;
-        if cx.wal.append_left(id, added).is_err() {
+        if cx.wal.append_removed(id, added).is_err() {
             return cx.shared.left.push(id); // when there is room
         }
         let mut restored = Restored::joining(added, Ticket(0), cx.wal.promised(id));
         restored.learn_members(partition.replica());
         restored.remove();
         replicas.former.insert(id, Former::of(&restored));
+        replicas.kept_logs.keep(id, added, self.clock.now.after(self.options.keep.removed_age));
         self.drop_replica(io, id);
     }
 
@@ -142,6 +144,7 @@ impl Shard {
         let promise = life.wal.promised(id);
         // If there is no room, the leader sends again.
         let Ok(ticket) = life.wal.append_joined(id, added) else { return };
+        life.replicas.kept_logs.forget(id);
         tracing::info!(partition = %id, added = %added.index, "the partition has a replica on this node from now on");
         self.drop_replica(io, id);
         self.insert_replica(io, id, Restored::joining(added, ticket, promise));

@@ -18,6 +18,7 @@
 //! | `space`, `disk_watch` | disks that are full, disks that hang |
 //! | `machines` | state machines that come and go while the node runs |
 //! | `members`, `newcomers` | replicas that begin and end because the members of their partitions change; nodes that join the cluster |
+//! | `kept_logs` | the logs of removed replicas, which stay for a while |
 //! | `consistent_core` | the consistent core: its commands and questions, the moves of partitions that it wants |
 //! | `peers`, `peer_memory`, `status` | other nodes; what is remembered of them; reports for operators |
 //!
@@ -30,6 +31,7 @@ pub(crate) mod batch_delay;
 pub(crate) mod beats;
 mod consistent_core;
 mod disk_watch;
+mod kept_logs;
 mod leaving;
 mod lifecycle;
 pub(crate) mod log_load;

@@ -47,6 +47,11 @@ impl Recovering {
     fn of(&mut self, partition: PartitionId) -> &mut Restored {
         self.partitions.entry(partition).or_default()
     }
+
+    /// The same unless the replica was removed. The log still tends the entries of such a replica, and nobody needs to know.
+    fn member(&mut self, partition: PartitionId) -> Option<&mut Restored> {
+        Some(self.of(partition)).filter(|restored| !restored.is_removed())
+    }
 }
 
 impl Replay for Recovering {
@@ -65,7 +70,8 @@ impl Replay for Recovering {
     }
     fn damaged(&mut self, partition: PartitionId, lost: Lost) {
         let Lost { first, last, generation, suspect, changes } = lost;
-        let (restored, range) = (self.of(partition), DamagedRange { first, last, generation });
+        let Some(restored) = self.member(partition) else { return };
+        let range = DamagedRange { first, last, generation };
         if suspect {
             restored.suspect(range)
         } else {
@@ -79,7 +85,7 @@ impl Replay for Recovering {
         self.of(partition).moved(meta, payload);
     }
     fn high_water(&mut self, partition: PartitionId, mark: Index) {
-        self.of(partition).high_water(mark);
+        self.member(partition).into_iter().for_each(|restored| restored.high_water(mark));
     }
     fn checkpoint(&mut self, partition: PartitionId, state: &[u8]) {
         if state.is_empty() {
@@ -101,14 +107,17 @@ impl Replay for Recovering {
         }
         restored.remove();
     }
+    fn removed(&mut self, partition: PartitionId, added: Position) {
+        self.left(partition, added);
+    }
     fn base(&mut self, partition: PartitionId, start: Position, keeps: bool, base: Option<&[u8]>) {
         self.of(partition).base(start, keeps, base);
     }
     fn low_water(&mut self, partition: PartitionId, first: Index) {
-        self.of(partition).low_water(first);
+        self.member(partition).into_iter().for_each(|restored| restored.low_water(first));
     }
     fn snapshot_mark(&mut self, partition: PartitionId, covered: Position) {
-        self.of(partition).snapshot_mark(covered);
+        self.member(partition).into_iter().for_each(|restored| restored.snapshot_mark(covered));
     }
 }
 

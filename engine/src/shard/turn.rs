@@ -4,6 +4,7 @@
 
 use super::Shard;
 use super::arrivals::Arrivals;
+use super::kept_logs::KeptLogs;
 use super::members::FormerReplicas;
 use super::schedule::{AHEAD, Idle, Partitions, Ticks, Touched};
 use crate::error::Error;
@@ -71,6 +72,8 @@ pub(super) struct Replicas {
     pub(super) full: bool,
     /// Replicas that have left their partitions.
     pub(super) former: FormerReplicas,
+    /// The logs of some of them.
+    pub(super) kept_logs: KeptLogs,
     /// This node's data directory as messages name it: [`crate::transport::Ends::directory`].
     pub(super) directory: Incarnation,
 }

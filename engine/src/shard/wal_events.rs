@@ -115,6 +115,8 @@ impl Shard {
                     }
                 }
                 WalEvent::Damaged { partition, first, last, generation, error } => {
+                    // No replica repairs it, and its segment could never be used again.
+                    replicas.kept_logs.give_up(partition);
                     replicas.touched.insert(partition);
                     if let Some(p) = replicas.partitions.get_mut(partition) {
                         p.note_damage(&error.to_string());

@@ -89,6 +89,7 @@ pub(crate) fn keep() -> Keep {
         follower_age: Duration::ZERO,
         pin_bytes: u64::MAX,
         pin_age: Duration::from_secs(60),
+        removed_age: Duration::ZERO,
     }
 }
 

@@ -76,6 +76,9 @@ pub enum RecordKind {
     Base = 79,
     /// The log begins behind this entry, which it has: what lies behind it stays. The payload is the same.
     KnownBase = 80,
+    /// The partition does not have this replica any more. Its entries stay, unused, until [`RecordKind::Left`]
+    /// or [`RecordKind::Joined`] follows. `index`, `generation`: the entry that added it.
+    Removed = 81,
 }
 
 impl RecordKind {
@@ -105,6 +108,7 @@ impl RecordKind {
             78 => K::Left,
             79 => K::Base,
             80 => K::KnownBase,
+            81 => K::Removed,
             _ => return None,
         })
     }

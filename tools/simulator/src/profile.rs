@@ -61,6 +61,8 @@ pub(crate) struct Profile {
     retention: Retention,
     /// Bytes and time for which a log is held back for a replica that is behind; none: for ever.
     patience_with_peers: Option<(u64, Duration)>,
+    /// Time for which the logs of removed replicas stay.
+    pub(crate) removed_age: Duration,
     pub(crate) session_expiry: Duration,
     /// Resources whose tokens partitions remember.
     fences_kept: usize,
@@ -125,6 +127,8 @@ impl Profile {
             catch_up_rate: if random.coin() { random.between((4 << 20, 32 << 20)) } else { 0 },
             scrub_every: Duration::from_millis(random.between((1_000, 8_000))),
             retention: Profile::draw_retention(random),
+            // Long enough for crashes, checkpoints and compaction to meet such a log.
+            removed_age: Duration::from_secs(2),
             fences_kept: 0,
             patience_with_peers: Profile::draw_patience_with_peers(random, replication),
             // Short enough that idle sessions expire within a run, in every third one; in half of these
@@ -409,6 +413,7 @@ impl Profile {
             follower_age,
             pin_bytes: u64::MAX,
             pin_age: Duration::MAX,
+            removed_age: self.removed_age,
         }
     }
 

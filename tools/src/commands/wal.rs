@@ -257,6 +257,7 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::LostCopies => "lost_copies",
         RecordKind::LostConfiguration => "lost_configuration",
         RecordKind::Joined => "joined",
+        RecordKind::Removed => "removed",
         RecordKind::Left => "left",
         RecordKind::Base => "base",
         RecordKind::KnownBase => "known_base",

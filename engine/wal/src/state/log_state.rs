@@ -270,6 +270,7 @@ impl State {
                 log.clear(&mut self.files);
                 replay.left(record.partition, record.position());
             }
+            RecordKind::Removed => replay.removed(record.partition, record.position()),
             RecordKind::Base => {
                 if record.index <= log.high_water {
                     return Err(Some("a base replaces entries at or below the high-water mark"));

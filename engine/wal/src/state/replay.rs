@@ -37,6 +37,10 @@ pub trait Replay {
         let _ = added;
         self.cut(partition, Position::ZERO);
     }
+    /// The same, but the entries stay in the log. Their marks, copies and damage are still replayed.
+    fn removed(&mut self, partition: PartitionId, added: Position) {
+        let _ = (partition, added);
+    }
     /// The log begins behind the entry `start`. `keeps`: it has that entry, and what lies behind it stays;
     /// otherwise everything before is gone, but for the promise. `base`: what was handed to
     /// [`crate::Wal::append_base`]; none if its bytes are damaged.

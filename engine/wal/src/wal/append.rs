@@ -255,7 +255,7 @@ impl Wal {
     /// # Errors
     /// [`Busy`]: nothing happened.
     pub fn append_joined(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
-        self.append_reset(RecordKind::Joined, partition, added)
+        self.append_membership(RecordKind::Joined, partition, added)
     }
 
     /// Ends the log of the replica that the entry `added` added: only its promise is kept.
@@ -263,10 +263,19 @@ impl Wal {
     /// # Errors
     /// [`Busy`]: nothing happened.
     pub fn append_left(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
-        self.append_reset(RecordKind::Left, partition, added)
+        self.append_membership(RecordKind::Left, partition, added)
     }
 
-    fn append_reset(
+    /// Notes that the replica which the entry `added` added is no member any more. Its entries stay until
+    /// [`Self::append_left`] or [`Self::append_joined`].
+    ///
+    /// # Errors
+    /// [`Busy`]: nothing happened.
+    pub fn append_removed(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
+        self.append_membership(RecordKind::Removed, partition, added)
+    }
+
+    fn append_membership(
         &mut self,
         kind: RecordKind,
         partition: PartitionId,
@@ -279,7 +288,11 @@ impl Wal {
             cluster: self.core.options.cluster_tag,
             ..RecordHeader::new(kind, partition)
         };
-        self.append_control(ticket, &header, |log, files| log.clear(files))?;
+        self.append_control(ticket, &header, |log, files| {
+            if kind != RecordKind::Removed {
+                log.clear(files);
+            }
+        })?;
         Ok(ticket)
     }
 

@@ -13,6 +13,7 @@ mod keys;
 mod leases;
 mod quiet;
 mod reads;
+mod removed;
 mod slow;
 mod transfer;
 

@@ -55,7 +55,7 @@ that they lack: operators do that with `tidelog partition reconfigure`.";
 const FORGET_EXAMPLES: &str = "Example:
   tidelog partition forget 0 3 --cluster 127.0.0.1:7101
 
-A node that was away while it was removed deletes its replica when two nodes tell it so. If only one member is left to do
+A node that was away while it was removed gives up its replica when two nodes tell it so. If only one member is left to do
 that, `tidelog status` says so, and this command confirms it. The node refuses if no other node says that the replica was
 removed.";
 
@@ -543,7 +543,7 @@ fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     match args.output.output {
         Output::Json => out.object(&Forgotten { partition, node })?,
-        Output::Text => out.line(format!("node {node} deletes its replica of partition {partition}"))?,
+        Output::Text => out.line(format!("node {node} gives up its replica of partition {partition}"))?,
     }
     out.flush()?;
     Ok(Exit::Done)

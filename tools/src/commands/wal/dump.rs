@@ -157,7 +157,7 @@ impl Control {
                 Control::SnapshotMark { covers_index: index, covers_generation: generation }
             }
             RecordKind::Moved => Control::Moved { moved_records: index },
-            RecordKind::Joined | RecordKind::Left => {
+            RecordKind::Joined | RecordKind::Removed | RecordKind::Left => {
                 Control::Replica { added_by_index: index, added_by_generation: generation }
             }
             RecordKind::Base | RecordKind::KnownBase => {

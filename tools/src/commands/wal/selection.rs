@@ -54,7 +54,9 @@ enum Kind {
     Summary,
     /// Beginning of a replica that was added to its partition
     Joined,
-    /// End of a replica that left its partition
+    /// End of a replica that was removed from its partition. Its entries stay for a while
+    Removed,
+    /// Deletion of the entries of a removed replica
     Left,
     /// New beginning of a log, behind entries that the leader had removed
     Base,
@@ -80,6 +82,7 @@ impl Kind {
             Kind::Moved => kind == RecordKind::Moved,
             Kind::Summary => kind == RecordKind::Summary,
             Kind::Joined => kind == RecordKind::Joined,
+            Kind::Removed => kind == RecordKind::Removed,
             Kind::Left => kind == RecordKind::Left,
             Kind::Base => kind == RecordKind::Base,
             Kind::KnownBase => kind == RecordKind::KnownBase,

@@ -1,0 +1,76 @@
+//! The logs of removed replicas. They were deleted at once, so one wrong change of members erased every copy.
+
+use super::*;
+use tidelog_net::Target;
+use tidelog_net::client::{Index, Level};
+
+/// Runs a story in which a follower has just been removed from the partition, with the node and its last record.
+fn after_a_removal(story: impl Fn(&Scenario, u64, Index)) {
+    let shape = |profile: &mut Profile| profile.removed_age = secs(30);
+    scenario_with(shape, |s| {
+        let client = s.client();
+        // The core would give the node its replica back.
+        s.wait(client.core().set_balancing(false)).unwrap();
+        let last = s.wait(client.append(P0)).unwrap().index;
+        s.converge();
+        let removed = s.others(s.leader(P0))[0];
+        s.set_members(&s.others(removed), &[removed]);
+        s.set_members(&s.others(removed), &[]);
+        s.until(PATIENCE, "the replica ends", || !s.has_replica(removed));
+        s.pass(secs(1));
+        story(s, removed, last);
+    });
+}
+
+impl Scenario {
+    fn set_members(&self, voters: &[u64], learners: &[u64]) {
+        let leader = self.leader(P0);
+        let expect = self.run.borrow().cluster.replica(leader, P0).expect("it leads").configured_at().index;
+        let ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().copied().map(NodeId));
+        let request = ClientRequest::change_members(P0, expect, ids(voters), ids(learners));
+        self.wait(self.client().request(request)).unwrap();
+        self.pass(secs(1));
+    }
+
+    fn has_replica(&self, node: u64) -> bool {
+        self.run.borrow().cluster.replica(node, P0).is_some()
+    }
+
+    /// The last entry of the partition on a node's disk.
+    fn last_on_disk(&self, node: u64) -> Index {
+        Index(self.run.borrow().checkers.log(node, P0.0).expect("the node has a disk").last())
+    }
+}
+
+#[test]
+fn the_log_of_a_removed_replica_is_kept_and_serves_nobody_until_its_time_is_over() {
+    after_a_removal(|s, removed, last| {
+        for restart in [Scenario::crash, Scenario::stop] {
+            restart(s, removed);
+            s.start(removed);
+            s.throughout(secs(10), "the node has no replica", || !s.has_replica(removed));
+            assert!(s.last_on_disk(removed) >= last);
+            let read = s.client().read(P0, last, Level::Local, Target::Node(NodeId(removed)));
+            assert!(matches!(s.wait(read), Err(ClientError::Refused(RequestError::NoSuchPartition(_)))));
+        }
+        s.until(secs(25), "the log is deleted", || s.last_on_disk(removed) == Index::ZERO);
+    });
+}
+
+#[test]
+fn a_new_replica_replaces_the_kept_log_and_outlives_its_time() {
+    after_a_removal(|s, removed, last| {
+        s.set_members(&s.others(removed), &[removed]);
+        s.converge();
+        s.throughout(secs(35), "the new replica keeps its log", || s.last_on_disk(removed) > last);
+    });
+}
+
+#[test]
+fn the_kept_log_yields_to_lack_of_space() {
+    after_a_removal(|s, removed, last| {
+        assert!(s.last_on_disk(removed) >= last);
+        s.world.set_capacity(removed, Some(s.world.disk_used(removed)));
+        s.until(secs(10), "the log is deleted", || s.last_on_disk(removed) == Index::ZERO);
+    });
+}
