@@ -69,6 +69,8 @@ pub struct Options {
     pub balance_after: Duration,
     /// How far any node's clock may run wrong, in millionths, if lease reads are allowed.
     pub lease_drift_ppm: Option<u32>,
+    /// The largest difference of the wall clock that the node's time adopts without an operator.
+    pub time_step_max: Duration,
     /// Append messages in flight to a peer.
     pub in_flight_messages_max: usize,
     /// Bytes of entries in flight to a peer.
@@ -202,6 +204,7 @@ impl From<&Config> for Options {
             stall_timeout: replication.stall_timeout,
             balance_after: replication.balance_after,
             lease_drift_ppm: (replication.lease_reads == Switch::On).then_some(replication.clock_drift),
+            time_step_max: replication.time_step,
             in_flight_messages_max: replication.in_flight_messages,
             in_flight_bytes_max: replication.in_flight_bytes,
             catch_up_rate: replication.catch_up_rate,

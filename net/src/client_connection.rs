@@ -151,6 +151,7 @@ impl ClientConnection {
                 | Request::PrepareRecovery { .. }
                 | Request::Recover { .. }
                 | Request::Raise
+                | Request::AcceptTime
                 | Request::Drain { .. } => 0,
                 // It may wait for long, and holds no memory meanwhile.
                 Request::Read { patience, .. } if patience.until != Until::Fresh => 0,

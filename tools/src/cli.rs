@@ -63,7 +63,7 @@ pub(crate) enum Command {
     /// Spread work over the programs that are there
     #[command(subcommand, after_help = leases::TASK_EXAMPLES)]
     Task(leases::TaskCommand),
-    /// Let a cluster use the new features of the version that its nodes run
+    /// Raise the feature level of a cluster, or confirm a step of its clocks
     #[command(subcommand, after_help = cluster::EXAMPLES)]
     Cluster(cluster::Command),
     /// Have partitions go on whose majority is lost for good

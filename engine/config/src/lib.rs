@@ -236,6 +236,8 @@ pub struct ReplicationSection {
     pub lease_reads: Switch,
     /// How far any node's clock may run wrong, in millionths: what leases rely on.
     pub clock_drift: u32,
+    /// The largest step of the wall clock that is adopted without an operator.
+    pub time_step: Duration,
     /// Most append messages in flight to a peer.
     pub in_flight_messages: usize,
     /// Most bytes of entries in flight to a peer.
@@ -535,6 +537,7 @@ impl Config {
                 balance_after: Duration::ZERO,
                 lease_reads: Switch::Off,
                 clock_drift: 0,
+                time_step: Duration::ZERO,
                 in_flight_messages: 0,
                 in_flight_bytes: 0,
                 catch_up_rate: 0,

@@ -342,6 +342,14 @@ static KEYS: &[Key] = &[
         later: None,
     },
     Key {
+        name: "replication.time_step",
+        scope: Scope::Node,
+        kind: Kind::Time { field: field!(replication.time_step), min: ms(10_000), max: YEARS },
+        default: Default::Given("168h"),
+        effect: "Largest step of the wall clock that the node adopts by itself for timestamps, retention and the expiry of sessions: at once when it starts, and at a twentieth of the passing time while it runs. Downtime counts as a step. A larger step is ignored until `tidelog cluster accept-time` confirms it, and `tidelog status` says so.",
+        later: None,
+    },
+    Key {
         name: "replication.in_flight_messages",
         scope: Scope::Node,
         kind: Kind::Count { field: number!(replication.in_flight_messages), min: 1, max: 4096 },

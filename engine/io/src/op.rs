@@ -46,6 +46,10 @@ impl Token {
     pub const fn peers() -> Token {
         Token { class: TokenClass::Peers, value: 0 }
     }
+    /// Of the file with a shard's time, which is written in the same way.
+    pub const fn time() -> Token {
+        Token { class: TokenClass::Peers, value: 1 }
+    }
     /// `value` of the engine.
     pub const fn engine(value: u64) -> Token {
         Token { class: TokenClass::Engine, value }

@@ -55,6 +55,11 @@ pub enum Reply {
         /// Number of partitions that it still leads.
         leads: u64,
     },
+    /// The node's time is that of its wall clock from now on.
+    TimeAccepted {
+        /// The step that the node's time has made; negative if it went back.
+        step_ms: i64,
+    },
     /// The node gives its replica up.
     Forgotten,
     /// The generation that a recovery asked for is promised durably.

@@ -186,6 +186,8 @@ pub enum Request {
         /// The voter that is to lead; none: the one that is best placed.
         to: Option<NodeId>,
     },
+    /// Confirm that the wall clock of the node that is asked is right, however far it has stepped.
+    AcceptTime,
     /// Have the node that is asked lead nothing that others can lead; or let it lead again.
     Drain {
         /// Whether it is to stand back.
@@ -299,7 +301,11 @@ impl Request {
             | Request::Query { partition, .. }
             | Request::Read { partition, .. } => Some(*partition),
             Request::Command { .. } => Some(PartitionId::CORE),
-            Request::Status { .. } | Request::Routes { .. } | Request::Drain { .. } | Request::Raise => None,
+            Request::Status { .. }
+            | Request::Routes { .. }
+            | Request::AcceptTime
+            | Request::Drain { .. }
+            | Request::Raise => None,
         }
     }
 }

@@ -60,6 +60,9 @@ pub struct NodeStatus {
     /// The node's wall clock when it answered, in milliseconds since 1970.
     #[serde(default)]
     pub wall_ms: u64,
+    /// How far that clock is ahead of the time that the node uses for timestamps; negative if it is behind.
+    #[serde(default)]
+    pub time_step_ms: i64,
     /// How long the oldest record has waited for the disk, if that is long enough to be a stall; 0: the disk
     /// is not stalled.
     #[serde(default)]

@@ -107,7 +107,7 @@ pub struct Nemesis {
     pub pause_every_ns: u64,
     /// For how long: from, to.
     pub pause_for_ns: (u64, u64),
-    /// A wall clock jumps.
+    /// A wall clock jumps. Every third time, all wall clocks are a year ahead for a few seconds instead.
     pub jump_every_ns: u64,
     /// By at most so many milliseconds, forth or back.
     pub jump_ms_max: u64,
@@ -261,6 +261,7 @@ faults!(
     CONNECT_TIMEOUT = "connect timed out",
     PAUSE = "pause",
     JUMP = "wall clock jump",
+    LEAP = "all wall clocks a year ahead",
     DRIFT = "clock drift",
 );
 

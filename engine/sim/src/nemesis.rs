@@ -6,6 +6,9 @@ use crate::state::State;
 use crate::world::Step;
 use std::time::Duration;
 
+/// A year.
+const LEAP_MS: i64 = 365 * 24 * 3_600_000;
+
 /// What happens in the world, not on one node.
 #[derive(Clone, Debug)]
 pub(crate) enum WorldEvent {
@@ -15,6 +18,8 @@ pub(crate) enum WorldEvent {
     Strike { plan: u64, blow: Blow },
     /// Links that carry again.
     Heal { plan: u64, links: Vec<(u64, u64)> },
+    /// Wall clocks that leapt ahead together are corrected.
+    LeapBack { nodes: Vec<u64> },
     /// A disk that has its space again.
     SpaceBack { plan: u64, node: u64, capacity: Option<u64> },
 }
@@ -98,6 +103,7 @@ impl State {
             WorldEvent::SpaceBack { plan, node, capacity } if plan == self.plan_number => {
                 self.node_mut(node).disk.capacity = capacity;
             }
+            WorldEvent::LeapBack { nodes } => nodes.into_iter().for_each(|id| self.jump_wall(id, -LEAP_MS)),
             WorldEvent::Strike { .. } | WorldEvent::Heal { .. } | WorldEvent::SpaceBack { .. } => {}
         }
     }
@@ -119,6 +125,13 @@ impl State {
             Blow::Pause => {
                 let ns = self.random.between(nemesis.pause_for_ns);
                 self.pause(id, Duration::from_nanos(ns));
+            }
+            // A time server that is wrong for a moment.
+            Blow::Jump if self.random.below(3) == 0 => {
+                up.iter().for_each(|id| self.jump_wall(*id, LEAP_MS));
+                self.counts.add(fault::LEAP, 1);
+                let back = self.now + self.random.between((100_000_000, 4_000_000_000));
+                self.schedule_world(back, WorldEvent::LeapBack { nodes: up });
             }
             Blow::Jump => {
                 let max = i64::try_from(nemesis.jump_ms_max).unwrap_or(i64::MAX / 4);

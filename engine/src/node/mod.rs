@@ -172,7 +172,8 @@ impl Node {
         let process = io.random();
         let life_cycle = Arc::clone(&inbox.life_cycle);
         let siblings = inbox.board.clone().map(|board| Siblings::new(board, identity.shard_count));
-        let shard = Shard::new(io, options.clone(), transport, inbox, machines);
+        let mut shard = Shard::new(io, options.clone(), transport, inbox, machines);
+        shard.load_time(io)?;
         let mut node = Node {
             record: LogRecord::new(identity.clone(), &options),
             options,

@@ -100,6 +100,7 @@ impl Sibling {
         let Some(record) = &mut self.record else {
             self.record = Some(LogRecord::of_sibling(io, identity, &self.options)?);
             let known = peer_memory::load(io, &self.options)?;
+            self.shard.load_time(io)?;
             if identity.formed.is_some() {
                 self.open_log(io)?;
             } else {

@@ -137,6 +137,7 @@ impl LocalReplica {
             }
             Request::Status { .. }
             | Request::Snapshot { .. }
+            | Request::AcceptTime
             | Request::Drain { .. }
             | Request::Raise
             | Request::Routes { .. }

@@ -269,7 +269,7 @@ impl Shard {
 
     /// Completions that arrived while the node ran something to completion.
     pub(crate) fn take_back(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
-        self.clock = io.clock();
+        self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
         for completion in others {
             self.complete(io, completion);
@@ -278,11 +278,13 @@ impl Shard {
 
     /// The same, of what has nothing to do with a log.
     pub(super) fn hand_out(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
-        self.clock = io.clock();
+        self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
         for completion in others {
-            if completion.token.class == TokenClass::Net {
-                self.transport.complete(io, completion, &mut self.events);
+            match completion.token.class {
+                TokenClass::Net => self.transport.complete(io, completion, &mut self.events),
+                TokenClass::Peers => self.complete(io, completion),
+                _ => {}
             }
         }
     }

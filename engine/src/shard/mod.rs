@@ -16,6 +16,7 @@
 //! | `siblings` | requests that other shards of the node answer |
 //! | `arrivals`, `reads`, `batch_delay` | queues: records that wait for room, reads from disk, batches that wait for writers |
 //! | `space`, `disk_watch` | disks that are full, disks that hang |
+//! | `steady_clock`, `small_file` | the time of day that replicas see; the writer of the files beside the log |
 //! | `machines` | state machines that come and go while the node runs |
 //! | `members`, `newcomers` | replicas that begin and end because the members of their partitions change; nodes that join the cluster |
 //! | `kept_logs` | the logs of removed replicas, which stay for a while |
@@ -49,9 +50,11 @@ mod reservations;
 mod routes;
 mod schedule;
 mod siblings;
+mod small_file;
 mod space;
 mod spread;
 mod status;
+mod steady_clock;
 mod sweeps;
 #[cfg(test)]
 mod tests;
@@ -79,14 +82,15 @@ use crate::request::{BusyReason, RequestError};
 use crate::snapshot::Restores;
 use crate::state_machine::StateMachine;
 use crate::transport::{Beat, Event, Expelled, PeerShard, Transport};
-use peer_memory::PeerMemory;
+use small_file::SmallFile;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use steady_clock::SteadyClock;
 use tidelog_consensus::{Health, Replica};
-use tidelog_io::{Completion, Io, TokenClass, Wait};
-use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ShardId};
+use tidelog_io::{Completion, Io, Token, TokenClass, Wait};
+use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ReplicatedMs, ShardId};
 use tidelog_wal::{RecoveryReport, Wal, WalError, WalEvent};
 
 /// When a peer's process has ended, its partitions elect new leaders within this time for each partition.
@@ -112,6 +116,12 @@ pub enum Turn {
     Until(Monotonic),
     /// Stopped cleanly.
     Stopped,
+}
+
+/// The newest timestamp in the logs of a shard's replicas.
+fn newest_timestamp(life: Option<&Life>) -> ReplicatedMs {
+    let replicas = life.into_iter().flat_map(|life| life.replicas.partitions.iter());
+    replicas.map(|(_, p)| p.replica().newest_timestamp()).max().unwrap_or_default()
 }
 
 /// One shard with its log, its replicas and its way to the outside.
@@ -158,7 +168,9 @@ pub struct Shard {
     /// Clients' reads are in line that this turn had no time for.
     reading_on: bool,
     wanted: Monotonic,
+    /// The readings of this turn, with the steady clock as the wall clock.
     clock: Clock,
+    steady: SteadyClock,
     report: Option<RecoveryReport>,
     completions: Vec<Completion>,
     wal_events: Vec<WalEvent>,
@@ -173,7 +185,7 @@ pub struct Shard {
     events: Vec<Event>,
     /// Beats that came in this turn.
     beats: Vec<(PeerShard, Beat)>,
-    peer_memory: PeerMemory,
+    peer_memory: SmallFile,
     routes: routes::Recent,
     /// None: the node has one shard.
     siblings: Option<siblings::Siblings>,
@@ -192,11 +204,12 @@ impl Shard {
         let restores = Restores::new(options.data_dir.clone(), inbox.has_threads.then(|| io.waker()));
         let here = (0..options.partitions).map(PartitionId).filter(|id| options.is_here(*id));
         let marks = here.map(|id| (id, Arc::default())).collect();
-        let peer_memory = PeerMemory::new(&options);
+        let peer_memory = SmallFile::new(&options, peer_memory::FILE, Token::peers());
         let siblings = inbox.board.clone().map(|board| siblings::Siblings::new(board, io.waker()));
         Shard {
             addresses: AddressBook::new(options.nodes.iter().copied()),
             newcomers: newcomers::Newcomers::default(),
+            steady: SteadyClock::new(&options, clock),
             disk: DiskWatch::new(options.stall_timeout, options.election_timeout, clock.now),
             options,
             transport,
@@ -242,6 +255,14 @@ impl Shard {
         }
     }
 
+    /// Reads the time that the shard knew last. Must be called before its log is opened.
+    ///
+    /// # Errors
+    /// If the directory cannot be used.
+    pub(crate) fn load_time(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        self.steady.load(io, &self.options)
+    }
+
     /// Begins to listen and to dial. Returns where it listens.
     ///
     /// # Errors
@@ -254,8 +275,9 @@ impl Shard {
     ) -> Result<Option<SocketAddr>, Error> {
         self.transport.remember(known);
         let address = self.transport.start(io, hello)?;
+        self.steady.start(io.clock(), newest_timestamp(self.life.as_ref()));
         // Opening is not a pause: what it took is not held against the peers.
-        self.clock = io.clock();
+        self.clock = self.steady.read(io.clock());
         self.wanted = self.clock.now;
         Ok(address)
     }
@@ -286,7 +308,7 @@ impl Shard {
 
     /// Its node did something with it: it wants its next turn at once, which looks after all of its replicas.
     pub(crate) fn hurry(&mut self, io: &mut dyn Io) -> Monotonic {
-        self.clock = io.clock();
+        self.clock = self.steady.read(io.clock());
         self.wanted = self.clock.now;
         self.wanted
     }
@@ -363,7 +385,7 @@ impl Shard {
         };
         let mut completions = std::mem::take(&mut self.completions);
         io.poll(wait, &mut completions);
-        self.clock = io.clock();
+        self.clock = self.steady.read(io.clock());
         self.notice_pause();
         self.go_on_applying(io);
         for completion in completions.drain(..) {
@@ -373,6 +395,7 @@ impl Shard {
         self.transport.tick(io, &mut self.events);
         self.log_tick(io);
         self.peer_memory.tick(io);
+        self.steady.tick(io, || newest_timestamp(self.life.as_ref()));
         self.watch_disk();
         self.heed_failed_machine()?;
         if let Some(why) = self.fenced.take() {
@@ -472,6 +495,7 @@ impl Shard {
         }
         match (completion.token.class, &mut self.life) {
             (TokenClass::Net, _) => self.transport.complete(io, completion, &mut self.events),
+            _ if completion.token == Token::time() => self.steady.complete(io, completion.result),
             (TokenClass::Peers, _) => self.peer_memory.complete(io, completion.result),
             (TokenClass::Wal, Some(life)) => {
                 life.wal.complete(io, completion, &mut self.wal_events);

@@ -60,6 +60,10 @@ impl Shard {
             let status = Box::new(self.status_of(first, partitions_max));
             return answer(&mut *self.transport, origin, Ok(Reply::Status(status)));
         }
+        if let Request::AcceptTime = request {
+            let step_ms = self.steady.accept();
+            return answer(&mut *self.transport, origin, Ok(Reply::TimeAccepted { step_ms }));
+        }
         if let Request::Drain { drained } = request {
             let leads = self.set_drained(drained);
             return answer(&mut *self.transport, origin, Ok(Reply::Drained { leads }));

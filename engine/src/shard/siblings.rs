@@ -274,6 +274,7 @@ impl Shard {
         }
         match request {
             Request::Drain { drained } => Ok(Reply::Drained { leads: led + self.set_drained(*drained) }),
+            Request::AcceptTime => Ok(Reply::TimeAccepted { step_ms: self.steady.accept() }),
             Request::Raise => self.raise().map(|level| Reply::Raised { level }),
             _ => Err(RequestError::Unknown),
         }
@@ -289,6 +290,7 @@ fn add_status(all: &mut NodeStatus, part: NodeStatus) {
     all.connected.dedup();
     all.stalled_ms = all.stalled_ms.max(part.stalled_ms);
     all.ranks_behind_ms = all.ranks_behind_ms.max(part.ranks_behind_ms);
+    all.time_step_ms = std::cmp::max_by_key(all.time_step_ms, part.time_step_ms, |step| step.unsigned_abs());
     all.stalls += part.stalls;
     all.waiting_bytes += part.waiting_bytes;
     all.disk_free_bytes = all.disk_free_bytes.or(part.disk_free_bytes);
@@ -298,7 +300,12 @@ fn add_status(all: &mut NodeStatus, part: NodeStatus) {
         all.disk_trouble = part.disk_trouble;
     }
     super::queues::add_bounds(&mut all.bounds, part.bounds);
-    all.waits.extend(part.waits);
+    for wait in part.waits {
+        // Each shard has a steady clock, and the node's time waits once.
+        if wait.kind != "time" || all.waits.iter().all(|known| known.kind != wait.kind) {
+            all.waits.push(wait);
+        }
+    }
     all.scrub.extend(part.scrub);
     all.scrub.sort_by_key(|scrub| scrub.shard);
 }

@@ -102,7 +102,8 @@ impl Shard {
             connected: self.connected_nodes(),
             partitions,
             next_partition,
-            wall_ms: self.clock.wall.get(),
+            wall_ms: self.steady.wall().get(),
+            time_step_ms: self.steady.step_ms(),
             stalled_ms: self.disk.stalled_ms(),
             drained: self.spread.is_drained(),
             ranks_behind_ms: self.disk.behind_ms(),
@@ -122,7 +123,7 @@ impl Shard {
 
     /// The waits of this shard that may not end by themselves. `status` has the replicas that were asked for.
     fn waits(&self, status: &NodeStatus) -> Vec<WaitStatus> {
-        let mut waits = Vec::new();
+        let mut waits = Vec::from_iter(self.steady.wait());
         for replica in &status.partitions {
             let local = self
                 .life

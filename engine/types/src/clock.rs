@@ -3,6 +3,9 @@
 use crate::ids::id;
 use core::time::Duration;
 
+/// Replicated time runs faster or slower than monotonic time by at most this part of it, a twentieth.
+pub const SLEW_PART: u32 = 20;
+
 /// Nanoseconds on this machine's boot clock (it goes on during suspend). Orders events within one boot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Monotonic(pub u64);
@@ -35,6 +38,6 @@ id!(
 pub struct Clock {
     /// The monotonic clock.
     pub now: Monotonic,
-    /// The wall clock.
+    /// The wall clock. A shard steadies it before it gives the readings to its replicas.
     pub wall: WallMs,
 }

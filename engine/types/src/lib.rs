@@ -19,7 +19,7 @@ mod position;
 pub mod record;
 
 pub use checksum::{checksum, copy_and_check};
-pub use clock::{Clock, Monotonic, ReplicatedMs, WallMs};
+pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs};
 pub use conditions::{AppendOptions, Expect, Fence, ResourceId};
 pub use coverage::Branch;
 pub use hash::{FixedMap, FixedSet};

@@ -233,6 +233,11 @@ impl ClientRequest {
         ClientRequest::new(Request::Drain { drained }).at(Target::Node(node))
     }
 
+    /// Confirms that a node's wall clock is right. The node's time steps to it, also by more than `replication.time_step`.
+    pub fn accept_time(node: NodeId) -> ClientRequest {
+        ClientRequest::new(Request::AcceptTime).at(Target::Node(node))
+    }
+
     /// Sets the node that the request is sent to.
     #[must_use]
     pub fn at(self, target: Target) -> ClientRequest {

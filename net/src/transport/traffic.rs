@@ -444,6 +444,7 @@ impl NetTransport {
                 | FrameKind::Raise
                 | FrameKind::Routes
                 | FrameKind::Query
+                | FrameKind::AcceptTime
                 | FrameKind::Drain,
             ) => {
                 let call = wire::decode_request(header, inbound.payload())?;

@@ -85,6 +85,7 @@ impl Server {
                             Request::Snapshot { .. }
                             | Request::Transfer { .. }
                             | Request::Forget { .. }
+                            | Request::AcceptTime
                             | Request::Drain { .. } => {
                                 Err(RequestError::invalid(InvalidReason::Other, "a plain log"))
                             }

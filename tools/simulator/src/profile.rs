@@ -31,6 +31,9 @@ const READ_BYTES: usize = 8 << 20;
 /// The drift of clocks that is declared, in millionths. The world's clocks run wrong by half as much at most.
 const DRIFT_PPM: u32 = 1000;
 
+/// The largest step of a wall clock that nodes adopt. The world's clocks jump by up to an hour, and by a year.
+pub(crate) const TIME_STEP_MAX: Duration = Duration::from_secs(20 * 60);
+
 /// What a seed's cluster is like.
 #[derive(Clone, Debug)]
 pub(crate) struct Profile {
@@ -469,6 +472,7 @@ impl Profile {
             // So soon that the short times without faults see it.
             balance_after: if self.hand_overs { self.election_timeout * 2 } else { Duration::ZERO },
             lease_drift_ppm: self.leases,
+            time_step_max: TIME_STEP_MAX,
             in_flight_messages_max: 16,
             in_flight_bytes_max: self.in_flight_bytes,
             uncommitted_entries_max: self.uncommitted_entries,

@@ -475,10 +475,16 @@ impl Run {
         // What a crash made durable on its way down belongs to the life before.
         self.checkers.read_disk(id)?;
         let crash = if self.calm { None } else { self.schedule.crash_in_opening(&mut self.random) };
-        let end = self.cluster.boot(id, crash);
+        let end = self.start_process(id, crash);
         self.check(id)?;
         self.atlas.forget(&self.checkers);
         end.map_or(Ok(()), |end| self.ended(id, end))
+    }
+
+    /// See [`Cluster::boot`].
+    fn start_process(&mut self, id: u64, crash: Option<(u64, tidelog_sim::Moment)>) -> Option<End> {
+        self.checkers.timestamps.starts(&self.world, self.cluster.nodes.get(&id)?);
+        self.cluster.boot(id, crash)
     }
 
     /// The process is gone without a word.

@@ -1,4 +1,6 @@
-//! `tidelog cluster raise`: the feature level of a cluster whose nodes were all updated.
+//! `tidelog cluster`. `raise` raises the feature level of a cluster whose nodes were all updated.
+
+mod time;
 
 use super::ClusterArgs;
 use super::status::ask_all;
@@ -12,8 +14,9 @@ use tidelog_bench::clock;
 use tidelog_net::{Client, ClientRequest};
 use tidelog_types::NodeId;
 
-pub(crate) const EXAMPLES: &str = "Example:
-  tidelog cluster raise --cluster 127.0.0.1:7101";
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog cluster raise --cluster 127.0.0.1:7101
+  tidelog cluster accept-time --cluster 127.0.0.1:7101";
 const RAISE_EXAMPLES: &str = "Examples:
   tidelog cluster raise --cluster 127.0.0.1:7101
   tidelog cluster raise --cluster 127.0.0.1:7101 --dry-run
@@ -29,6 +32,9 @@ pub(crate) enum Command {
     /// Let a cluster use the new features of the version that its nodes run
     #[command(after_help = RAISE_EXAMPLES)]
     Raise(RaiseArgs),
+    /// Confirm a large step of the nodes' wall clocks
+    #[command(after_help = time::EXAMPLES)]
+    AcceptTime(time::Args),
 }
 
 #[derive(clap::Args, Debug)]
@@ -55,7 +61,10 @@ struct Raised {
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    let Command::Raise(args) = command;
+    let args = match command {
+        Command::Raise(args) => args,
+        Command::AcceptTime(args) => return time::run(&args),
+    };
     let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
     let until = clock::now().after(args.timeout);
     loop {

@@ -2,11 +2,15 @@
 //!
 //! A stamp is the highest time that a majority of the voters' wall clocks has reached, each clock as it was
 //! last reported plus the monotonic time since. So one wrong clock moves nothing, whether it is the leader's
-//! or a follower's, and between reports time runs at the monotonic clock's pace. It never goes back: a stamp
-//! is at least the last one in the log. This module does not know what the stamps are used for.
+//! or a follower's, and between reports time runs at the monotonic clock's pace. The shards steady
+//! their clocks, so these report no steps either.
+//!
+//! Time never goes back, and never stands still (invariant 37). If the log is ahead of the majority's clocks, it goes on
+//! from the last stamp a little slower than monotonic time, until the clocks have caught up. This module does not know
+//! what the stamps are used for.
 
 use crate::membership::Membership;
-use tidelog_types::{Clock, Monotonic, NodeId, ReplicatedMs, WallMs};
+use tidelog_types::{Clock, Monotonic, NodeId, ReplicatedMs, SLEW_PART, WallMs};
 
 /// A voter's wall clock as it was reported, and when that was heard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,6 +36,8 @@ impl Witness {
 pub(super) struct Stamps {
     /// The stamp made last and the turn that it was made in: a turn has one time.
     made: Option<(Monotonic, ReplicatedMs)>,
+    /// The last stamp that the clocks gave, or the first of this leadership, and when it was made.
+    anchor: Option<(Monotonic, ReplicatedMs)>,
 }
 
 impl Stamps {
@@ -50,7 +56,13 @@ impl Stamps {
         }
         let estimate = |peer| witness(peer).map_or(0, |witness| witness.estimate(clock.now));
         let agreed = membership.agreed(clock.wall.0, estimate);
-        let stamp = ReplicatedMs(agreed).max(last);
+        let (since, from) = *self.anchor.get_or_insert((clock.now, last));
+        let elapsed = clock.now.0.saturating_sub(since.0);
+        let least = from.0.saturating_add((elapsed - elapsed / u64::from(SLEW_PART)) / 1_000_000);
+        if agreed > least {
+            self.anchor = Some((clock.now, ReplicatedMs(agreed)));
+        }
+        let stamp = ReplicatedMs(agreed.max(least)).max(last);
         self.made = Some((clock.now, stamp));
         stamp
     }
@@ -93,6 +105,16 @@ mod tests {
         assert_eq!(stamp(clock(250, 7), 0, &[1001, 999]), 1249);
         assert_eq!(stamp(clock(0, 1000), 5000, &[1001, 999]), 5000);
         assert_eq!(stamp(clock(u64::MAX / MS, 1), 0, &[u64::MAX, u64::MAX]), u64::MAX, "saturates");
+    }
+
+    #[test]
+    fn a_log_that_is_ahead_of_the_clocks_goes_on_slowly_until_they_reach_it() {
+        let (mut stamps, mut last) = (Stamps::default(), ReplicatedMs(5000));
+        let mut at = |ms: u64| {
+            last = stamps.stamp(clock(ms, 1000 + ms), last, &leader(0), |_| None);
+            last.0
+        };
+        assert_eq!([0, 1, 2, 1000, 80_000, 90_000].map(&mut at), [5000, 5000, 5001, 5950, 81_000, 91_000]);
     }
 
     #[test]

@@ -218,6 +218,11 @@ impl Replica {
         self.log_size.has_clients_from(self.log_start().max(self.log.base().index.next()))
     }
 
+    /// The newest timestamp that this log has had.
+    pub fn newest_timestamp(&self) -> ReplicatedMs {
+        self.stamp
+    }
+
     /// Replicated time as a quorum's clocks have it now; only a leader knows.
     fn agreed_time(&mut self, clock: Clock) -> Option<ReplicatedMs> {
         let State::Leader(leader) = &mut self.state else { return None };

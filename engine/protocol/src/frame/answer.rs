@@ -50,6 +50,7 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
         Ok(Reply::Reconfigured { position: p }) => (5, p.index.0, p.generation.0, &[]),
         Ok(Reply::Transferred { leader, generation }) => (6, leader.0, generation.0, &[]),
         Ok(Reply::Drained { leads }) => (7, *leads, 0, &[]),
+        Ok(Reply::TimeAccepted { step_ms }) => (15, step_ms.cast_unsigned(), 0, &[]),
         Ok(Reply::Forgotten) => (8, 0, 0, &[]),
         Ok(Reply::Prepared) => (12, 0, 0, &[]),
         Ok(Reply::Raised { level }) => (9, u64::from(*level), 0, &[]),
@@ -131,7 +132,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         4 | 11 => (2, RESULT_BYTES_MAX),
         10 => (0, RESULT_BYTES_MAX),
         16 | 28 | 29 | 34 => (1, TEXT_BYTES_MAX as usize),
-        7 | 9 | 18 | 19 | 22 | 26 | 32 | 41 => (1, 0),
+        7 | 9 | 15 | 18 | 19 | 22 | 26 | 32 | 41 => (1, 0),
         _ => (0, 0),
     };
     if (words < 1 && a != 0) || (words < 2 && b != 0) || extra_len > extra_max {
@@ -145,6 +146,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         5 => Ok(Reply::Reconfigured { position }),
         6 => Ok(Reply::Transferred { leader: NodeId(a), generation: Generation(b) }),
         7 => Ok(Reply::Drained { leads: a }),
+        15 => Ok(Reply::TimeAccepted { step_ms: a.cast_signed() }),
         8 => Ok(Reply::Forgotten),
         12 => Ok(Reply::Prepared),
         9 => Ok(Reply::Raised { level: u32::try_from(a).map_err(|_| WireError::Field("feature level"))? }),

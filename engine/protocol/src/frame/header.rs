@@ -61,6 +61,8 @@ pub enum FrameKind {
     Transfer = 38,
     /// Drain a node, or end that.
     Drain = 39,
+    /// Confirm the node's wall clock.
+    AcceptTime = 56,
     /// Give up a replica that is none any more.
     Forget = 40,
     /// Make a waiting node a member.
@@ -111,6 +113,7 @@ impl FrameKind {
             37 => K::Reconfigure,
             38 => K::Transfer,
             39 => K::Drain,
+            56 => K::AcceptTime,
             40 => K::Forget,
             41 => K::Admit,
             42 => K::Recover,
@@ -142,6 +145,7 @@ impl FrameKind {
             | K::Snapshot
             | K::Transfer
             | K::Drain
+            | K::AcceptTime
             | K::Forget
             | K::Routes
             | K::Raise

@@ -65,6 +65,7 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             let codes = level_code(*level) | until_code(patience.until) << 8;
             (FrameKind::Query, [number, partition.0, codes, 0, u64::from(crc)])
         }
+        Request::AcceptTime => (FrameKind::AcceptTime, [number, 0, 0, 0, 0]),
         Request::Drain { drained } => (FrameKind::Drain, [number, u64::from(*drained), 0, 0, 0]),
         Request::Reconfigure { partition, expect, voters, learners } => {
             let crc = tidelog_types::checksum(&members(voters, learners));
@@ -344,6 +345,7 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
             let address = decode_address(&payload, c)?;
             Request::Admit { partition, node: NodeId(a), address, replace: b == 1 }
         }
+        FrameKind::AcceptTime if [partition.0, a, b, c] == [0; 4] => Request::AcceptTime,
         FrameKind::Drain if partition.0 <= 1 && [a, b, c] == [0; 3] => {
             Request::Drain { drained: partition.0 == 1 }
         }
@@ -361,6 +363,7 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
         | FrameKind::Raise
         | FrameKind::Transfer
         | FrameKind::Admit
+        | FrameKind::AcceptTime
         | FrameKind::Drain => {
             return Err(WireError::Field("unused fields of a request"));
         }

@@ -265,6 +265,7 @@ fn request() -> impl Strategy<Value = Request> {
             }
         ),
         any::<bool>().prop_map(|drained| Request::Drain { drained }),
+        Just(Request::AcceptTime),
         any::<u64>().prop_map(|p| Request::Forget { partition: PartitionId(p) }),
         Just(Request::Raise),
         any::<Vec<u8>>().prop_map(|command| Request::Command { command: command.into() }),

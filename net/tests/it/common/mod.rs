@@ -489,6 +489,7 @@ impl Node {
             Request::Snapshot { .. }
             | Request::Transfer { .. }
             | Request::Forget { .. }
+            | Request::AcceptTime
             | Request::Drain { .. } => {
                 Err(RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log"))
             }

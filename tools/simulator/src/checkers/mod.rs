@@ -24,6 +24,7 @@ mod reread;
 mod space;
 mod tasks;
 mod tenures;
+mod timestamps;
 mod violation;
 mod watches;
 
@@ -40,6 +41,7 @@ pub(crate) use map::Maps;
 use space::Sizes;
 use tasks::Tasks;
 use tenures::Tenures;
+use timestamps::Timestamps;
 pub(crate) use violation::{Verdict, Violation, broken, ensure};
 use watches::Watches;
 
@@ -96,6 +98,7 @@ pub(crate) struct Checkers {
     pub(crate) holders: Holders,
     pub(crate) keys: KeyHistories,
     pub(crate) tenures: Tenures,
+    pub(crate) timestamps: Timestamps,
     pub(crate) tasks: Tasks,
     pub(crate) attached: Attached,
     pub(crate) watches: Watches,
@@ -148,6 +151,7 @@ impl Checkers {
             holders: Holders::new(profile.wild_clocks.is_some()),
             keys: KeyHistories::default(),
             tenures: Tenures::new(profile.wild_clocks.is_some()),
+            timestamps: Timestamps::default(),
             tasks: Tasks::default(),
             attached: Attached::default(),
             watches: Watches::default(),
@@ -346,6 +350,7 @@ impl Checkers {
         for partition in with_core(partitions).filter(|_| self.alone.is_none()) {
             let replica = node.process.as_ref().and_then(|process| process.replica(PartitionId(partition)));
             self.leases.observe(&self.world, id, partition, replica)?;
+            self.timestamps.observe(&self.world, partition, &self.commits)?;
         }
         Ok(())
     }

@@ -65,7 +65,7 @@ impl Run {
                 None => self.boot(id)?,
                 Some(crash) => {
                     self.deal(Blow::CrashInFormation);
-                    let end = self.cluster.boot(id, Some(crash));
+                    let end = self.start_process(id, Some(crash));
                     self.check(id)?;
                     end.map_or(Ok(()), |end| self.ended(id, end))?;
                 }
@@ -138,7 +138,7 @@ impl Run {
                 self.checkers.read_disk(id)?;
                 let own = self.world.disk_image(id);
                 self.world.put_copy(id, &own);
-                let end = self.cluster.boot(id, None);
+                let end = self.start_process(id, None);
                 self.cluster.bury(id);
                 self.world.kill(id);
                 drop(self.world.take_durable(id));
@@ -320,7 +320,7 @@ impl Run {
         self.world.put_back(id, &older);
         self.impostors.insert(id, Impostor::RolledBack(own));
         self.deal(Blow::RollBackDisk);
-        let end = self.cluster.boot(id, None);
+        let end = self.start_process(id, None);
         ensure(20, end.is_none(), || {
             format!("node {id} does not start on an older disk of its own: {end:?}")
         })?;

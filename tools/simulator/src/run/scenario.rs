@@ -15,6 +15,7 @@ mod quiet;
 mod reads;
 mod removed;
 mod slow;
+mod time;
 mod transfer;
 
 use super::{Run, rounds};

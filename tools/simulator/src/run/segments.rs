@@ -56,7 +56,7 @@ impl Run {
         let own = self.world.disk_image(id);
         let Some(missing) = self.spoil_segment(blow, id) else { return Ok(()) };
         *self.dealt.entry(blow.name()).or_insert(0) += 1;
-        let end = self.cluster.boot(id, None);
+        let end = self.start_process(id, None);
         let verdict = match end {
             Some(End::Misjudged(why)) => broken(23, why),
             Some(_) => {

@@ -1,0 +1,176 @@
+//! A small file of a shard beside its log, such as `peers` and `time`.
+//!
+//! The file is replaced as a whole, one operation after the other, and no turn waits for it: the node goes on
+//! while its disk is slow. A failure is reported, and the file is written again later.
+
+use crate::error::Error;
+use crate::options::Options;
+use std::path::PathBuf;
+use std::time::Duration;
+use tidelog_io::{FileId, Foreground, Io, IoError, IoErrorKind, Op, OpenMode, Output, Token};
+use tidelog_types::{Monotonic, ShardId};
+
+/// Time after which a file that could not be written is written again.
+const AGAIN_AFTER: Duration = Duration::from_secs(10);
+/// Longest file that is read.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// The name of a shard's file.
+pub(super) fn name(stem: &str, shard: ShardId) -> String {
+    match shard.get() {
+        0 => stem.to_owned(),
+        shard => format!("{stem}-{shard:04}"),
+    }
+}
+
+/// Reads a shard's file, while no other operation is under way. None: there is no such file. An unreadable one is empty.
+///
+/// # Errors
+/// If the directory cannot be used.
+pub(super) fn read(io: &mut dyn Io, options: &Options, stem: &str) -> Result<Option<Vec<u8>>, Error> {
+    let path = options.data_dir.join(name(stem, options.shard));
+    let mut fg = Foreground::new(io);
+    let (file, bytes) = match fg.run(Op::Open { path, mode: OpenMode::Read }) {
+        Ok(Output::Opened { file, bytes }) => (file, bytes),
+        Err(error) if error.kind != IoErrorKind::NotFound => return Err(error.into()),
+        _ => {
+            drop(fg.finish());
+            return Ok(None);
+        }
+    };
+    let buffer = fg.io().buffers().take(usize::try_from(bytes.min(BYTES_MAX)).unwrap_or(0));
+    let content = match fg.run(Op::Read { file, offset: 0, buffer }) {
+        Ok(Output::Read { buffer, bytes }) => buffer.get(..bytes).unwrap_or_default().to_vec(),
+        _ => Vec::new(),
+    };
+    fg.run(Op::CloseFile { file })?;
+    drop(fg.finish());
+    Ok(Some(content))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Step {
+    Idle,
+    /// A process that was killed may have left its unfinished file.
+    Clear,
+    Create,
+    Write,
+    Close,
+    Rename,
+    SyncDir,
+}
+
+/// The writer of one file.
+#[derive(Debug)]
+pub(super) struct SmallFile {
+    data_dir: PathBuf,
+    name: String,
+    /// The token of its operations. One is under way at a time.
+    token: Token,
+    /// The content that is to be written, or is being written.
+    content: Vec<u8>,
+    /// It changed since the file was begun.
+    changed: bool,
+    step: Step,
+    file: Option<FileId>,
+    failed: Option<IoError>,
+    again_at: Option<Monotonic>,
+}
+
+impl SmallFile {
+    pub(super) fn new(options: &Options, stem: &str, token: Token) -> SmallFile {
+        SmallFile {
+            data_dir: options.data_dir.clone(),
+            name: name(stem, options.shard),
+            token,
+            content: Vec::new(),
+            changed: false,
+            step: Step::Idle,
+            file: None,
+            failed: None,
+            again_at: None,
+        }
+    }
+
+    /// Begins to write this content, or writes it when the one before is written.
+    pub(super) fn store(&mut self, io: &mut dyn Io, content: Vec<u8>) {
+        (self.content, self.changed) = (content, true);
+        if self.step == Step::Idle {
+            self.begin(io);
+        }
+    }
+
+    /// When a file that could not be written is written again.
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
+        self.again_at
+    }
+
+    pub(super) fn tick(&mut self, io: &mut dyn Io) {
+        if self.again_at.is_some_and(|at| io.clock().now >= at) {
+            self.begin(io);
+        }
+    }
+
+    fn begin(&mut self, io: &mut dyn Io) {
+        (self.changed, self.again_at) = (false, None);
+        self.go(io, Step::Clear);
+    }
+
+    fn go(&mut self, io: &mut dyn Io, step: Step) {
+        let (path, tmp) = (self.data_dir.join(&self.name), self.data_dir.join(format!("{}.tmp", self.name)));
+        let op = match (step, self.file) {
+            (Step::Clear, _) => Op::Remove { path: tmp },
+            (Step::Create, _) => Op::Open { path: tmp, mode: OpenMode::Create },
+            (Step::Write, Some(file)) => {
+                let mut pages = io.buffers().take(self.content.len());
+                pages.copy_from_slice(&self.content);
+                Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] }
+            }
+            (Step::Close, Some(file)) => Op::CloseFile { file },
+            (Step::Rename, _) => Op::Rename { from: tmp, to: path },
+            (Step::SyncDir, _) => Op::SyncDir { path: self.data_dir.clone() },
+            (Step::Idle | Step::Write | Step::Close, _) => return,
+        };
+        self.step = step;
+        io.submit(self.token, op);
+    }
+
+    /// An operation has ended.
+    pub(super) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
+        let next = match (self.step, result) {
+            (Step::Clear, Err(error)) if error.kind != IoErrorKind::NotFound => return self.fail(io, &error),
+            (Step::Clear, _) => Step::Create,
+            (Step::Create, Ok(Output::Opened { file, .. })) => {
+                self.file = Some(file);
+                Step::Write
+            }
+            (Step::Write, Ok(_)) => Step::Close,
+            (Step::Write, Err(error)) => {
+                self.failed = Some(error);
+                Step::Close
+            }
+            (Step::Close, result) => {
+                self.file = None;
+                match self.failed.take().map_or(result, Err) {
+                    Ok(_) => Step::Rename,
+                    Err(error) => return self.fail(io, &error),
+                }
+            }
+            (Step::Rename, Ok(_)) => Step::SyncDir,
+            (Step::SyncDir, Ok(_)) => Step::Idle,
+            (_, Err(error)) => return self.fail(io, &error),
+            (Step::Idle | Step::Create, Ok(_)) => Step::Idle,
+        };
+        self.step = Step::Idle;
+        if next != Step::Idle {
+            self.go(io, next);
+        } else if self.changed {
+            self.begin(io);
+        }
+    }
+
+    fn fail(&mut self, io: &dyn Io, error: &IoError) {
+        tracing::warn!(%error, file = self.name, "the file could not be written. The node tries again later");
+        (self.step, self.again_at) = (Step::Idle, Some(io.clock().now.after(AGAIN_AFTER)));
+    }
+}

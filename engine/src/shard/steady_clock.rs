@@ -1,0 +1,209 @@
+//! The steady clock: the time of day that a shard gives its replicas in place of the host's wall clock.
+//!
+//! Replicated time is the time that the steady clocks of a majority have reached, so their rules are its rules
+//! (invariant 37), also on a single node:
+//!
+//! - While the node runs, the clock advances with the monotonic clock. It approaches the wall clock by a bounded slew.
+//! - At a start it takes the wall clock, but does not go back behind the time in the file `time`.
+//! - A wall clock that differs by more than `replication.time_step` is ignored, at a start too, until an operator accepts
+//!   it. A node that was away needs no operator: it adopts as much of the step as the timestamps in its log show.
+//!
+//! The file is needed because an idle log has only old timestamps. `docs/formats/identity.md` has its format.
+
+use super::small_file::{self, SmallFile};
+use crate::error::Error;
+use crate::options::Options;
+use crate::request::WaitStatus;
+use std::time::Duration;
+use tidelog_io::{Io, IoError, Output, Token};
+use tidelog_types::limits::PAGE_BYTES;
+use tidelog_types::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs, filled};
+
+const FILE: &str = "time";
+/// The first bytes of the file. A checksum, the version and the time follow.
+const MAGIC: &[u8; 8] = b"TIDELOGT";
+const VERSION: u32 = 1;
+
+/// Least time between two comparisons with the wall clock.
+const COMPARE_EVERY: Duration = Duration::from_millis(200);
+/// Longest time between two writes of the file. A start takes this much of the time before it for downtime.
+const SAVE_EVERY: Duration = Duration::from_secs(3600);
+/// The two clocks are read in whole milliseconds. A difference of so many is rounding.
+const ROUNDING_MS: u64 = 2;
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct SteadyClock {
+    step_max: Duration,
+    /// Its time less the monotonic clock's, in milliseconds.
+    offset_ms: i64,
+    /// The host's clocks at the last reading.
+    host: Clock,
+    compared: Monotonic,
+    /// Since when the wall clock differs by more than `step_max`.
+    ignores_since: Option<Monotonic>,
+    /// The time in the file, until the start.
+    saved: Option<WallMs>,
+    save_at: Monotonic,
+    file: SmallFile,
+}
+
+impl SteadyClock {
+    /// A clock that shows the wall clock until [`Self::start`].
+    pub(super) fn new(options: &Options, host: Clock) -> SteadyClock {
+        let mut clock = SteadyClock {
+            step_max: options.time_step_max,
+            offset_ms: 0,
+            host,
+            compared: host.now,
+            ignores_since: None,
+            saved: None,
+            save_at: host.now,
+            file: SmallFile::new(options, FILE, Token::time()),
+        };
+        clock.set(host.wall.0);
+        clock
+    }
+
+    /// Reads the file, while no other operation is under way.
+    pub(super) fn load(&mut self, io: &mut dyn Io, options: &Options) -> Result<(), Error> {
+        let Some(file) = small_file::read(io, options, FILE)? else { return Ok(()) };
+        self.saved = decode(&file);
+        if self.saved.is_none() {
+            tracing::warn!(
+                file = small_file::name(FILE, options.shard),
+                "the file is damaged, and is written again"
+            );
+        }
+        Ok(())
+    }
+
+    /// Compares the wall clock with the last time that the shard knew. `newest`, the newest timestamp in its log, stands
+    /// in for a missing file.
+    pub(super) fn start(&mut self, host: Clock, newest: ReplicatedMs) {
+        (self.host, self.compared) = (host, host.now);
+        let known = self.saved.take().map_or(newest.0, WallMs::get);
+        let downtime = Duration::from_millis(host.wall.0.saturating_sub(known));
+        self.set(if known == 0 || downtime <= self.step_max { host.wall.0.max(known) } else { known });
+        self.note_step();
+    }
+
+    /// The clocks for replicas, at this reading of the host's.
+    pub(super) fn read(&mut self, host: Clock) -> Clock {
+        self.host = host;
+        let time = self.time();
+        if time.abs_diff(host.wall.0) <= ROUNDING_MS { host } else { Clock { wall: WallMs(time), ..host } }
+    }
+
+    /// The host's wall clock at the last reading.
+    pub(super) fn wall(&self) -> WallMs {
+        self.host.wall
+    }
+
+    /// How far the wall clock is ahead of this one; negative if it is behind.
+    pub(super) fn step_ms(&self) -> i64 {
+        let step = signed(self.host.wall.0) - signed(self.time());
+        if step.unsigned_abs() <= ROUNDING_MS { 0 } else { step }
+    }
+
+    /// Slews the clock, and writes the file when that is due. A shard has a turn at least once a second, so the clock needs
+    /// no deadline. `newest` finds the newest timestamp in the shard's log.
+    pub(super) fn tick(&mut self, io: &mut dyn Io, newest: impl FnOnce() -> ReplicatedMs) {
+        let now = self.host.now;
+        if now >= self.save_at {
+            self.save_at = now.after(SAVE_EVERY.min(self.step_max / 8));
+            self.file.store(io, encode(WallMs(self.time())));
+        }
+        if now < self.compared.after(COMPARE_EVERY) {
+            return;
+        }
+        self.file.tick(io);
+        let elapsed = now.since(std::mem::replace(&mut self.compared, now));
+        if !self.is_beyond_bound() {
+            let slew = i64::try_from((elapsed / SLEW_PART).as_millis()).unwrap_or(i64::MAX);
+            self.offset_ms += self.step_ms().clamp(-slew, slew);
+        } else {
+            let agreed = newest().0.min(self.host.wall.0);
+            if Duration::from_millis(agreed.saturating_sub(self.time())) > self.step_max / 2 {
+                self.set(agreed);
+                self.save_at = now;
+            }
+        }
+        self.note_step();
+    }
+
+    /// Takes the wall clock as it is. Returns the step.
+    pub(super) fn accept(&mut self) -> i64 {
+        let step_ms = self.step_ms();
+        if step_ms != 0 {
+            tracing::info!(step_ms, "the node's time is that of its wall clock again");
+        }
+        self.set(self.host.wall.0);
+        (self.ignores_since, self.save_at) = (None, self.host.now);
+        step_ms
+    }
+
+    /// An operation on the file has ended.
+    pub(super) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
+        self.file.complete(io, result);
+    }
+
+    /// The wait for an operator, if the wall clock is ignored.
+    pub(super) fn wait(&self) -> Option<WaitStatus> {
+        let (since, step_ms) = (self.ignores_since?, self.step_ms());
+        let (hours, side) =
+            (step_ms.unsigned_abs() as f64 / 3.6e6, if step_ms > 0 { "ahead" } else { "behind" });
+        Some(filled!(WaitStatus {
+            kind: "time".into(),
+            subject: "the node's time".into(),
+            waits_for: format!(
+                "a correction of the wall clock, which is {hours:.1} hours {side}, or the confirmation that the clock is right"
+            ),
+            waited_ms: u64::try_from(self.host.now.since(since).as_millis()).unwrap_or(u64::MAX),
+            command: "tidelog cluster accept-time".into(),
+        }))
+    }
+
+    fn time(&self) -> u64 {
+        (self.host.now.0 / 1_000_000).saturating_add_signed(self.offset_ms)
+    }
+
+    fn set(&mut self, time: u64) {
+        self.offset_ms = signed(time) - signed(self.host.now.0 / 1_000_000);
+    }
+
+    fn is_beyond_bound(&self) -> bool {
+        Duration::from_millis(self.step_ms().unsigned_abs()) > self.step_max
+    }
+
+    fn note_step(&mut self) {
+        if !self.is_beyond_bound() {
+            self.ignores_since = None;
+        } else if self.ignores_since.is_none() {
+            self.ignores_since = Some(self.host.now);
+            tracing::warn!(
+                step_ms = self.step_ms(),
+                "the wall clock differs from the node's time by more than replication.time_step, and is ignored. Correct the clock. If it is right, run `tidelog cluster accept-time`"
+            );
+        }
+    }
+}
+
+/// A time as a signed number. Sums and differences of two such numbers do not overflow.
+fn signed(ms: u64) -> i64 {
+    ms.min(1 << 61).cast_signed()
+}
+
+fn encode(time: WallMs) -> Vec<u8> {
+    let mut file = [&MAGIC[..], &[0; 4], &VERSION.to_le_bytes(), &time.0.to_le_bytes()].concat();
+    file.resize(PAGE_BYTES, 0);
+    let crc = crc32c::crc32c(&file[12..]);
+    file[8..12].copy_from_slice(&crc.to_le_bytes());
+    file
+}
+
+/// None if the file is damaged, or of another version.
+fn decode(file: &[u8]) -> Option<WallMs> {
+    let time = WallMs(u64::from_le_bytes(*file.get(16..)?.first_chunk()?));
+    (encode(time) == file).then_some(time)
+}

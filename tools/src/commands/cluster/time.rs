@@ -1,0 +1,75 @@
+//! `tidelog cluster accept-time`: confirms a large step of the nodes' wall clocks.
+
+use crate::commands::ClusterArgs;
+use crate::commands::status::ask_all;
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, OutputArgs, Printer};
+use serde::Serialize;
+use tidelog::internal::request::Reply;
+use tidelog_net::{Client, ClientRequest};
+use tidelog_types::NodeId;
+
+pub(super) const EXAMPLES: &str = "Examples:
+  tidelog cluster accept-time --cluster 127.0.0.1:7101 --dry-run
+  tidelog cluster accept-time --cluster 127.0.0.1:7101
+
+A node ignores a wall clock that has stepped by more than replication.time_step, for example after a long downtime. This command \
+says that the clocks are right. Check them first: records and sessions that are too old by these clocks expire, and that cannot be \
+undone. Exit code 1 if a node did not answer.";
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Show the step that each node would make, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct Step {
+    node: u64,
+    /// Negative: the node's time goes back. Timestamps do not.
+    step_ms: i64,
+    accepted: bool,
+}
+
+pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
+    let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
+    let (mut out, mut missed) = (Printer::new(), Vec::new());
+    for line in ask_all(&client, &args.cluster.cluster)? {
+        let node = line.status.node;
+        let step = match (line.reachable, args.dry_run) {
+            (false, _) => None,
+            (true, true) => Some(line.status.time_step_ms),
+            (true, false) => match client.request(ClientRequest::accept_time(NodeId(node))).wait() {
+                Ok(Reply::TimeAccepted { step_ms }) => Some(step_ms),
+                _ => None,
+            },
+        };
+        let Some(step_ms) = step else {
+            missed.push(line.status.address);
+            continue;
+        };
+        let (seconds, verb) =
+            (step_ms as f64 / 1000.0, if args.dry_run { "would step" } else { "has stepped" });
+        match args.output.output {
+            Output::Json => out.object(&Step { node, step_ms, accepted: !args.dry_run })?,
+            Output::Text if step_ms == 0 => {
+                out.line(format!("node {node} uses the time of its wall clock"))?
+            }
+            Output::Text => out.line(format!(
+                "the time of node {node} {verb} by {seconds:+.3} s ({:+.1} days) to its wall clock",
+                seconds / 86_400.0
+            ))?,
+        }
+    }
+    out.flush()?;
+    if missed.is_empty() {
+        return Ok(Exit::Done);
+    }
+    Err(Failure::failed(format!("no answer from {}", missed.join(", ")))
+        .advise("start these nodes, and give the command again if `tidelog status` asks for it"))
+}
