@@ -26,17 +26,14 @@ struct Server {
 }
 
 impl Server {
-    /// A node of one that appends to nowhere. None: this back-end is not to be had here.
-    fn start(back_end: BackEnd) -> Option<Server> {
+    /// A node of one that appends to nowhere.
+    fn start(back_end: BackEnd) -> Server {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let (ready, started) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
             let options = filled!(IoOptions { connections_max: 200, registered_bytes: 0 });
-            let Ok(mut io) = open_back_end(back_end, &options) else {
-                drop(ready);
-                return 0;
-            };
+            let mut io = open_back_end(back_end, &options).unwrap();
             let listen: SocketAddr = "127.0.0.1:0".parse().unwrap();
             let net_options =
                 NetOptions::new(NodeId(1), vec![(NodeId(1), listen)], Duration::from_millis(50));
@@ -100,8 +97,8 @@ impl Server {
             }
             index
         });
-        let (address, waker) = started.recv().ok()?;
-        Some(Server { address, stop, waker, thread: Some(thread) })
+        let (address, waker) = started.recv().expect("the server starts");
+        Server { address, stop, waker, thread: Some(thread) }
     }
 
     fn stop(mut self) -> u64 {
@@ -113,10 +110,7 @@ impl Server {
 
 fn each(check: fn(BackEnd, Server)) {
     for back_end in [BackEnd::Blocking, BackEnd::Uring] {
-        match Server::start(back_end) {
-            Some(server) => check(back_end, server),
-            None => assert_eq!(back_end, BackEnd::Uring, "blocking calls are always there"),
-        }
+        check(back_end, Server::start(back_end));
     }
 }
 
@@ -204,7 +198,7 @@ impl Wake for Unpark {
 
 #[test]
 fn answers_are_futures_on_any_executor() {
-    let server = Server::start(BackEnd::Blocking).unwrap();
+    let server = Server::start(BackEnd::Blocking);
     let client = Client::connect(ClientOptions::new(vec![server.address])).unwrap();
     let mut future = std::pin::pin!(client.append(P, Bytes::from_static(b"x")));
     let waker = Arc::new(Unpark(std::thread::current())).into();
@@ -220,7 +214,7 @@ fn answers_are_futures_on_any_executor() {
 
 #[test]
 fn nobody_there_is_unavailable_and_a_killed_server_makes_unknown_or_unavailable() {
-    let server = Server::start(BackEnd::Blocking).unwrap();
+    let server = Server::start(BackEnd::Blocking);
     let address = server.address;
     let options = ClientOptions::new(vec![address]).timeout(Duration::from_millis(500));
     let client = Client::connect(options).unwrap();
@@ -237,7 +231,7 @@ fn nobody_there_is_unavailable_and_a_killed_server_makes_unknown_or_unavailable(
 
 #[test]
 fn an_address_in_use_is_said() {
-    let server = Server::start(BackEnd::Blocking).unwrap();
+    let server = Server::start(BackEnd::Blocking);
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).unwrap();
     let options = NetOptions::new(NodeId(1), vec![(NodeId(1), server.address)], Duration::from_millis(50));
     let hello = Hello {

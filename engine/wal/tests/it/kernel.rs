@@ -57,14 +57,7 @@ fn options(dir: &Path) -> Options {
 
 fn write_and_read_back(kind: BackEnd) {
     let dir = tempfile::tempdir().unwrap();
-    let mut io = match open_back_end(kind, &IoOptions::small()) {
-        Ok(io) => io,
-        Err(e) if kind == BackEnd::Uring => {
-            eprintln!("not run: {e}"); // containers often forbid it
-            return;
-        }
-        Err(e) => panic!("{e}"),
-    };
+    let mut io = open_back_end(kind, &IoOptions::small()).unwrap();
     let io = io.as_mut();
     let (mut wal, report, _) = Wal::open(io, options(dir.path()), &mut Entries::default()).unwrap();
     assert!(report.fresh);
