@@ -6,7 +6,7 @@ use std::fmt;
 
 /// A count may be this part above its committed figure. A count that is this part below it is reported.
 const STEP: f64 = 0.05;
-/// A committed figure may be this part above its best.
+/// A count and a committed figure may be this part above their best.
 const DRIFT: f64 = 0.10;
 
 const HEAD: &str = "\
@@ -88,8 +88,9 @@ impl Figures {
                 }
                 Some(_) => {}
             }
-            if current > best * (1.0 + DRIFT) {
-                verdict.failures.push(line(current, "its best", best));
+            let worst = counts.get(key).map_or(current, |count| count.max(current));
+            if worst > best * (1.0 + DRIFT) {
+                verdict.failures.push(line(worst, "its best", best));
             }
         }
         verdict
@@ -135,6 +136,12 @@ mod tests {
             judged(&figures, &counts(count)).0
         });
         assert_eq!(failures, [0, 0, 0, 0, 1]);
+    }
+
+    #[test]
+    fn a_count_fails_over_ten_percent_of_the_best_although_it_is_near_the_committed_figure() {
+        let figures = Figures::default().updated(&counts(1000.0)).updated(&counts(1090.0));
+        assert_eq!([1099.0, 1101.0].map(|count| judged(&figures, &counts(count)).0), [0, 1]);
     }
 
     #[test]
