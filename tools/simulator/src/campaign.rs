@@ -4,8 +4,7 @@ use crate::SimOptions;
 use crate::report::{SeedReport, Summary};
 use crate::run::run_seed;
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 
 /// Runs `seeds` with the other settings of `options` on `threads` threads. `told` gets each report as it
 /// comes, and says whether to go on.
@@ -15,18 +14,18 @@ pub fn run_campaign(
     threads: usize,
     mut told: impl FnMut(&SeedReport) -> bool,
 ) -> Summary {
-    let next = AtomicU64::new(*seeds.start());
-    let last = *seeds.end();
+    // None once the campaign is stopped.
+    let left = Mutex::new(Some(seeds));
+    let left = || left.lock().expect("no thread panics while it takes a seed");
+    let next = || left().as_mut()?.next();
     let (reports, incoming) = mpsc::channel();
     let mut summary = Summary::default();
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {
-            let (reports, next) = (reports.clone(), &next);
+            let reports = reports.clone();
             scope.spawn(move || {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed > last || reports.send(run_seed(&SimOptions { seed, ..options.clone() })).is_err()
-                    {
+                while let Some(seed) = next() {
+                    if reports.send(run_seed(&SimOptions { seed, ..options.clone() })).is_err() {
                         break;
                     }
                 }
@@ -38,10 +37,29 @@ pub fn run_campaign(
             summary.add(&report);
             if !stopped && !told(&report) {
                 stopped = true;
-                next.store(last + 1, Ordering::Relaxed);
+                *left() = None;
             }
         }
     });
     summary.close();
     summary
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The counter of seeds wrapped around, and the campaign went on with seed 0.
+    #[test]
+    fn a_campaign_ends_with_the_largest_seed() {
+        let options = SimOptions { seconds: 1, ..SimOptions::default() };
+        let summary = run_campaign(&options, u64::MAX..=u64::MAX, 1, |report| report.seed == u64::MAX);
+        assert_eq!(summary.seeds, 1);
+    }
+
+    #[test]
+    fn a_campaign_fails_if_none_of_its_seeds_counts() {
+        let passed = |seeds, ok| Summary { seeds, ok, ..Summary::default() }.passed();
+        assert_eq!([passed(1, 0), passed(10, 1), passed(10, 0)], [true, true, false]);
+    }
 }

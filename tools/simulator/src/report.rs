@@ -199,8 +199,16 @@ impl Summary {
         undecided > 1 + self.seeds / Summary::UNDECIDED_ONE_IN
     }
 
+    /// Whether there are ten seeds or more, and none of them counts.
+    pub fn too_thin(&self) -> bool {
+        self.seeds >= 10 && self.ok == 0
+    }
+
     /// Whether the campaign passed.
     pub fn passed(&self) -> bool {
-        self.failed.is_empty() && self.faults_never_fired.is_empty() && !self.too_undecided()
+        self.failed.is_empty()
+            && self.faults_never_fired.is_empty()
+            && !self.too_undecided()
+            && !self.too_thin()
     }
 }

@@ -17,7 +17,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 The same seed gives the same run with the same version of the program. The report of a failure names the invariant that was \
 violated, and the command that repeats the run. The summary lists the rare branches of the protocol (coverage marks) that the \
 seeds reached, and those that they never reached.\n\n\
-Exit code 1 if a seed fails, or if 200 seeds or more are run and a kind of fault never occurred. A seed is undecided if torn \
+Exit code 1 if a seed fails, if none of 10 or more seeds counts, or if 200 seeds or more are run and a kind of fault never occurred. A seed is undecided if torn \
 writes on several nodes leave open whether a record was committed, so that its partition waits. Exit code 1 also if several \
 seeds, and more than 2 %, are undecided.";
 
@@ -58,7 +58,7 @@ struct End<'a> {
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let begun = clock::now();
-    let limit = args.minutes.map(|m| Duration::from_secs(60 * m));
+    let limit = args.minutes.map(|m| Duration::from_secs(m.saturating_mul(60)));
     let seeds = match (args.seed, args.seeds) {
         (Some(seed), _) => seed..=seed,
         (None, Some(range)) => range.start..=range.end - 1,
@@ -154,6 +154,9 @@ fn end(out: &mut Printer, summary: &Summary, took: Duration) -> std::io::Result<
     summary.marks_never_reached.iter().try_for_each(|name| out.line(format!("  {name}")))?;
     if summary.too_undecided() {
         out.line("FAILED: too many seeds are undecided".to_owned())?;
+    }
+    if summary.too_thin() {
+        out.line("FAILED: no seed counts. Give more --seconds".to_owned())?;
     }
     if !summary.faults_never_fired.is_empty() {
         out.line(format!("FAILED: these faults never fired: {}", summary.faults_never_fired.join(", ")))?;
