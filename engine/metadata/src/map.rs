@@ -179,6 +179,24 @@ impl Map {
         self.nodes.get(&node).is_some_and(|marks| marks.drained || marks.leaves)
     }
 
+    /// For each of these nodes, how many of the nodes before it are in its zone. A node without a zone shares none.
+    fn zone_mates(&self, nodes: &[NodeId]) -> impl Iterator<Item = usize> {
+        let zone =
+            |node: &NodeId| self.marks(*node).map(|marks| &*marks.zone).filter(|zone| !zone.is_empty());
+        let zones: Vec<&str> = nodes.iter().filter_map(zone).collect();
+        (0..zones.len()).map(move |at| zones[..at].iter().filter(|other| **other == zones[at]).count())
+    }
+
+    /// Pairs of these nodes that share a zone. The number is lowest when the nodes are spread evenly over the zones.
+    pub(crate) fn zone_pairs(&self, nodes: &[NodeId]) -> usize {
+        self.zone_mates(nodes).sum()
+    }
+
+    /// Whether a majority of these voters is left without any one zone.
+    pub(crate) fn survives_zone_loss(&self, voters: &[NodeId]) -> bool {
+        2 * (self.zone_mates(voters).max().unwrap_or(0) + 1) < voters.len()
+    }
+
     /// Whether the node was a founder and has left the cluster.
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.gone.contains(&node)

@@ -6,7 +6,7 @@
 //! 1. a change that cannot be finished, because a new replica's node is away: the change is taken back;
 //! 2. replicas on nodes that are drained or leave;
 //! 3. partitions with fewer replicas than they are to have;
-//! 4. partitions with two replicas in one zone, though another zone has room;
+//! 4. partitions whose replicas can be spread more evenly over the zones;
 //! 5. nodes whose loads differ by more than one replica. This waits for a drain and for learners that are about to vote,
 //!    which change the loads anyway.
 //!
@@ -129,14 +129,10 @@ impl Planner<'_> {
         !self.map.is_full(node) || self.map.held(partition).is_some_and(|held| held.members.has(node))
     }
 
-    fn zone(&self, node: NodeId) -> Option<&str> {
-        self.map.marks(node).map(|marks| &*marks.zone).filter(|zone| !zone.is_empty())
-    }
-
-    /// Replicas that share the zone of another one.
-    fn clashes(&self, voters: &[NodeId]) -> usize {
-        let zones: Vec<&str> = voters.iter().filter_map(|node| self.zone(*node)).collect();
-        zones.len() - zones.iter().collect::<BTreeSet<_>>().len()
+    /// Pairs of a partition's voters that share a zone, after `to` has taken the place of `from`.
+    fn zone_pairs(&self, partition: PartitionId, from: Option<NodeId>, to: Option<NodeId>) -> usize {
+        let rest = self.voters(partition).iter().copied().filter(|node| Some(*node) != from);
+        self.map.zone_pairs(&rest.chain(to).collect::<Vec<_>>())
     }
 
     /// Partitions whose members are known and do not change, with their voters.
@@ -189,22 +185,29 @@ impl Planner<'_> {
         self.planned.push(Planned { partition, after, replaces, voters, learners, reason });
     }
 
-    /// The best node for another replica of a partition: one that shares no zone, holds little, and stands early on
-    /// the ring.
+    /// Whether an open node could hold another replica of a partition.
+    fn can_hold(&self, partition: PartitionId, node: NodeId) -> bool {
+        !self.voters(partition).contains(&node) && self.has_room(partition, node)
+    }
+
+    /// The fewest pairs in one zone that a new replica can lead to; none if no node could hold one.
+    fn fewest_pairs(&self, partition: PartitionId, without: Option<NodeId>) -> Option<usize> {
+        let places = self.open.iter().filter(|node| self.can_hold(partition, **node));
+        places.map(|node| self.zone_pairs(partition, without, Some(*node))).min()
+    }
+
+    /// The best node for another replica of a partition: one in the best zone that holds little, and stands early on
+    /// the ring. None while all nodes of the best zones are busy: a worse zone would put the majority at risk.
     fn place_for(&self, partition: PartitionId, without: Option<NodeId>) -> Option<NodeId> {
-        let voters: Vec<NodeId> =
-            self.voters(partition).iter().filter(|node| Some(**node) != without).copied().collect();
+        let fewest = self.fewest_pairs(partition, without)?;
         let learners = self.map.held(partition).map_or(&[][..], |held| &held.members.learners);
-        let cost = |(rank, node): &(usize, NodeId)| {
-            let clashes = self.clashes(&[&voters[..], &[*node]].concat());
-            // A node that has the log already comes first.
-            (clashes, !learners.contains(node), self.loads.get(node).copied().unwrap_or(0), *rank)
-        };
-        let ranked = self.ring.preference(partition).enumerate();
-        let able = ranked.filter(|(_, node)| {
-            !self.voters(partition).contains(node) && self.has_time(*node) && self.has_room(partition, *node)
-        });
-        able.min_by_key(cost).map(|(_, node)| node)
+        let able = self
+            .ring
+            .preference(partition)
+            .filter(|node| self.has_time(*node) && self.can_hold(partition, *node));
+        let best = able.filter(|node| self.zone_pairs(partition, without, Some(*node)) == fewest);
+        // A node that has the log already comes first.
+        best.min_by_key(|node| (!learners.contains(node), self.loads.get(node).copied().unwrap_or(0)))
     }
 
     /// Whether a partition that lacks a replica is to get one on this node. If it has learners, somebody is about to
@@ -254,7 +257,10 @@ impl Planner<'_> {
             if self.is_full() {
                 return;
             }
-            let leaver = self.voters(partition).iter().copied().find(|node| self.map.is_drained(*node));
+            let leavers = self.voters(partition).iter().copied().filter(|node| self.map.is_drained(*node));
+            // Of several, the one goes first whose zone the partition needs least.
+            let pairs = |node: NodeId| self.fewest_pairs(partition, Some(node));
+            let leaver = leavers.reduce(|one, other| if pairs(other) < pairs(one) { other } else { one });
             let (has, wanted) = (self.voters(partition).len(), self.map.replication());
             let (from, reason) = match leaver {
                 _ if has < wanted && self.map.is_frozen() => continue,
@@ -294,13 +300,13 @@ impl Planner<'_> {
         free
     }
 
-    /// Moves one of two replicas that are in the same zone, if another zone has a node for it.
+    /// Moves a replica out of a zone that has two more than another zone with a node for it.
     fn separate(&mut self) {
         if self.map.marked().all(|(_, marks)| marks.zone.is_empty()) {
             return;
         }
         for partition in self.complete() {
-            let before = self.clashes(self.voters(partition));
+            let before = self.zone_pairs(partition, None, None);
             if before == 0 {
                 continue;
             }
@@ -309,9 +315,7 @@ impl Planner<'_> {
             }
             let better = |from: &NodeId| {
                 let to = self.place_for(partition, Some(*from)).filter(|_| self.has_time(*from))?;
-                let rest = self.voters(partition).iter().filter(|node| *node != from).copied();
-                let after = self.clashes(&rest.chain([to]).collect::<Vec<_>>());
-                (after < before).then_some((*from, to))
+                (self.zone_pairs(partition, Some(*from), Some(to)) < before).then_some((*from, to))
             };
             if let Some((from, to)) = self.voters(partition).iter().find_map(better) {
                 self.replace(partition, Some(from), Some(to), Reason::Zones);
@@ -339,11 +343,10 @@ impl Planner<'_> {
             for to in nodes.iter().take_while(|to| load(to) + 1 < load(from)) {
                 let moves = |partition: &&PartitionId| {
                     let voters = self.voters(**partition);
-                    let rest = voters.iter().filter(|node| *node != from).copied();
                     voters.contains(from)
                         && !voters.contains(to)
                         && self.has_room(**partition, *to)
-                        && self.clashes(&rest.chain([*to]).collect::<Vec<_>>()) <= self.clashes(voters)
+                        && self.zone_pairs(**partition, Some(*from), Some(*to)) <= self.map.zone_pairs(voters)
                 };
                 let rank = |partition: &&PartitionId| {
                     self.ring.preference(**partition).position(|node| node == *to).unwrap_or(usize::MAX)

@@ -1,8 +1,11 @@
 //! The members of the core itself.
 //!
-//! Every node of the cluster is a member of the core: the map reaches each of them by replication. Five of them
-//! vote, or three in a cluster of fewer than five nodes. A voter that is away for long gives its seat to a node that
-//! is there. The voters are spread over the zones, so that the loss of one zone costs few votes.
+//! Every node of the cluster is a member of the core: the map reaches each of them by replication. Five of them vote, or
+//! three if there are fewer than five nodes that are not drained.
+//!
+//! The voters follow the rules of every other partition. A drained node gives its vote to another node, and keeps it only
+//! if there is none. The loss of one zone leaves a majority wherever that is possible, if need be with three voters in
+//! place of five. Besides, a voter that is away for long gives its vote to a node that is there.
 
 use crate::map::Map;
 use std::collections::BTreeMap;
@@ -71,56 +74,53 @@ pub fn seats(
         next.learners.sort_unstable();
         return Some(next); // they learn first
     }
-    let members = now.voters.len() + now.learners.iter().filter(|node| !is_free(node)).count()
-        - now.voters.iter().filter(|node| is_free(node)).count();
-    let wanted = voters_of(members).unwrap_or(now.voters.len()).min(members.max(1));
-    let is_lost = |node: &NodeId| presence.get(node) == Some(&Presence::Lost);
-    let fails =
-        |node: &NodeId| leaves(node) || is_lost(node) || presence.get(node) == Some(&Presence::Silent);
-    // Good voters keep their seats; of the others, the present ones first.
-    let mut voters: Vec<NodeId> = now.voters.iter().filter(|node| !fails(node)).copied().collect();
-    voters.sort_by_key(|node| (!is_here(node), *node));
-    voters.truncate(wanted);
-    let able = now.learners.iter().filter(|node| is_here(node) && !leaves(node));
-    voters.extend(able.take(wanted.saturating_sub(voters.len())));
-    // Nobody takes the place of those that fail: they stay.
-    let stay = now.voters.iter().filter(|node| fails(node) && !is_free(node) && !is_lost(node));
-    voters.extend(stay.take(wanted.saturating_sub(voters.len())).copied().collect::<Vec<_>>());
+    let members: Vec<NodeId> =
+        now.voters.iter().chain(&now.learners).filter(|node| !is_free(node)).copied().collect();
+    let choose = |count: usize| choose(map, now, &members, presence, count);
+    let most = voters_of(members.len()).unwrap_or(now.voters.len());
+    let mut voters = choose(most);
+    if most == 5 && map.replication() < 5 {
+        let three = choose(3);
+        let undrained = members.iter().filter(|node| !map.is_drained(**node)).count();
+        let better = undrained < 5 || !map.survives_zone_loss(&voters) && map.survives_zone_loss(&three);
+        // Fewer voters, of which one is away, would be one failure nearer to a halt.
+        if better && (now.voters.len() <= 3 || three.iter().all(is_here)) {
+            voters = three;
+        }
+    }
     if voters.is_empty() {
         return None;
     }
-    voters.sort_unstable();
-    let rest = now.voters.iter().chain(&now.learners);
-    let mut learners: Vec<NodeId> =
-        rest.filter(|node| !voters.contains(node) && !is_free(node)).copied().collect();
+    let mut learners: Vec<NodeId> = members.iter().filter(|node| !voters.contains(node)).copied().collect();
     learners.sort_unstable();
-    next = Seats { voters, learners };
-    if next == *now {
-        let able = next.learners.iter().copied().filter(|node| is_here(node) && !leaves(node)).collect();
-        return apart(map, next, able);
-    }
-    Some(next)
+    Some(Seats { voters, learners }).filter(|next| next != now)
 }
 
-/// The members after one voter of the zone with the most voters gave its seat to one of the `able` learners, whose zone has
-/// fewer; none if the voters are level. A node without a zone shares none.
-fn apart(map: &Map, mut seats: Seats, able: Vec<NodeId>) -> Option<Seats> {
-    let zone = |node: NodeId| map.marks(node).map(|marks| &marks.zone).filter(|zone| !zone.is_empty());
-    let beside = |node: NodeId| {
-        let same = |other: &&NodeId| **other != node && zone(node).is_some() && zone(**other) == zone(node);
-        seats.voters.iter().filter(same).count()
-    };
-    let (most, from) = seats.voters.iter().map(|voter| (beside(*voter), *voter)).max()?;
-    let (least, to) = able.into_iter().map(|learner| (beside(learner), learner)).min()?;
-    if most <= least {
-        return None;
+/// The best `count` voters among the members, or as many as can vote. In ascending order.
+fn choose(
+    map: &Map,
+    now: &Seats,
+    members: &[NodeId],
+    presence: &BTreeMap<NodeId, Presence>,
+    count: usize,
+) -> Vec<NodeId> {
+    let is = |node: &NodeId, how| presence.get(node) == Some(&how);
+    let votes = |node: &NodeId| now.voters.contains(node);
+    let can_begin = |node: &NodeId| is(node, Presence::Here) && !map.is_full(*node);
+    let able = |node: &&NodeId| !is(node, Presence::Lost) && (votes(node) || can_begin(node));
+    let mut voters: Vec<NodeId> = Vec::new();
+    while voters.len() < count {
+        let cost = |node: &&NodeId| {
+            let zone_mates = map.zone_pairs(&[&voters[..], &[**node]].concat());
+            let unfit = (is(node, Presence::Silent), map.is_drained(**node));
+            (unfit, zone_mates, !votes(node), !is(node, Presence::Here), **node)
+        };
+        let best = members.iter().filter(able).filter(|node| !voters.contains(node)).min_by_key(cost);
+        let Some(best) = best.copied() else { break };
+        voters.push(best);
     }
-    for (nodes, leaves, comes) in [(&mut seats.voters, from, to), (&mut seats.learners, to, from)] {
-        nodes.retain(|node| *node != leaves);
-        nodes.push(comes);
-        nodes.sort_unstable();
-    }
-    Some(seats)
+    voters.sort_unstable();
+    voters
 }
 
 #[cfg(test)]
@@ -178,6 +178,35 @@ mod tests {
         assert_eq!(silent, of(&[1, 2, 4, 5, 7], &[3, 6]));
         let one_zone = settle(&map, of(&[1, 2, 3], &[]), &[1, 2, 3], &[]);
         assert_eq!(one_zone, of(&[1, 2, 3], &[]), "there is no other zone");
+    }
+
+    /// A drained node was switched off. It still had its vote, so one more failure stopped the core.
+    #[test]
+    fn a_drained_node_keeps_its_vote_only_if_no_other_node_can_take_it() {
+        let mut map = map();
+        map.apply(Command::Drain { node: NodeId(1), drained: true });
+        assert_eq!(settle(&map, of(&[1, 2, 3], &[4]), &[1, 2, 3, 4], &[]), of(&[2, 3, 4], &[1]));
+        assert_eq!(settle(&map, of(&[1, 2, 3], &[]), &[1, 2, 3], &[]), of(&[1, 2, 3], &[]));
+        let (all, five) = ([1, 2, 3, 4, 5], of(&[1, 2, 3, 4, 5], &[]));
+        map.apply(Command::Drain { node: NodeId(2), drained: true });
+        assert_eq!(settle(&map, five.clone(), &all, &[]), of(&[3, 4, 5], &[1, 2]));
+        assert_eq!(settle(&map, five.clone(), &all, &[(3, Presence::Away)]), five, "four are there");
+    }
+
+    /// Every way to put three to seven nodes into three zones.
+    #[test]
+    fn the_loss_of_a_zone_leaves_a_majority_whenever_that_is_possible() {
+        for (count, layout) in (3..=7u32).flat_map(|count| (0..3u64.pow(count)).map(move |n| (count, n))) {
+            let zone = |node: u64| layout / 3u64.pow(u32::try_from(node).unwrap() - 1) % 3;
+            let (mut map, all) = (map(), Vec::from_iter(1..=u64::from(count)));
+            for node in &all {
+                map.apply(Command::SetZone { node: NodeId(*node), zone: zone(*node).to_string() });
+            }
+            let voters = settle(&map, of(&[1, 2, 3], &[]), &all, &[]).voters;
+            let left = |lost| voters.iter().filter(|node| zone(node.0) != lost).count();
+            let possible = (0..3).all(|wanted| all.iter().any(|node| zone(*node) == wanted));
+            assert_eq!((0..3).all(|lost| 2 * left(lost) > voters.len()), possible, "{map:?}: {voters:?}");
+        }
     }
 
     #[test]

@@ -360,6 +360,68 @@ proptest! {
     }
 }
 
+/// Whether the loss of any one zone leaves a majority of these voters. `zones`: by node, from node 1 on.
+fn outlives_a_zone(zones: &[u8], voters: &[NodeId]) -> bool {
+    let left = |lost: &u8| voters.iter().filter(|node| zones[node.0 as usize - 1] != *lost).count();
+    zones.iter().all(|lost| 2 * left(lost) > voters.len())
+}
+
+/// Whether some `replication` of these nodes would outlive a zone.
+fn can_outlive_a_zone(zones: &[u8], nodes: &[NodeId], replication: usize) -> bool {
+    let subset =
+        |set: u32| nodes.iter().enumerate().filter(move |(at, _)| set >> at & 1 == 1).map(|(_, node)| *node);
+    let mut sets = (0..1u32 << nodes.len()).filter(|set| set.count_ones() as usize == replication);
+    sets.any(|set| outlives_a_zone(zones, &subset(set).collect::<Vec<_>>()))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+    /// Moves end one by one, in any order. A move passes from its first voters to its last ones in one joint step, which
+    /// needs a majority of both. So no order may lead from voters that outlive a zone to voters that do not.
+    #[test]
+    fn the_loss_of_a_zone_leaves_a_majority_whenever_that_is_possible(
+        zones in proptest::collection::vec(0u8..4, 6..9),
+        replication in prop_oneof![Just(3usize), Just(5)],
+        drained in 1u64..6,
+        mut order_of_ends: u64,
+    ) {
+        let mut cluster = Cluster::new(5, 2 * MOVES_PER_NODE as u64 + 8, replication);
+        for (node, zone) in (1..).zip(&zones) {
+            cluster.map.apply(Command::SetZone { node: NodeId(node), zone: zone.to_string() });
+        }
+        for stage in 0..3 {
+            match stage {
+                0 => {}
+                1 => (6..=zones.len() as u64).for_each(|node| cluster.join(node)),
+                _ => _ = cluster.map.apply(Command::Drain { node: NodeId(drained), drained: true }),
+            }
+            let open: Vec<NodeId> = cluster.sites.keys().copied().filter(|node| !cluster.map.is_drained(*node)).collect();
+            let possible = can_outlive_a_zone(&zones, &open, replication);
+            loop {
+                cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+                let mut ends = Vec::new();
+                for (partition, order) in cluster.map.orders() {
+                    let [before, after] = [&order.from, &order.to].map(|of| outlives_a_zone(&zones, &of.voters));
+                    prop_assert!(after || !before || !possible, "{order:?}");
+                    order_of_ends = order_of_ends.rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+                    if ends.is_empty() || order_of_ends >> 62 == 0 {
+                        cluster.entries += 1;
+                        let at = Position::new(Index(cluster.entries), Generation(1));
+                        ends.push((partition, Members { at, ..order.to.clone() }));
+                    }
+                }
+                if ends.is_empty() {
+                    break;
+                }
+                cluster.map.apply(Command::Report(ends));
+            }
+            for (_, held) in cluster.map.all() {
+                prop_assert!(!possible || outlives_a_zone(&zones, &held.members.voters), "{held:?}");
+            }
+        }
+    }
+}
+
 fn report_disk(cluster: &mut Cluster, node: u64, full: bool) {
     cluster.map.apply(Command::ReportDisk { node: NodeId(node), full });
 }
