@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 use store::{FILLING, Kv, measured, set, show};
 use tidelog::config::Config;
 use tidelog::{Engine, PartitionStatus};
-use tidelog_client::{Appended, Client, ClientOptions, ClientRequest, Pending, Reply};
-use tidelog_types::{Index, NodeId, PartitionId};
+use tidelog_client::{Appended, Client, ClientOptions, ClientRequest, Pending};
+use tidelog_types::{NodeId, PartitionId};
 
 const P: PartitionId = PartitionId(0);
 const NODES: [u64; 3] = [1, 2, 3];
@@ -78,21 +78,11 @@ impl Node {
     }
 }
 
-/// One step towards making the node that waits at `address` a voter in place of the one that was lost. Returns
-/// whether none is left.
-fn replace(client: &Client, node: u64, address: SocketAddr, leader: &Node) -> bool {
-    let Some(now) = leader.status() else { return false };
-    let expect = Index(now.configuration);
-    let admitted = client.request(ClientRequest::admit(P, NodeId(node), address, true)).wait();
-    if !matches!(admitted, Ok(Reply::Reconfigured { position }) if position.index == expect) {
-        return false; // a step was taken, or its time has not come
-    }
-    if now.voters.contains(&node) {
-        return now.outgoing.is_empty();
-    }
-    // Refused until the node has caught up.
-    let _ = client.change_members(P, expect, NODES.map(NodeId), []).wait();
-    false
+/// Has the node that waits at `address` take the place of the one that was lost. Returns whether that is done.
+fn replace(client: &Client, node: u64, address: SocketAddr) -> bool {
+    let admitted = client.request(ClientRequest::admit(NodeId(node), address, true)).wait().is_ok();
+    admitted
+        && client.consistent_core().progress(NodeId(node)).wait().is_ok_and(|progress| progress.lost == 0)
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -161,7 +151,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let is_back = AtomicBool::new(false);
     let whole = std::thread::scope(|scope| {
         let back = scope.spawn(|| {
-            while !replace(&client, id, addresses[lost], &nodes[leader]) {
+            while !replace(&client, id, addresses[lost]) {
                 std::thread::sleep(LOOK);
             }
             is_back.store(true, Ordering::Relaxed);

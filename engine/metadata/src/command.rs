@@ -6,7 +6,8 @@ use crate::groups::Assignment;
 use crate::map::Members;
 use crate::plan::Planned;
 use serde::{Deserialize, Serialize};
-use tidelog_types::{NodeId, PartitionId, ResourceId};
+use std::net::SocketAddr;
+use tidelog_types::{Incarnation, NodeId, PartitionId, ResourceId};
 
 /// Most items of a command's list that are carried out. A longer [`Command::Keep`] is refused. Of the nodes' own commands the
 /// rest is left out: their senders look at the state, and send again what is missing.
@@ -21,7 +22,7 @@ pub enum Command {
     Plan(Vec<Planned>),
     /// A node that leaves holds nothing any more, and is no member of the core. Only the core's leader sends it.
     Left(NodeId),
-    /// A founder that had left is a member of the core again. Only the core's leader sends it.
+    /// A node that was admitted is a member of the core. Only the core's leader sends it.
     Joined(NodeId),
     /// A node is in this zone.
     SetZone {
@@ -38,7 +39,12 @@ pub enum Command {
         drained: bool,
     },
     /// A node is to leave the cluster as soon as it holds nothing.
-    Remove(NodeId),
+    Remove {
+        /// The node.
+        node: NodeId,
+        /// It gives up replicas that no other node can take, too. The last replica of a partition always stays.
+        force: bool,
+    },
     /// The move of a partition is to be taken back.
     Cancel(PartitionId),
     /// Partitions move only off drained nodes, or also get missing replicas, and level the loads.
@@ -116,6 +122,17 @@ pub enum Command {
     },
     /// A second or more has passed since the last such command. Only the core's leader sends it, while there are leases.
     Tick,
+    /// A node is to be a member of the cluster, in place of any data directory that it had. Only the core's leader sends it.
+    Admit {
+        /// The node.
+        node: NodeId,
+        /// Its data directory; none: the one that the cluster was formed with.
+        directory: Option<Incarnation>,
+        /// The address at which it was found.
+        address: SocketAddr,
+    },
+    /// Leaders of partitions ask for consent to the last steps of the orders with these numbers. Only nodes send it.
+    Confirm(Vec<(PartitionId, u64)>),
 }
 
 impl Command {
@@ -127,6 +144,7 @@ impl Command {
                 Command::Plan(_)
                     | Command::Left(_)
                     | Command::Joined(_)
+                    | Command::Admit { .. }
                     | Command::Expire(_)
                     | Command::Assign(_)
                     | Command::Tick
@@ -135,7 +153,7 @@ impl Command {
 
     /// Whether any node may send it to the core's leader.
     pub fn is_report(&self) -> bool {
-        matches!(self, Command::Report(_) | Command::ReportDisk { .. })
+        matches!(self, Command::Report(_) | Command::ReportDisk { .. } | Command::Confirm(_))
     }
 
     /// The part of the command that is carried out: see [`ITEMS_MAX`].
@@ -145,6 +163,7 @@ impl Command {
             Command::Plan(items) => items.truncate(ITEMS_MAX),
             Command::Expire(items) => items.truncate(ITEMS_MAX),
             Command::Assign(items) => items.truncate(ITEMS_MAX),
+            Command::Confirm(items) => items.truncate(ITEMS_MAX),
             _ => {}
         }
         self
@@ -219,9 +238,9 @@ mod tests {
     #[test]
     fn a_report_has_these_bytes() {
         let at = Position::new(Index(300), Generation(2));
-        let members = Members { at, voters: [1, 2, 4].map(NodeId).to_vec(), learners: vec![] };
+        let members = Members { at, voters: [1, 2, 4].map(NodeId).to_vec(), ..Members::default() };
         let report = Command::Report(vec![(PartitionId(7), members)]);
-        assert_eq!(report.encode(), [0, 1, 7, 0xac, 2, 2, 3, 1, 2, 4, 0]);
+        assert_eq!(report.encode(), [0, 1, 7, 0xac, 2, 2, 3, 1, 2, 4, 0, 0]);
         assert_eq!(Command::decode(&report.encode()), Some(report));
         let drain = Command::Drain { node: NodeId(3), drained: true };
         assert_eq!((drain.encode(), drain.is_for_clients()), (vec![5, 3, 1], true));

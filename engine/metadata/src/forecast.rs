@@ -45,6 +45,7 @@ impl Forecast {
     /// The reason, if the core would refuse a command.
     pub fn after(&self, commands: impl IntoIterator<Item = Command>) -> Result<Vec<Relocation>, String> {
         let mut map = Map::of(self);
+        let before = map.clone();
         for command in commands {
             if let Outcome::Refused(why) | Outcome::NotYet(why) = map.apply(command) {
                 return Err(why);
@@ -64,13 +65,9 @@ impl Forecast {
                 break;
             }
         }
-        let moved = self.partitions.iter().zip(map.all()).filter_map(|(view, (partition, held))| {
-            let (from, to) = (&view.members, &held.members);
-            (from.voters != to.voters || from.learners != to.learners).then(|| Relocation {
-                partition,
-                from: from.clone(),
-                to: to.clone(),
-            })
+        let moved = before.all().zip(map.all()).filter_map(|((partition, before), (_, after))| {
+            let (from, to) = (&before.members, &after.members);
+            (!from.are_same(to)).then(|| Relocation { partition, from: from.clone(), to: to.clone() })
         });
         Ok(moved.collect())
     }

@@ -8,6 +8,7 @@
 //! | `map` | the partition map: which nodes hold a partition, and which are to hold it |
 //! | `order` | what the leader of a partition does to carry out a change of the map |
 //! | `plan` | the next changes: nodes that leave, missing replicas, zones, loads |
+//! | `stalls` | changes that wait for an operator |
 //! | `strays` | learners that moves have left behind |
 //! | `forecast` | where partitions would come to rest after a command: for dry runs |
 //! | `seats` | the members of the core itself |
@@ -34,6 +35,7 @@ mod pages;
 mod plan;
 mod query;
 mod seats;
+mod stalls;
 mod strays;
 
 pub use command::{Command, ITEMS_MAX, Outcome};
@@ -45,11 +47,14 @@ pub use leases::{
     ATTACHED_BYTES_MAX, ATTACHED_MAX, Claim, Granted, LEASE_TIME_MS, LEASES_MAX, NAME_BYTES_MAX,
     RESOURCES_MAX, check_name, resource_id, task_id,
 };
-pub use map::{Held, Map, Members, NodeMarks, ZONE_BYTES_MAX};
-pub use order::{Order, Reason, Step};
+pub use map::{Held, Map, Members, NodeMarks, ZONE_BYTES_MAX, directory_tag};
+pub use order::{Order, Reason};
 pub use plan::{MOVES_PER_NODE, Planned, Site, plan};
-pub use query::{ANSWER_BYTES_MAX, Answer, GroupView, KeyView, LeaseView, NodeView, PartitionView, Query};
+pub use query::{
+    ANSWER_BYTES_MAX, Answer, GroupView, KeyView, LeaseView, NodeProgress, NodeView, PartitionView, Query,
+};
 pub use seats::{Presence, Seats, first_voters, seats, voters_of};
+pub use stalls::{Stall, stalls};
 pub use strays::Strays;
 
 use keys::Keys;

@@ -13,9 +13,10 @@ use crate::plan::Planned;
 use crate::query::{NodeView, PartitionView};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
-use tidelog_types::{NodeId, PartitionId, Position};
+use tidelog_types::{Incarnation, NodeId, PartitionId, Position};
 
 /// Most bytes of a zone's name.
 pub const ZONE_BYTES_MAX: usize = 64;
@@ -31,9 +32,49 @@ pub struct Members {
     pub voters: Vec<NodeId>,
     /// In ascending order.
     pub learners: Vec<NodeId>,
+    /// The members on data directories that the cluster was not formed with, in ascending order. Each has the
+    /// [`tag`](directory_tag) of its directory.
+    pub directories: Vec<(NodeId, u32)>,
+}
+
+/// A number that tells the data directories of a node apart; 0 for the one that the cluster was formed with. Clients see it, so it
+/// is not the whole name.
+pub fn directory_tag(directory: Option<Incarnation>) -> u32 {
+    // The truncation is intended.
+    directory.map_or(0, |directory| (directory.0 as u32).max(1))
 }
 
 impl Members {
+    /// Members without a position, from lists in any order. `directory` gives the tag of each one's data directory.
+    pub fn new(
+        mut voters: Vec<NodeId>,
+        mut learners: Vec<NodeId>,
+        directory: impl Fn(NodeId) -> u32,
+    ) -> Members {
+        voters.sort_unstable();
+        learners.sort_unstable();
+        let tagged = voters.iter().chain(&learners).map(|node| (*node, directory(*node)));
+        let mut directories: Vec<(NodeId, u32)> = tagged.filter(|(_, tag)| *tag != 0).collect();
+        directories.sort_unstable();
+        Members { at: Position::ZERO, voters, learners, directories }
+    }
+
+    /// The voters, and then the learners.
+    pub fn all(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().chain(&self.learners).copied()
+    }
+
+    /// The tag of a member's data directory.
+    pub fn directory(&self, node: NodeId) -> u32 {
+        self.directories.iter().find(|(of, _)| *of == node).map_or(0, |(_, tag)| *tag)
+    }
+
+    /// Whether these are the same members, whatever entry made them so.
+    pub fn are_same(&self, other: &Members) -> bool {
+        (&self.voters, &self.learners, &self.directories)
+            == (&other.voters, &other.learners, &other.directories)
+    }
+
     /// Whether the node is one of them.
     pub fn has(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.learners.contains(&node)
@@ -47,6 +88,8 @@ impl Members {
             && sorted(&self.voters)
             && sorted(&self.learners)
             && !self.learners.iter().any(|node| self.voters.contains(node))
+            && self.directories.is_sorted_by(|a, b| a.0 < b.0)
+            && self.directories.iter().all(|(node, tag)| self.has(*node) && *tag != 0)
     }
 }
 
@@ -68,6 +111,8 @@ pub struct NodeMarks {
     pub drained: bool,
     /// The node is to leave the cluster when it holds nothing any more.
     pub leaves: bool,
+    /// It leaves even if partitions have too few replicas then.
+    pub forced: bool,
 }
 
 /// See the module.
@@ -81,7 +126,11 @@ pub struct Map {
     orders: BTreeMap<PartitionId, Order>,
     /// Nodes of which operators have said something.
     nodes: BTreeMap<NodeId, NodeMarks>,
-    /// Founders that have left the cluster.
+    /// The data directories that operators have admitted since the formation, and the addresses of their nodes.
+    admitted: BTreeMap<NodeId, (Incarnation, SocketAddr)>,
+    /// Nodes that were admitted, and are no members of the core yet.
+    joining: BTreeSet<NodeId>,
+    /// Nodes that have left the cluster.
     gone: BTreeSet<NodeId>,
     /// Partitions move only off nodes that are drained.
     frozen: bool,
@@ -101,22 +150,27 @@ impl Map {
             partitions: placement.into_iter().map(formed).map(Arc::new).collect(),
             orders: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            admitted: BTreeMap::new(),
+            joining: BTreeSet::new(),
             gone: BTreeSet::new(),
             frozen: false,
             full: BTreeSet::new(),
         }
     }
 
-    /// A copy of the map that gave these answers.
+    /// A copy of the map that gave these answers. In it, every node is on its first data directory.
     pub(crate) fn of(told: &Forecast) -> Map {
-        let held = |view: &PartitionView| Held { members: view.members.clone(), reported: view.reported };
+        let plain = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
+        let held = |view: &PartitionView| Held { members: plain(&view.members), reported: view.reported };
+        let order = |order: &Order| Order { from: plain(&order.from), to: plain(&order.to), ..*order };
         let marks = |view: &NodeView| {
-            (view.node, NodeMarks { zone: view.zone.clone(), drained: view.drained, leaves: view.leaves })
+            let (zone, drained, leaves) = (view.zone.clone(), view.drained, view.leaves);
+            (view.node, NodeMarks { zone, drained, leaves, forced: false })
         };
         let views = || told.partitions.iter();
         Map {
             partitions: views().map(held).map(Arc::new).collect(),
-            orders: views().filter_map(|view| Some((view.partition, view.order.clone()?))).collect(),
+            orders: views().filter_map(|view| Some((view.partition, order(view.order.as_ref()?)))).collect(),
             nodes: told.nodes.iter().map(marks).collect(),
             frozen: told.frozen,
             full: told.full.iter().copied().collect(),
@@ -159,6 +213,13 @@ impl Map {
         self.orders.get(&partition)
     }
 
+    /// The members that the leader of a partition is to propose next, if its committed members are `now`. None without an
+    /// order, and while this map has another configuration of the partition.
+    pub fn next_step(&self, partition: PartitionId, now: &Members) -> Option<Members> {
+        let order = self.order(partition)?;
+        (self.held(partition)?.members.at == now.at).then(|| now.step_towards(&order.to))
+    }
+
     /// All changes that are under way.
     pub fn orders(&self) -> impl Iterator<Item = (PartitionId, &Order)> {
         self.orders.iter().map(|(partition, order)| (*partition, order))
@@ -176,7 +237,32 @@ impl Map {
 
     /// Whether the node is to hold nothing.
     pub fn is_drained(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|marks| marks.drained || marks.leaves)
+        self.nodes.get(&node).is_some_and(|marks| marks.drained || marks.leaves) || self.is_gone(node)
+    }
+
+    /// Whether the node leaves the cluster, or has left it.
+    pub fn leaves(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|marks| marks.leaves) || self.is_gone(node)
+    }
+
+    /// The data directory that was admitted for a node; none: the cluster was formed with it.
+    pub fn directory(&self, node: NodeId) -> Option<Incarnation> {
+        self.admitted.get(&node).map(|(directory, _)| *directory)
+    }
+
+    /// The address at which a node was admitted.
+    pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.admitted.get(&node).map(|(_, address)| *address)
+    }
+
+    /// Nodes that were admitted, and are no members of the core yet.
+    pub fn joining(&self) -> impl Iterator<Item = NodeId> {
+        self.joining.iter().copied()
+    }
+
+    /// Whether a member is on a data directory that another one has replaced.
+    pub fn is_lost(&self, members: &Members, node: NodeId) -> bool {
+        members.has(node) && members.directory(node) != directory_tag(self.directory(node))
     }
 
     /// For each of these nodes, how many of the nodes before it are in its zone. A node without a zone shares none.
@@ -197,7 +283,7 @@ impl Map {
         2 * (self.zone_mates(voters).max().unwrap_or(0) + 1) < voters.len()
     }
 
-    /// Whether the node was a founder and has left the cluster.
+    /// Whether the node has left the cluster.
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.gone.contains(&node)
     }
@@ -241,7 +327,19 @@ impl Map {
                 changed
             }
             Command::Left(node) => self.leave(node),
-            Command::Joined(node) => self.gone.remove(&node),
+            Command::Joined(node) => self.joining.remove(&node),
+            Command::Admit { node, directory, address } => match self.admit(node, directory, address) {
+                Ok(()) => true,
+                Err(refused) => return refused,
+            },
+            Command::Confirm(orders) => {
+                let mut changed = false;
+                for (partition, number) in orders {
+                    let order = self.orders.get_mut(&partition).filter(|order| order.number == number);
+                    changed |= order.is_some_and(|order| !std::mem::replace(&mut order.confirmed, true));
+                }
+                changed
+            }
             Command::SetZone { node, zone } => {
                 if zone.len() > ZONE_BYTES_MAX {
                     return Outcome::Refused(format!("a zone's name has at most {ZONE_BYTES_MAX} bytes"));
@@ -253,17 +351,21 @@ impl Map {
             }
             Command::Drain { node, drained } => {
                 // Whoever lets a node work again does not want it to leave either.
-                match self
-                    .mark(node, |marks| (marks.drained, marks.leaves) = (drained, marks.leaves && drained))
-                {
+                let drain = |marks: &mut NodeMarks| {
+                    (marks.drained, marks.leaves, marks.forced) =
+                        (drained, marks.leaves && drained, marks.forced && drained);
+                };
+                match self.mark(node, drain) {
                     Ok(changed) => changed,
                     Err(refused) => return refused,
                 }
             }
-            Command::Remove(node) => match self.mark(node, |marks| marks.leaves = true) {
-                Ok(changed) => changed,
-                Err(refused) => return refused,
-            },
+            Command::Remove { node, force } => {
+                match self.mark(node, |marks| (marks.leaves, marks.forced) = (true, force)) {
+                    Ok(changed) => self.joining.remove(&node) || changed,
+                    Err(refused) => return refused,
+                }
+            }
             Command::Cancel(partition) => match self.cancel(partition) {
                 Ok(changed) => changed,
                 Err(refused) => return refused,
@@ -295,8 +397,8 @@ impl Map {
         if !newer || !members.are_possible() {
             return false;
         }
-        *held = Arc::new(Held { members, reported: true });
-        if self.orders.get(&partition).is_some_and(|order| order.is_over(&held.members)) {
+        let before = std::mem::replace(held, Arc::new(Held { members, reported: true }));
+        if self.orders.get(&partition).is_some_and(|order| order.ends(&before.members, &held.members)) {
             self.orders.remove(&partition);
         }
         true
@@ -311,13 +413,30 @@ impl Map {
         if !held.reported || held.members.at != after || before != replaces {
             return false;
         }
-        let to = Members { at: Position::ZERO, voters, learners };
-        if !to.are_possible() {
-            return false;
-        }
         let from = held.members.clone();
-        self.orders.insert(partition, Order { number: self.version + 1, from, to, reason });
-        true
+        Members { voters: voters.clone(), learners: learners.clone(), ..Members::default() }.are_possible()
+            && {
+                self.begin(partition, from, (voters, learners), reason);
+                true
+            }
+    }
+
+    /// Stores an order. New replicas and new voters are on the admitted data directories; the other members keep theirs.
+    fn begin(
+        &mut self,
+        partition: PartitionId,
+        from: Members,
+        (voters, learners): (Vec<NodeId>, Vec<NodeId>),
+        reason: Reason,
+    ) {
+        let keeps = |node| {
+            let same_role = from.voters.contains(&node) || from.has(node) && learners.contains(&node);
+            same_role && reason != Reason::Replaced(node)
+        };
+        let directory =
+            |node| if keeps(node) { from.directory(node) } else { directory_tag(self.directory(node)) };
+        let to = Members::new(voters, learners.clone(), directory);
+        self.orders.insert(partition, Order { number: self.version + 1, from, to, reason, confirmed: false });
     }
 
     /// A change is not wanted any more: the members are to be those that there were before it. False if no change is under
@@ -330,10 +449,17 @@ impl Map {
         else {
             return Ok(false);
         };
-        let to = Members { at: Position::ZERO, ..order.from.clone() };
-        let from = self.held(partition).map(|held| held.members.clone()).unwrap_or_default();
-        let number = self.version + 1;
-        self.orders.insert(partition, Order { number, from, to, reason: Reason::Cancelled });
+        if let Reason::Replaced(node) = order.reason {
+            return Err(Outcome::Refused(format!(
+                "partition {partition} gets its lost replica on node {node} back. To give the node up, use `tidelog member remove {node}`"
+            )));
+        }
+        let (from, confirmed) =
+            (self.held(partition).map(|held| held.members.clone()).unwrap_or_default(), order.confirmed);
+        let learners = from.learners.iter().copied().filter(|node| order.from.has(*node)).collect();
+        self.begin(partition, from.clone(), (from.voters, learners), Reason::Cancelled);
+        // The step that was consented to may still be taken.
+        self.orders.entry(partition).and_modify(|order| order.confirmed = confirmed);
         Ok(true)
     }
 
@@ -369,13 +495,9 @@ impl Map {
         if self.is_full(to) && !held.members.has(to) {
             return refused(format!("the disk of node {to} is full: free space there first"));
         }
-        let mut voters: Vec<NodeId> =
-            held.members.voters.iter().copied().filter(|node| *node != from).chain([to]).collect();
-        voters.sort_unstable();
+        let voters = held.members.voters.iter().copied().filter(|node| *node != from).chain([to]).collect();
         let learners = held.members.learners.iter().copied().filter(|node| *node != to).collect();
-        let to = Members { at: Position::ZERO, voters, learners };
-        let (number, from) = (self.version + 1, held.members);
-        self.orders.insert(partition, Order { number, from, to, reason: Reason::Operator });
+        self.begin(partition, held.members, (voters, learners), Reason::Operator);
         Ok(true)
     }
 
@@ -397,6 +519,25 @@ impl Map {
         Ok(before != after)
     }
 
+    /// A node is to be a member of the cluster on this data directory. It stays, if it was about to leave.
+    fn admit(
+        &mut self,
+        node: NodeId,
+        directory: Option<Incarnation>,
+        address: SocketAddr,
+    ) -> Result<(), Outcome> {
+        if self.admitted.len().max(self.joining.len()) >= MARKED_MAX && !self.admitted.contains_key(&node) {
+            return Err(Outcome::Refused(format!(
+                "{MARKED_MAX} nodes were admitted, and there can be no more"
+            )));
+        }
+        self.mark(node, |marks| (marks.leaves, marks.forced) = (false, false))?;
+        self.admitted.extend(directory.map(|directory| (node, (directory, address))));
+        self.joining.insert(node);
+        self.gone.remove(&node);
+        Ok(())
+    }
+
     /// A node is no member of the core any more.
     fn leave(&mut self, node: NodeId) -> bool {
         let leaves = self.nodes.get(&node).is_some_and(|marks| marks.leaves);
@@ -406,6 +547,7 @@ impl Map {
         }
         self.nodes.remove(&node);
         self.full.remove(&node);
+        self.admitted.remove(&node);
         self.gone.insert(node);
         true
     }
@@ -424,7 +566,7 @@ mod tests {
 
     fn members(index: u64, voters: &[u64], learners: &[u64]) -> Members {
         let at = Position::new(Index(index), Generation(2));
-        Members { at, voters: nodes(voters), learners: nodes(learners) }
+        Members { at, voters: nodes(voters), learners: nodes(learners), directories: vec![] }
     }
 
     fn map() -> Map {
@@ -522,6 +664,34 @@ mod tests {
         assert!(map.order(P).is_none());
     }
 
+    /// The voters were those that the order began with, so a leader with an old map began it again.
+    #[test]
+    fn a_leader_with_an_old_map_does_nothing() {
+        let mut map = map();
+        report(&mut map, members(5, &[1, 2, 3], &[]));
+        assert!(give(&mut map, 5, &[1, 2, 4]));
+        assert!(map.next_step(P, &members(5, &[1, 2, 3], &[])).is_some());
+        for later in [members(6, &[1, 2, 3], &[4]), members(7, &[1, 2, 3], &[]), members(9, &[1, 2, 5], &[])]
+        {
+            assert_eq!(map.next_step(P, &later), None, "{later:?}");
+        }
+    }
+
+    #[test]
+    fn a_cancelled_move_gets_no_consent() {
+        for cancels in [false, true] {
+            let mut map = map();
+            report(&mut map, members(5, &[1, 2, 3], &[]));
+            assert!(give(&mut map, 5, &[1, 2, 4]));
+            let number = map.order(P).unwrap().number;
+            if cancels {
+                map.apply(Command::Cancel(P));
+            }
+            map.apply(Command::Confirm(vec![(P, number)]));
+            assert_eq!(map.order(P).unwrap().confirmed, !cancels);
+        }
+    }
+
     /// A stale leader must not find the configuration that an abandoned order was given for.
     #[test]
     fn a_cancelled_move_ends_only_with_a_new_configuration() {
@@ -539,7 +709,7 @@ mod tests {
     fn a_node_leaves_when_it_holds_nothing() {
         let mut map = map();
         assert!(matches!(map.apply(Command::Left(NodeId(9))), Outcome::Done { version: 0 }));
-        map.apply(Command::Remove(NodeId(3)));
+        map.apply(Command::Remove { node: NodeId(3), force: false });
         assert!(map.is_drained(NodeId(3)));
         map.apply(Command::Left(NodeId(3)));
         assert!(!map.is_gone(NodeId(3)), "it has replicas");
@@ -548,16 +718,16 @@ mod tests {
         }
         map.apply(Command::Left(NodeId(3)));
         assert!(map.is_gone(NodeId(3)) && map.marks(NodeId(3)).is_none());
-        map.apply(Command::Joined(NodeId(3)));
-        assert!(!map.is_gone(NodeId(3)));
+        map.apply(Command::Admit { node: NodeId(3), directory: None, address: ([10, 0, 0, 3], 7101).into() });
+        assert!(!map.is_gone(NodeId(3)) && map.joining().eq([NodeId(3)]));
     }
 
     #[test]
     fn who_works_again_does_not_leave() {
         let mut map = map();
-        map.apply(Command::Remove(NodeId(3)));
+        map.apply(Command::Remove { node: NodeId(3), force: false });
         map.apply(Command::Drain { node: NodeId(3), drained: false });
         assert!(map.marks(NodeId(3)).is_none(), "nothing is said of it any more");
-        assert!(matches!(map.apply(Command::Remove(NodeId(0))), Outcome::Refused(_)));
+        assert!(matches!(map.apply(Command::Remove { node: NodeId(0), force: false }), Outcome::Refused(_)));
     }
 }

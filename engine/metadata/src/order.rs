@@ -1,13 +1,16 @@
 //! A change of a partition's members that the core wants, and the steps in which the partition's leader carries
 //! it out.
 //!
-//! An order names the configuration that it begins with. A leader whose copy of the map is old may find an order
-//! that was carried out, or given up, long ago. It does nothing then: the configuration in its log is another one.
-//! For that reason a cancelled order ends only with a new configuration, even if the members stay the same.
+//! A leader takes a step only from the very configuration that its copy of the map has for the partition. The next step
+//! waits until the map has the report of this one. So a leader whose map is old does nothing: the configuration in its log
+//! is another one. For that reason a cancelled order ends only with a new configuration, even if the members stay the same.
+//!
+//! The step that ends a voter's replica cannot be undone, and may come hours after the one before. So the leader asks the core
+//! once more when the new voters have caught up ([`Order::confirmed`]). An order that was cancelled meanwhile gets no consent.
 
 use crate::map::Members;
 use serde::{Deserialize, Serialize};
-use tidelog_types::{NodeId, Position};
+use tidelog_types::NodeId;
 
 /// See the module.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -20,6 +23,8 @@ pub struct Order {
     pub to: Members,
     /// Why.
     pub reason: Reason,
+    /// The leader has said that the new voters have caught up, and the order was still wanted then.
+    pub confirmed: bool,
 }
 
 /// Why a partition's members are to change.
@@ -37,6 +42,8 @@ pub enum Reason {
     Cancelled,
     /// An operator wants it.
     Operator,
+    /// This node has a new data directory, which takes the place of the lost one.
+    Replaced(NodeId),
 }
 
 impl core::fmt::Display for Reason {
@@ -48,22 +55,9 @@ impl core::fmt::Display for Reason {
             Reason::Load => f.write_str("other nodes hold fewer partitions"),
             Reason::Cancelled => f.write_str("the move is taken back"),
             Reason::Operator => f.write_str("an operator wants it"),
+            Reason::Replaced(node) => write!(f, "node {node} has a new data directory"),
         }
     }
-}
-
-/// What the leader of a partition does next for an order.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Step {
-    /// Nothing: the order is carried out, or it was given for other members than there are.
-    Over,
-    /// Change the members to these.
-    Change {
-        /// The voters that there are to be.
-        voters: Vec<NodeId>,
-        /// The learners that there are to be.
-        learners: Vec<NodeId>,
-    },
 }
 
 impl Order {
@@ -72,85 +66,84 @@ impl Order {
         self.to.has(node)
     }
 
-    /// Whether the order is over with these members, because they are those wanted, or none that lead there.
-    pub(crate) fn is_over(&self, now: &Members) -> bool {
-        self.step(now) == Step::Over
+    /// Whether the order ends because the members have changed from `before` to `now`: they are the ones wanted, or somebody
+    /// else has changed the voters.
+    pub(crate) fn ends(&self, before: &Members, now: &Members) -> bool {
+        let overtaken = now.voters != before.voters && now.voters != before.step_towards(&self.to).voters;
+        overtaken || now.are_same(&self.to)
     }
 
-    /// The next step from the committed members of the partition.
-    pub fn step(&self, now: &Members) -> Step {
-        let done = now.voters == self.to.voters && now.learners == self.to.learners;
-        let begins = now.at == self.from.at;
-        if !begins && (done || now.voters != self.from.voters) {
-            return Step::Over;
-        }
-        // A voter is a learner first.
-        let strange = |node: &&NodeId| !now.has(**node);
-        let strangers: Vec<NodeId> = self.to.voters.iter().filter(strange).copied().collect();
-        if strangers.is_empty() {
-            return Step::Change { voters: self.to.voters.clone(), learners: self.to.learners.clone() };
-        }
-        let mut learners = [&now.learners[..], &strangers].concat();
-        learners.sort_unstable();
-        Step::Change { voters: now.voters.clone(), learners }
+    /// Whether the step from `now` to `next` has to wait for the core's consent.
+    pub fn needs_consent(&self, now: &Members, next: &Members) -> bool {
+        !self.confirmed && now.voters.iter().any(|node| !next.has(*node))
     }
 
-    /// The nodes that are to become voters, and those that are not to be any more.
+    /// The nodes that are to get a vote or a new replica, and those that are to lose their vote.
     pub fn moved(&self) -> (Vec<NodeId>, Vec<NodeId>) {
-        let without = |of: &[NodeId], others: &[NodeId]| {
-            of.iter().filter(|node| !others.contains(node)).copied().collect::<Vec<_>>()
+        let (from, to) = (&self.from, &self.to);
+        let comes = |node: &NodeId| {
+            to.voters.contains(node) && !from.voters.contains(node) || self.reason == Reason::Replaced(*node)
         };
-        (without(&self.to.voters, &self.from.voters), without(&self.from.voters, &self.to.voters))
+        let goes = from.voters.iter().copied().filter(|node| !to.voters.contains(node));
+        (to.all().filter(comes).collect(), goes.collect())
     }
+}
 
-    /// The configuration that it begins with.
-    pub fn after(&self) -> Position {
-        self.from.at
+impl Members {
+    /// The members after the next step from these to `to`. Their position is not used.
+    ///
+    /// 1. A voter whose data directory is to be another one becomes a learner.
+    /// 2. New voters, and new directories of learners, begin as learners.
+    /// 3. The members become the ones wanted.
+    pub fn step_towards(&self, to: &Members) -> Members {
+        let is_new = |node: &NodeId| {
+            to.has(*node) && (!self.has(*node) || self.directory(*node) != to.directory(*node))
+        };
+        let (lost, voters): (Vec<NodeId>, Vec<NodeId>) = self.voters.iter().copied().partition(is_new);
+        if !lost.is_empty() {
+            return Members::new(voters, [&self.learners[..], &lost].concat(), |node| self.directory(node));
+        }
+        if !to.voters.iter().chain(&self.learners).any(is_new) {
+            return to.clone();
+        }
+        let strangers = to.voters.iter().filter(|node| !self.has(**node));
+        let learners = self.learners.iter().chain(strangers).copied().collect();
+        Members::new(voters, learners, |node| if is_new(&node) { to } else { self }.directory(node))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::{Generation, Index};
 
-    fn members(index: u64, voters: &[u64], learners: &[u64]) -> Members {
+    /// `renewed`: the node that is on a new data directory; 0: none.
+    fn members(voters: &[u64], learners: &[u64], renewed: u64) -> Members {
         let nodes = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect();
-        let at = Position::new(Index(index), Generation(1));
-        Members { at, voters: nodes(voters), learners: nodes(learners) }
+        Members::new(nodes(voters), nodes(learners), |node| u32::from(node.0 == renewed))
     }
 
-    fn change(to: &Members) -> Step {
-        Step::Change { voters: to.voters.clone(), learners: to.learners.clone() }
-    }
-
-    fn order(from: &Members, to: &Members) -> Order {
-        Order { number: 1, from: from.clone(), to: to.clone(), reason: Reason::Load }
+    fn steps(mut now: Members, to: &Members) -> Vec<Members> {
+        let mut steps = Vec::new();
+        while !now.are_same(to) {
+            now = now.step_towards(to);
+            steps.push(now.clone());
+        }
+        steps
     }
 
     #[test]
     fn a_replica_learns_before_it_votes_and_before_the_other_one_goes() {
-        let (from, to) = (members(5, &[1, 2, 3], &[7]), members(0, &[1, 2, 4], &[7]));
-        let order = order(&from, &to);
-        assert_eq!(order.step(&from), change(&members(0, &[1, 2, 3], &[4, 7])));
-        assert_eq!(order.step(&members(6, &[1, 2, 3], &[4, 7])), change(&to));
-        assert_eq!(order.step(&members(8, &[1, 2, 4], &[7])), Step::Over);
+        let (from, to) = (members(&[1, 2, 3], &[7], 0), members(&[1, 2, 4], &[7], 4));
+        let learning = members(&[1, 2, 3], &[4, 7], 4);
+        assert_eq!(steps(from.clone(), &to), [learning.clone(), to.clone()]);
+        let order = Order { number: 1, from, to, reason: Reason::Load, confirmed: false };
         assert_eq!(order.moved(), (vec![NodeId(4)], vec![NodeId(3)]));
+        assert!(!order.needs_consent(&order.from, &learning) && order.needs_consent(&learning, &order.to));
     }
 
     #[test]
-    fn a_leader_with_an_old_map_does_nothing() {
-        let old = order(&members(5, &[1, 2, 3], &[]), &members(0, &[1, 2, 4], &[]));
-        assert_eq!(old.step(&members(9, &[1, 2, 5], &[])), Step::Over);
-        // {1, 2, 4} was reached and left again; then the order is for a configuration that is long gone.
-        assert_eq!(old.step(&members(20, &[2, 3, 5], &[])), Step::Over);
-    }
-
-    #[test]
-    fn members_that_stay_the_same_get_a_new_configuration() {
-        let from = members(5, &[1, 2, 3], &[]);
-        let stays = order(&from, &from);
-        assert_eq!(stays.step(&from), change(&from));
-        assert_eq!(stays.step(&members(6, &[1, 2, 3], &[])), Step::Over);
+    fn a_lost_directory_loses_its_vote_before_the_new_one_takes_its_place() {
+        let (from, to) = (members(&[1, 2, 3], &[], 0), members(&[1, 2, 3], &[], 3));
+        assert_eq!(steps(from, &to), [members(&[1, 2], &[3], 0), members(&[1, 2], &[3], 3), to]);
     }
 }

@@ -4,10 +4,10 @@
 //! have when the changes under way are carried out. In this order it looks for:
 //!
 //! 1. a change that cannot be finished, because a new replica's node is away: the change is taken back;
-//! 2. replicas on nodes that are drained or leave;
-//! 3. partitions with fewer replicas than they are to have;
-//! 4. partitions whose replicas can be spread more evenly over the zones;
-//! 5. nodes whose loads differ by more than one replica. This waits for a drain and for learners that are about to vote,
+//! 2. replicas on lost data directories, missing replicas, and replicas on nodes that are drained or leave. Partitions with
+//!    the fewest good copies come first;
+//! 3. partitions whose replicas can be spread more evenly over the zones;
+//! 4. nodes whose loads differ by more than one replica. This waits for a drain and for learners that are about to vote,
 //!    which change the loads anyway.
 //!
 //! A partition that lacks a replica does not move for zones or loads: a member may be being replaced.
@@ -21,17 +21,18 @@
 //! A node whose disk is full keeps its replicas and gets no new ones. A move to it that has begun waits for space,
 //! unless it holds up a drain that another node could help with.
 
-use crate::map::{Held, Map};
+use crate::map::{Held, Map, Members};
 use crate::order::{Order, Reason};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_cluster::Ring;
 use tidelog_types::{NodeId, PartitionId, Position};
 
-/// Most changes in which a node takes part at the same time.
-pub const MOVES_PER_NODE: usize = 4;
+/// Most changes in which a node takes part at the same time. The move of a small partition mostly waits for syncs, which
+/// many moves share. The leaders of large partitions copy only a few of them at a time.
+pub const MOVES_PER_NODE: usize = 128;
 /// Most changes that one plan begins.
-const PLANNED_MAX: usize = 64;
+const PLANNED_MAX: usize = 128;
 /// Partitions among which the ring decides when one has to move.
 const CHOICE: usize = 16;
 
@@ -76,6 +77,7 @@ pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>) -> Vec<Planned> {
 
 struct Planner<'a> {
     map: &'a Map,
+    sites: &'a BTreeMap<NodeId, Site>,
     /// Nodes that may get replicas.
     open: BTreeSet<NodeId>,
     ring: Ring,
@@ -90,7 +92,7 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn new<'a>(map: &'a Map, sites: &BTreeMap<NodeId, Site>) -> Planner<'a> {
+    fn new<'a>(map: &'a Map, sites: &'a BTreeMap<NodeId, Site>) -> Planner<'a> {
         let open: BTreeSet<NodeId> = sites
             .iter()
             .filter(|(node, site)| site.is_up && !map.is_drained(**node))
@@ -112,11 +114,15 @@ impl Planner<'_> {
             come.into_iter().chain(go).for_each(|node| *busy.entry(node).or_default() += 1);
         }
         let ring = Ring::new(open.iter().copied());
-        Planner { map, open, ring, voters, loads, busy, loads_change: false, planned: Vec::new() }
+        Planner { map, sites, open, ring, voters, loads, busy, loads_change: false, planned: Vec::new() }
     }
 
     fn is_full(&self) -> bool {
         self.planned.len() >= PLANNED_MAX
+    }
+
+    fn is_up(&self, node: NodeId) -> bool {
+        self.sites.get(&node).is_some_and(|site| site.is_up)
     }
 
     /// Whether a node can take part in one more change.
@@ -210,31 +216,40 @@ impl Planner<'_> {
         best.min_by_key(|node| (!learners.contains(node), self.loads.get(node).copied().unwrap_or(0)))
     }
 
-    /// Whether a partition that lacks a replica is to get one on this node. If it has learners, somebody is about to
-    /// make one of them a voter: a lost directory loses its vote, for example, before another one takes its place.
-    fn comes_back(&self, partition: PartitionId, to: NodeId) -> bool {
-        let learners = self.map.held(partition).map_or(&[][..], |held| &held.members.learners);
-        let mut learners = learners.iter().filter(|node| !self.map.is_drained(**node)).peekable();
-        let missing = self.voters(partition).len() < self.map.replication();
-        !missing || learners.peek().is_none() || learners.any(|learner| *learner == to)
+    /// The node that is to get a replica that a partition lacks. If there are learners, it is one of them.
+    fn place_of_missing(&self, partition: PartitionId, now: &Members) -> Option<NodeId> {
+        let mut learners = now.learners.iter().copied().filter(|node| !self.map.is_drained(*node)).peekable();
+        match learners.peek() {
+            None => self.place_for(partition, None),
+            Some(_) => learners.find(|node| self.open.contains(node) && self.has_time(*node)),
+        }
     }
 
     /// Takes back changes whose new replicas are on nodes that cannot take them now.
     fn take_back(&mut self) {
         let map = self.map;
         for (partition, order) in map.orders() {
-            let (come, _) = order.moved();
+            let Some(held) = map.held(partition).filter(|_| !self.is_full()) else { continue };
             let holds_up_a_drain = || {
                 order.from.voters.iter().any(|node| map.is_drained(*node))
                     && self.open.iter().any(|node| !map.is_full(*node) && !order.from.has(*node))
             };
             let cannot = |node: &NodeId| {
                 !self.open.contains(node)
+                    || map.is_lost(&order.to, *node)
                     || map.is_full(*node) && !order.from.has(*node) && holds_up_a_drain()
             };
-            let stuck = order.reason != Reason::Cancelled && come.iter().any(cannot);
-            if stuck && !self.is_full() {
-                self.give(partition, Some(order), order.from.voters.clone(), Reason::Cancelled);
+            let stuck = match order.reason {
+                Reason::Cancelled => false,
+                // Like any replica, it waits for its node until an operator gives the node up.
+                Reason::Replaced(node) => map.is_drained(node) && (!self.is_up(node) || map.is_full(node)),
+                _ => order.moved().0.iter().any(cannot),
+            };
+            if stuck {
+                self.give(partition, Some(order), held.members.voters.clone(), Reason::Cancelled);
+            } else if matches!(order.reason, Reason::Replaced(node) if map.is_lost(&order.to, node)) {
+                // The new directory is lost as well.
+                self.give(partition, Some(order), order.to.voters.clone(), order.reason);
             }
         }
     }
@@ -251,39 +266,88 @@ impl Planner<'_> {
         }
     }
 
-    /// Replaces replicas on nodes that are to hold nothing, and adds those that are missing.
+    /// Replaces replicas that are lost or on drained nodes, and adds those that are missing.
     fn repair(&mut self) {
+        let map = self.map;
+        let mut needy = Vec::new();
         for partition in self.settled() {
+            let Some(Held { members: now, .. }) = map.held(partition) else { continue };
+            let must_go = |node| map.is_lost(now, node) || map.is_drained(node);
+            if now.voters.len() < map.replication() || now.all().any(must_go) {
+                let copies = now.voters.iter().filter(|node| self.is_up(**node) && !map.is_lost(now, **node));
+                needy.push((copies.count(), partition, now));
+            }
+        }
+        needy.sort_by_key(|(copies, ..)| *copies);
+        for (_, partition, now) in needy {
             if self.is_full() {
                 return;
             }
-            let leavers = self.voters(partition).iter().copied().filter(|node| self.map.is_drained(*node));
-            // Of several, the one goes first whose zone the partition needs least.
-            let pairs = |node: NodeId| self.fewest_pairs(partition, Some(node));
-            let leaver = leavers.reduce(|one, other| if pairs(other) < pairs(one) { other } else { one });
-            let (has, wanted) = (self.voters(partition).len(), self.map.replication());
-            let (from, reason) = match leaver {
-                _ if has < wanted && self.map.is_frozen() => continue,
-                _ if has < wanted => (None, Reason::Missing),
-                Some(node) => (Some(node), Reason::Drained(node)),
-                None => continue,
-            };
-            if from.is_some_and(|from| !self.has_time(from)) {
-                self.loads_change = true;
-                continue;
+            if !self.renew(partition, now) && !self.add_missing(partition, now) {
+                self.drain(partition, now);
             }
-            // An operator may have given it more replicas than it is to have.
-            if has > wanted {
-                self.replace(partition, from, None, reason);
-            } else if let Some(to) =
-                self.place_for(partition, from).filter(|to| self.comes_back(partition, *to))
-            {
-                self.replace(partition, from, Some(to), reason);
-            } else if has < wanted {
-                let learners = self.map.held(partition).map_or(&[][..], |held| &held.members.learners);
-                self.loads_change |=
-                    learners.iter().any(|node| self.open.contains(node) && !self.has_time(*node));
-            }
+        }
+    }
+
+    /// Whether a drained node gives up its replica of a partition even if no other node takes it.
+    fn may_drop(&self, node: NodeId, now: &Members) -> bool {
+        let forced = self.map.marks(node).is_some_and(|marks| marks.forced);
+        now.voters.len() > if forced { 1 } else { self.map.replication() }
+    }
+
+    /// Gives the place of a lost data directory to the new one of its node. False if there is none to give.
+    fn renew(&mut self, partition: PartitionId, now: &Members) -> bool {
+        let stays = |node: NodeId| {
+            !self.map.is_drained(node)
+                || now.voters.contains(&node)
+                    && !self.map.is_full(node)
+                    && !self.may_drop(node, now)
+                    && self.fewest_pairs(partition, Some(node)).is_none()
+        };
+        let lost = now.all().find(|node| self.map.is_lost(now, *node) && self.is_up(*node) && stays(*node));
+        let Some(node) = lost else { return false };
+        self.loads_change = true;
+        if self.has_time(node) {
+            let gets_vote = !now.voters.contains(&node) && now.voters.len() < self.map.replication();
+            *self.busy.entry(node).or_default() += usize::from(!gets_vote);
+            self.replace(partition, None, Some(node).filter(|_| gets_vote), Reason::Replaced(node));
+        }
+        true
+    }
+
+    /// Adds a replica that a partition lacks. False if it lacks none, or no node can take it now.
+    fn add_missing(&mut self, partition: PartitionId, now: &Members) -> bool {
+        if now.voters.len() >= self.map.replication() || self.map.is_frozen() {
+            return false;
+        }
+        let to = self.place_of_missing(partition, now);
+        match to {
+            Some(_) => self.replace(partition, None, to, Reason::Missing),
+            None => self.loads_change |= now.learners.iter().any(|node| self.open.contains(node)),
+        }
+        to.is_some()
+    }
+
+    /// Moves a replica off a drained node.
+    fn drain(&mut self, partition: PartitionId, now: &Members) {
+        let leavers = now.voters.iter().copied().filter(|node| self.map.is_drained(*node));
+        // Of several, the one goes first that can go without another node, or whose zone the partition needs least.
+        let cost = |node: NodeId| (!self.may_drop(node, now), self.fewest_pairs(partition, Some(node)));
+        let Some(from) = leavers.reduce(|one, other| if cost(other) < cost(one) { other } else { one })
+        else {
+            return;
+        };
+        if !self.has_time(from) {
+            self.loads_change = true;
+            return;
+        }
+        // An operator may have given it more replicas than it is to have.
+        let has_place =
+            now.voters.len() <= self.map.replication() && self.fewest_pairs(partition, Some(from)).is_some();
+        if !has_place && self.may_drop(from, now) {
+            self.replace(partition, Some(from), None, Reason::Drained(from));
+        } else if let Some(to) = self.place_for(partition, Some(from)) {
+            self.replace(partition, Some(from), Some(to), Reason::Drained(from));
         }
     }
 

@@ -5,7 +5,7 @@ use crate::history::{self, Change};
 use crate::keys::{Keys, Value};
 use crate::leases::{Claim, Lease, Leases};
 use crate::map::{Map, Members};
-use crate::order::Order;
+use crate::order::{Order, Reason};
 use serde::{Deserialize, Serialize};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{NodeId, PartitionId, ResourceId};
@@ -51,6 +51,8 @@ pub enum Query {
     },
     /// Nodes whose disks are full.
     FullNodes,
+    /// How far the orders for a node have come.
+    Progress(NodeId),
 }
 
 /// The answer to a [`Query`].
@@ -115,6 +117,33 @@ pub enum Answer {
     Group(Option<GroupView>),
     /// Nodes whose disks are full, in ascending order.
     FullNodes(Vec<NodeId>),
+    /// How far the orders for a node have come.
+    Progress(NodeProgress),
+}
+
+/// The replicas of a node, counted for somebody who waits until it is drained, removed or replaced.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct NodeProgress {
+    /// The version of the map.
+    pub version: u64,
+    /// Partitions that have the node as a member, or are to have it.
+    pub holds: u64,
+    /// Those that still have its lost data directory as a member, or whose new replica has no vote yet.
+    pub lost: u64,
+}
+
+impl NodeProgress {
+    fn of(map: &Map, node: NodeId) -> NodeProgress {
+        let mut progress = NodeProgress { version: map.version(), ..NodeProgress::default() };
+        for (partition, held) in map.all() {
+            let order = map.order(partition);
+            progress.holds +=
+                u64::from(held.members.has(node) || order.is_some_and(|order| order.names(node)));
+            let renews = order.is_some_and(|order| order.reason == Reason::Replaced(node));
+            progress.lost += u64::from(renews || map.is_lost(&held.members, node));
+        }
+        progress
+    }
 }
 
 /// A group in an answer.
@@ -282,6 +311,7 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
             let (keys, next) = fitting(found.take_while(|(key, _)| key.starts_with(prefix)).map(view));
             Answer::Keys { version: space.version, keys, more: next.is_some() }
         }
+        &Query::Progress(node) => Answer::Progress(NodeProgress::of(map, node)),
         Query::FullNodes => Answer::FullNodes(map.full().collect()),
         &Query::Partitions(first) => {
             let views = map.all().skip(usize::try_from(first.get()).unwrap_or(usize::MAX)).map(

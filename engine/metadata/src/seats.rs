@@ -29,7 +29,7 @@ pub enum Presence {
     Away,
     /// It has not been connected for so long that it loses its vote.
     Silent,
-    /// It runs on another data directory than the one that is a member: that one is lost.
+    /// Another data directory was admitted than the one that is a member: that one is lost.
     Lost,
 }
 
@@ -61,8 +61,7 @@ pub fn seats(
     presence: &BTreeMap<NodeId, Presence>,
 ) -> Option<Seats> {
     let is_here = |node: &NodeId| presence.get(node) == Some(&Presence::Here);
-    let leaves = |node: &NodeId| map.marks(*node).is_some_and(|marks| marks.leaves);
-    let is_free = |node: &NodeId| leaves(node) && !map.holds(*node);
+    let is_free = |node: &NodeId| map.leaves(*node) && !map.holds(*node);
     // Founders that were no voters at first. A node that cannot be reached is added when it is there.
     let is_new = |node: &&NodeId| {
         !now.voters.contains(node) && !now.learners.contains(node) && !map.is_gone(**node) && !is_free(node)
@@ -73,6 +72,9 @@ pub fn seats(
         next.learners.extend(new);
         next.learners.sort_unstable();
         return Some(next); // they learn first
+    }
+    if map.replication() == 1 {
+        return None; // its logs are kept for single voters
     }
     let members: Vec<NodeId> =
         now.voters.iter().chain(&now.learners).filter(|node| !is_free(node)).copied().collect();
@@ -234,14 +236,14 @@ mod tests {
     #[test]
     fn a_node_that_leaves_votes_no_more_and_is_a_member_until_it_holds_nothing() {
         let mut map = map();
-        map.apply(Command::Remove(NodeId(3)));
+        map.apply(Command::Remove { node: NodeId(3), force: false });
         let now = settle(&map, of(&[1, 2, 3], &[4]), &[1, 2, 3, 4], &[]);
         assert_eq!(now, of(&[1, 2, 4], &[3]), "it holds partitions");
         let mut empty = Map::founded(vec![nodes(&[1, 2, 4]); 2], 3);
-        empty.apply(Command::Remove(NodeId(3)));
+        empty.apply(Command::Remove { node: NodeId(3), force: false });
         assert_eq!(settle(&empty, now, &[1, 2, 3, 4], &[]), of(&[1, 2, 4], &[]));
-        let mut last = Map::founded(vec![nodes(&[1]); 2], 1);
-        last.apply(Command::Remove(NodeId(1)));
+        let mut last = Map::founded(vec![nodes(&[1]); 2], 3);
+        last.apply(Command::Remove { node: NodeId(1), force: false });
         assert_eq!(settle(&last, of(&[1], &[]), &[1], &[]), of(&[1], &[]), "somebody has to stay");
     }
 }

@@ -66,7 +66,7 @@ mod tests {
             let at = Position::new(Index(index), Generation(1));
             Command::Report(vec![(
                 partition,
-                Members { at, voters: nodes(voters), learners: nodes(learners) },
+                Members { at, voters: nodes(voters), learners: nodes(learners), directories: vec![] },
             )])
         };
         let (mut map, mut strays) = (Map::founded([nodes(&[1, 2, 3])], 3), Strays::default());

@@ -418,6 +418,7 @@ fn extreme_members() -> impl Strategy<Value = Members> {
     let nodes = || proptest::collection::vec(extreme().prop_map(NodeId), 0..4);
     (extreme(), extreme(), nodes(), nodes()).prop_map(|(index, generation, voters, learners)| Members {
         at: Position::new(Index(index), Generation(generation)),
+        directories: learners.iter().map(|node| (*node, index as u32)).collect(),
         voters,
         learners,
     })
@@ -433,7 +434,7 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
             .prop_map(|(partition, members)| Command::Report(vec![(partition, members)])),
         (partition(), extreme_members(), prop::option::of(extreme())).prop_map(
             |(partition, members, replaces)| {
-                let Members { at: after, voters, learners } = members;
+                let Members { at: after, voters, learners, .. } = members;
                 Command::Plan(vec![Planned {
                     partition,
                     after,
@@ -447,7 +448,13 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
         prop_oneof![
             node().prop_map(Command::Left),
             node().prop_map(Command::Joined),
-            node().prop_map(Command::Remove)
+            (node(), any::<bool>()).prop_map(|(node, force)| Command::Remove { node, force }),
+            (node(), prop::option::of(extreme())).prop_map(|(node, directory)| Command::Admit {
+                node,
+                directory: directory.map(tidelog_types::Incarnation),
+                address: ([10, 0, 0, 1], 7101).into()
+            }),
+            (partition(), extreme()).prop_map(|order| Command::Confirm(vec![order]))
         ],
         (node(), any::<bool>()).prop_map(|(node, drained)| Command::Drain { node, drained }),
         (node(), any::<bool>()).prop_map(|(node, full)| Command::ReportDisk { node, full }),

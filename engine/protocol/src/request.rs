@@ -166,12 +166,12 @@ pub enum Request {
         voters: Vec<NodeId>,
         /// The learners that there are to be: they get the log and have no vote.
         learners: Vec<NodeId>,
+        /// The number of voters may fall below the cluster's replication factor.
+        force: bool,
     },
-    /// Make a node that waits at an address a learner of a partition: the next step towards that. Asking
-    /// again goes on from there, and once nothing is left to do the answer is the configuration in force.
+    /// Have the consistent core admit the node that waits at an address to the cluster. The core carries that out by itself.
+    /// Until the node is a member, the answer says why to ask again.
     Admit {
-        /// The partition.
-        partition: PartitionId,
         /// The node's id.
         node: NodeId,
         /// The address at which it waits, or runs.
@@ -293,14 +293,13 @@ impl Request {
             | Request::OpenSession { partition, .. }
             | Request::Snapshot { partition }
             | Request::Reconfigure { partition, .. }
-            | Request::Admit { partition, .. }
             | Request::Transfer { partition, .. }
             | Request::Forget { partition }
             | Request::PrepareRecovery { partition, .. }
             | Request::Recover { partition, .. }
             | Request::Query { partition, .. }
             | Request::Read { partition, .. } => Some(*partition),
-            Request::Command { .. } => Some(PartitionId::CORE),
+            Request::Command { .. } | Request::Admit { .. } => Some(PartitionId::CORE),
             Request::Status { .. }
             | Request::Routes { .. }
             | Request::AcceptTime

@@ -431,7 +431,8 @@ impl Partition {
     /// the change by itself right after that.
     ///
     /// A node becomes a learner first, and a voter when it has caught up. [`RequestError::MembersUnchanged`]
-    /// says why nothing was changed, and whether the same request may succeed later.
+    /// says why nothing was changed, and whether the same request may succeed later. The number of voters cannot
+    /// fall below the cluster's replication factor.
     ///
     /// # Examples
     /// ```
@@ -453,7 +454,7 @@ impl Partition {
         learners: impl Into<Vec<NodeId>>,
     ) -> Pending<Position> {
         let (voters, learners) = (voters.into(), learners.into());
-        let request = Request::Reconfigure { partition: self.id, expect, voters, learners };
+        let request = Request::Reconfigure { partition: self.id, expect, voters, learners, force: false };
         Pending::new(self.inbox().request(request), |response: Response| match response? {
             Reply::Reconfigured { position } => Ok(position),
             _ => Err(mismatched()),

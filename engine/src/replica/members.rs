@@ -5,16 +5,9 @@ use super::log_writes::Source;
 use super::{Asked, Context, LocalReplica, Origin, Waiter};
 use crate::request::{InvalidReason, Reply, RequestError};
 use std::collections::BTreeSet;
-use tidelog_consensus::{Change, ChangeRefused, Newcomer};
+use tidelog_consensus::{Change, ChangeRefused};
 use tidelog_metadata::Map;
 use tidelog_types::{Generation, Index, NodeId, Position};
-
-/// Why a node cannot be added with the directory that waits.
-pub(crate) fn has_another_directory(node: NodeId) -> String {
-    format!(
-        "node {node} is a member with another data directory. If that is lost, `tidelog member replace {node}` gives its place to the new one"
-    )
-}
 
 impl LocalReplica {
     /// A replica without a leader may have been removed while it was away. It asks all nodes if one has said so, and
@@ -57,76 +50,42 @@ impl LocalReplica {
         let now = self.replica.configuration();
         let come = voters.iter().chain(&learners).filter(|node| now.member(**node).is_none());
         let newcomers = come.filter_map(|node| cx.addresses.newcomer(*node)).collect();
-        self.change_members(cx, origin, &Change { expect, voters, learners, newcomers, map_version: 0 });
-    }
-
-    /// The next step towards a member on this data directory of `node`; `newcomer`: it is none of formation.
-    /// The node becomes a learner. With `replace` it may be a member on another directory: it loses its vote
-    /// first, and then its place to the new directory. If nothing is left to do, the answer is the
-    /// configuration in force.
-    pub(crate) fn admit(
-        &mut self,
-        cx: &mut Context<'_>,
-        origin: Origin,
-        node: NodeId,
-        newcomer: Option<Newcomer>,
-        replace: bool,
-    ) {
-        let now = self.replica.configuration();
-        let (mut voters, mut learners) = (now.voters().to_vec(), now.learners().to_vec());
-        let mut newcomers = Vec::from_iter(newcomer);
-        let directory = |newcomer: Newcomer| newcomer.incarnation;
-        let same = now.newcomer(node).map(directory) == newcomer.map(directory);
-        let refused = match now.member(node) {
-            None => {
-                learners.push(node);
-                None
-            }
-            Some(_) if same => None,
-            Some(_) if !replace => Some(has_another_directory(node)),
-            Some(_) if newcomer.is_none() => Some(format!(
-                "node {node} runs on a data directory that was replaced: start it on the one that replaced it"
-            )),
-            Some(_) => {
-                if now.is_voter(node) {
-                    voters.retain(|voter| *voter != node);
-                    learners.push(node);
-                    newcomers.clear();
-                }
-                None
-            }
-        };
-        let expect = self.replica.configured_at().index;
-        if let Some(why) = refused {
-            let unchanged = RequestError::MembersUnchanged { current: expect, again: false, why };
-            return cx.respond(origin, Err(unchanged));
-        }
-        learners.sort_unstable();
-        self.change_members(cx, origin, &Change { expect, voters, learners, newcomers, map_version: 0 });
+        // The answer has the refusal.
+        _ = self.change_members(cx, origin, &Change { expect, voters, learners, newcomers, renews: false });
     }
 
     /// Somebody asks for other members. The answer comes when their configuration is committed.
-    pub(crate) fn change_members(&mut self, cx: &mut Context<'_>, origin: Origin, change: &Change) {
+    pub(crate) fn change_members(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        change: &Change,
+    ) -> Result<(), ChangeRefused> {
         // The peers of a quiet partition are heard by the beats of their shards alone.
         self.hear_beats(&cx.shared.beats, cx.clock);
         let changed = self.replica.change(cx.clock, change, &mut cx.shared.effects);
-        let error = match changed {
+        match changed {
             Ok(position) if position.index <= self.replica.marks().high_water => {
-                return cx.respond(origin, Ok(Reply::Reconfigured { position }));
+                cx.respond(origin, Ok(Reply::Reconfigured { position }));
             }
             Ok(position) => {
                 tracing::info!(partition = %self.id, entry = %position.index, voters = ?change.voters, learners = ?change.learners, "the members change");
                 self.waiting.push(position, Waiter { origin, asked: Asked::Members });
-                return self.settle(cx, Source::None);
+                self.settle(cx, Source::None);
             }
-            Err(ChangeRefused::NotLeader { hint }) => cx.not_leader(self.id, hint),
-            Err(refused) => RequestError::MembersUnchanged {
-                current: self.replica.configured_at().index,
-                again: refused.may_pass(),
-                why: refused.to_string(),
-            },
-        };
-        cx.respond(origin, Err(error));
+            Err(ChangeRefused::NotLeader { hint }) => {
+                let error = cx.not_leader(self.id, hint);
+                cx.respond(origin, Err(error));
+            }
+            Err(ref refused) => {
+                let (current, again) = (self.replica.configured_at().index, refused.may_pass());
+                cx.respond(
+                    origin,
+                    Err(RequestError::MembersUnchanged { current, again, why: refused.to_string() }),
+                );
+            }
+        }
+        changed.map(drop)
     }
 
     /// An operator says that the partition does not have this replica any more.

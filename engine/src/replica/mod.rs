@@ -38,7 +38,6 @@ pub(crate) use attach::{Start, refuse_ahead};
 use catch_up::Bases;
 pub(crate) use context::{Context, Origin, Shared};
 use log_writes::{Source, Write};
-pub(crate) use members::has_another_directory;
 pub(crate) use parked::PARKED_MAX;
 use parked::Parked;
 use repair::Repairs;

@@ -4,7 +4,7 @@
 //! has a replica of it, in shard 0, which hands each new map to the node. The shards work from that:
 //!
 //! - The leader of a partition carries out the order that the map has for it, by the same changes of members that an
-//!   operator can ask for. It looks again until the members are those wanted.
+//!   operator can ask for: see [`moves`].
 //! - It reports the members of its partition until the map has them.
 //! - Shard 0 reports whether the disk of the node is full, so that the node gets no new replicas then.
 //! - The core's own leader plans the next orders, and keeps the core's members in order. It also ends leases that were not
@@ -14,21 +14,25 @@
 //! missing at the next look. Partitions do not need the core to commit, to elect or to serve.
 
 mod leases;
+mod moves;
+mod stalls;
 
 use super::Shard;
 use super::members::SINGLE_VOTERS;
 use super::turn::split;
 use crate::node::{News, View};
 use crate::replica::{LocalReplica, Origin};
-use crate::request::{InvalidReason, Request, RequestError};
+use crate::request::{InvalidReason, Request, RequestError, WaitStatus};
 use bytes::Bytes;
+use moves::{Moves, Obstacle, Step};
+use stalls::Stalls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{Change, GENERATIONS_LEFT_OUT, Replica};
+use tidelog_consensus::{Change, ChangeRefused, Configuration, GENERATIONS_LEFT_OUT, Newcomer, Replica};
 use tidelog_io::Io;
-use tidelog_metadata::{Command, Map, Members, Presence, Seats, Site, Step, Strays, plan, seats};
-use tidelog_types::{AppendOptions, Generation, Index, Monotonic, NodeId, PartitionId, ShardId};
+use tidelog_metadata::{Command, Map, Members, Presence, Seats, Site, Strays, directory_tag, plan, seats};
+use tidelog_types::{AppendOptions, Monotonic, NodeId, PartitionId, Position, ShardId};
 
 /// Time between two looks at orders that are under way.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -48,8 +52,9 @@ const SILENT_AFTER: Duration = Duration::from_secs(300);
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct CoreWork {
-    /// Partitions that this shard may lead, and whose members the map may not have.
-    unreported: BTreeSet<PartitionId>,
+    /// Partitions that this shard may lead, and whose members the map may not have. Each has the configuration that
+    /// was reported last, and the time at which that report is repeated.
+    unreported: BTreeMap<PartitionId, (Position, Monotonic)>,
     /// The time of the next report; of the next look at orders; of the core's leader's next look.
     report_at: Monotonic,
     look_at: Monotonic,
@@ -58,9 +63,9 @@ pub(super) struct CoreWork {
     given: Option<Arc<Map>>,
     /// The map that the last plan was made from, if it did not lead to another one yet.
     planned: Option<(u64, Vec<NodeId>, Monotonic)>,
-    /// Partitions that this node handed over because it is to lose its vote: the configurations that they had, and its
-    /// leaderships.
-    handed_over: BTreeMap<PartitionId, (Index, Generation)>,
+    moves: Moves,
+    /// Empty unless this node leads the core.
+    stalls: Stalls,
     /// Learners that moves may have left behind. Every node looks for them, because it may lead the core next.
     strays: Strays,
     /// The highest token that the node was told of.
@@ -106,7 +111,7 @@ impl CoreWork {
         if self.unreported.is_empty() {
             self.report_at = now.after(REPORT_AFTER);
         }
-        self.unreported.insert(partition);
+        self.unreported.entry(partition).or_default();
         self.hasten(now);
     }
 
@@ -129,7 +134,19 @@ impl CoreWork {
 fn members(replica: &Replica) -> Option<Members> {
     let (now, at) = (replica.configuration(), replica.configured_at());
     let settled = replica.is_leader() && !now.is_joint() && at.index <= replica.marks().high_water;
-    settled.then(|| Members { at, voters: now.voters().to_vec(), learners: now.learners().to_vec() })
+    let directory = |node| tag_in(now, node).unwrap_or(0);
+    settled.then(|| Members { at, ..Members::new(now.voters().to_vec(), now.learners().to_vec(), directory) })
+}
+
+/// The tag of the data directory with which a node is a member; none if it is no member.
+fn tag_in(configuration: &Configuration, node: NodeId) -> Option<u32> {
+    let directory = configuration.newcomer(node).map(|newcomer| newcomer.incarnation);
+    configuration.member(node).map(|_| directory_tag(directory))
+}
+
+/// A node that was admitted after the formation, as configurations are to name it.
+pub(super) fn newcomer_in(map: &Map, node: NodeId) -> Option<Newcomer> {
+    Some(Newcomer::new(node, map.directory(node)?, map.address(node)?))
 }
 
 impl Shard {
@@ -137,6 +154,12 @@ impl Shard {
     pub fn partition_map(&self) -> Option<&Map> {
         let replica = self.life.as_ref()?.replicas.partitions.get(PartitionId::CORE)?;
         replica.core().map(tidelog_metadata::Core::map)
+    }
+
+    /// The changes of members that wait, as far as this shard sees them.
+    pub(super) fn waits_of_moves(&self) -> Vec<WaitStatus> {
+        let (Some(map), now) = (&self.node.map, self.clock.now) else { return Vec::new() };
+        self.core.moves.waits(now, map).chain(self.core.stalls.waits(now, map)).collect()
     }
 
     /// The node has another view of the cluster than before.
@@ -206,86 +229,85 @@ impl Shard {
 
     // --- the leaders of partitions -----------------------------------------------------------------------
 
+    /// The tag of the data directory on which a node runs, if it is connected.
+    fn runs_on(&self, node: NodeId) -> Option<u32> {
+        let directory = self.newcomers.directory(node)?;
+        Some(directory_tag(Some(directory).filter(|directory| self.founder(node) != Some(*directory))))
+    }
+
     /// Takes the next step of each order for a partition that this shard leads.
     fn carry_out_orders(&mut self, io: &mut dyn Io, map: &Map) {
-        let Some(life) = &self.life else { return };
-        let (mut steps, mut waits) = (Vec::new(), false);
-        for (partition, order) in map.orders() {
-            let replica = life.replicas.partitions.get(partition).map(LocalReplica::replica);
-            let Some(replica) = replica.filter(|replica| replica.is_leader()) else { continue };
-            waits = true;
-            if let Some(now) = members(replica)
-                && let Step::Change { voters, learners } = order.step(&now)
-            {
-                steps.push((partition, now, Seats { voters, learners }, order.number));
-            }
+        let (clock, Some(life)) = (self.clock, &mut self.life) else { return };
+        for (partition, _) in map.orders() {
+            // The peers of a quiet partition are heard by the beats of their shards alone.
+            let led = life.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
+            led.into_iter().for_each(|local| local.hear_beats(&life.shared.beats, clock));
         }
-        for (partition, now, next, number) in steps {
-            self.change_to(io, partition, &now, next, number);
+        let mut moves = std::mem::take(&mut self.core.moves);
+        let led = |partition| self.replica(partition).filter(|replica| replica.is_leader());
+        let due = moves.look(clock, map, led, |node| self.runs_on(node));
+        self.core.moves = moves;
+        for step in due.steps {
+            let is_new = |node: &NodeId| {
+                !step.now.has(*node) || step.now.directory(*node) != step.next.directory(*node)
+            };
+            let newcomers =
+                step.next.all().filter(is_new).filter_map(|node| newcomer_in(map, node)).collect();
+            self.propose_members(io, step, newcomers);
         }
-        // The core itself has no orders.
-        self.core.handed_over.retain(|id, _| map.held(*id).is_none() || map.order(*id).is_some());
-        self.core.look_at = if waits { self.clock.now.after(LOOK_EVERY) } else { NEVER };
+        if !due.to_confirm.is_empty() {
+            self.command_core(io, &Command::Confirm(due.to_confirm));
+        }
+        // The core may have lost a report with the end of its log.
+        due.to_report
+            .into_iter()
+            .for_each(|partition| _ = self.core.unreported.entry(partition).or_default());
+        self.core.look_at = if self.core.moves.are_under_way() { clock.now.after(LOOK_EVERY) } else { NEVER };
     }
 
     /// Proposes other members for a partition that this shard leads. If that is refused, it is proposed again at a
-    /// later look. `number`: of the order that it carries out.
-    fn change_to(
+    /// later look.
+    fn propose_members(
         &mut self,
         io: &mut dyn Io,
-        partition: PartitionId,
-        now: &Members,
-        Seats { voters, learners }: Seats,
-        number: u64,
+        Step { partition, now, next }: Step,
+        newcomers: Vec<Newcomer>,
     ) {
-        let expect = now.at.index;
-        let request =
-            Request::Reconfigure { partition, expect, voters: voters.clone(), learners: learners.clone() };
-        let Some(replica) = self.replica(partition) else { return };
-        let refused = self.cannot_be_members(&request).or_else(|| self.is_not_there(replica, &request));
-        if let Some(why) = refused {
-            tracing::debug!(%partition, %why, "a change that the consistent core wants has to wait");
+        let own = self.options.node;
+        let Some((replicas, mut cx)) =
+            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+        else {
+            return;
+        };
+        let Some(replica) = replicas.partitions.get_mut(partition) else { return };
+        replicas.touched.insert(partition);
+        replica.hear_beats(&cx.shared.beats, cx.clock);
+        let stays = |node: NodeId| now.voters.contains(&node) && next.voters.contains(&node);
+        // A leader that loses its vote would leave its writers without an answer. It hands over first, and the next
+        // leader goes on. If that fails once in a leadership, the change is more important.
+        if !stays(own)
+            && self.core.moves.hands_over(partition, replica.replica().generation())
+            && let Some(to) = replica.replica().heir(cx.clock, &stays)
+            && replica.begin_transfer(&mut cx, Some(to)).is_ok()
+        {
             return;
         }
-        let come = voters.iter().chain(&learners).filter(|node| !now.has(**node));
-        let newcomers = come.filter_map(|node| self.addresses.newcomer(*node)).collect();
-        let change = Change { expect, voters, learners, newcomers, map_version: number };
-        self.propose_members(io, partition, &change);
-    }
-
-    fn propose_members(&mut self, io: &mut dyn Io, partition: PartitionId, change: &Change) {
-        let own = self.options.node;
-        if let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
-            && let Some(replica) = replicas.partitions.get_mut(partition)
-        {
-            replicas.touched.insert(partition);
-            replica.hear_beats(&cx.shared.beats, cx.clock);
-            let now = replica.replica().configuration();
-            let leaves = now.voters().contains(&own) && !change.voters.contains(&own);
-            let stays = |node: NodeId| now.is_voter(node) && change.voters.contains(&node);
-            // A leader that loses its vote would leave its writers without an answer. It hands over first, and the next
-            // leader goes on. If that fails once in a leadership, the change is more
-            // important.
-            let leads = (change.expect, replica.replica().generation());
-            if leaves
-                && self.core.handed_over.insert(partition, leads) != Some(leads)
-                && let Some(to) = replica.replica().heir(cx.clock, &stays)
-                && replica.begin_transfer(&mut cx, Some(to)).is_ok()
-            {
-                return;
-            }
-            if replica.replica().transferring_to().is_none() {
-                replica.change_members(&mut cx, Origin::Node, change);
-            }
+        let Members { voters, learners, .. } = next;
+        let change = Change { expect: now.at.index, voters, learners, newcomers, renews: true };
+        if let Err(refused) = replica.change_members(&mut cx, Origin::Node, &change) {
+            let obstacle = match refused {
+                ChangeRefused::Behind { node, .. } => Obstacle::Behind(node),
+                other => Obstacle::Refused(other.to_string()),
+            };
+            self.core.moves.note_refusal(partition, obstacle);
         }
     }
 
     /// Tells the core who the members of this shard's partitions are, as far as the map does not have it.
     fn report_members(&mut self, io: &mut dyn Io, map: &Map) {
-        let Some(life) = &self.life else { return };
-        let mut reports = Vec::new();
-        self.core.unreported.retain(|partition| {
+        let (clock, Some(life)) = (self.clock, &self.life) else { return };
+        let (mut reports, mut again) = (Vec::new(), REPORT_EVERY);
+        self.core.unreported.retain(|partition, (sent, repeat_at)| {
             let replica = life.replicas.partitions.get(*partition).map(LocalReplica::replica);
             let (Some(replica), Some(held)) = (replica, map.held(*partition)) else { return false };
             if !replica.is_leader() {
@@ -293,12 +315,17 @@ impl Shard {
             }
             match members(replica) {
                 Some(now) if held.reported && held.members.at >= now.at => return false,
-                Some(now) if reports.len() < REPORTED_MAX => reports.push((*partition, now)),
-                _ => {}
+                Some(now) if now.at == *sent && clock.now < *repeat_at => {}
+                Some(now) if reports.len() < REPORTED_MAX => {
+                    (*sent, *repeat_at) = (now.at, clock.now.after(REPORT_EVERY));
+                    reports.push((*partition, now));
+                }
+                // The next step of its order waits for this report.
+                _ => again = LOOK_EVERY,
             }
             true
         });
-        self.core.report_at = self.clock.now.after(REPORT_EVERY);
+        self.core.report_at = clock.now.after(again);
         if !reports.is_empty() {
             self.command_core(io, &Command::Report(reports));
         }
@@ -324,7 +351,7 @@ impl Shard {
     }
 
     /// Appends a command of this node to the core's log, or has its leader do so. It may be lost.
-    fn command_core(&mut self, io: &mut dyn Io, command: &Command) {
+    pub(super) fn command_core(&mut self, io: &mut dyn Io, command: &Command) {
         self.take_request(io, Origin::Node, Request::Command { command: command.encode().into() });
     }
 
@@ -337,6 +364,8 @@ impl Shard {
         let Some((life, replica)) = led.filter(|(_, replica)| replica.replica().is_leader()) else {
             self.core.heard.clear();
             self.core.planned = None;
+            self.core.stalls = Stalls::default();
+            self.core.moves.note_core(clock.now, None);
             self.core.lead_at = NEVER; // a change of the leader or of the map wakes it
             return;
         };
@@ -352,28 +381,21 @@ impl Shard {
             now.voters.iter().chain(&now.learners).chain(&founders).copied().collect();
         self.core.heard.retain(|node, _| nodes.contains(node));
         let mut presence = BTreeMap::new();
-        let configuration = replica.replica().configuration().clone();
-        let mut lost = None;
         for node in nodes {
-            let runs = self.newcomers.directory(node);
-            let newcomer = configuration.newcomer(node).map(|newcomer| newcomer.incarnation);
-            let is_other = runs.is_some() && now.has(node) && runs != newcomer.or(self.founder(node));
-            let is_here = node == self.options.node || runs.is_some() && !is_other;
-            // After an election every node has its whole time again.
+            let (runs_on, is_lost) = (self.runs_on(node), map.is_lost(&now, node));
+            let is_here = !is_lost && (node == self.options.node || runs_on == Some(now.directory(node)));
+            // After an election every node has its whole time again, and so has a new data directory.
             let heard = self.core.heard.entry(node).or_insert(clock.now);
-            if is_here {
+            if is_here || is_lost {
                 *heard = clock.now;
             }
             let away = clock.now.since(*heard);
             let how = match is_here {
                 true => Presence::Here,
-                false if is_other => Presence::Lost,
+                false if is_lost => Presence::Lost,
                 false if away >= SILENT_AFTER => Presence::Silent,
                 false => Presence::Away,
             };
-            if is_other && now.learners.contains(&node) {
-                lost = self.addresses.newcomer(node);
-            }
             // A node whose disk hangs takes a replica no better than one that is away.
             let disk = life.shared.beats.answered(node, core).map(|beat| beat.disk);
             let hangs = Duration::from_millis(disk.map_or(0, |disk| disk.oldest_ms));
@@ -384,26 +406,36 @@ impl Shard {
         // After its majority was lost, founders may run on directories that an operator has given up.
         let recovered = now.at.generation.0 > GENERATIONS_LEFT_OUT;
         let come = if recovered { &[][..] } else { &founders };
-        let seated = Seats { voters: now.voters.clone(), learners: now.learners.clone() };
-        if let Some(newcomer) = lost {
-            // A partition has admitted the other directory: it takes the place of the lost one here, too.
-            let (expect, Seats { voters, learners }) = (now.at.index, seated);
-            let change = Change { expect, voters, learners, newcomers: vec![newcomer], map_version: 0 };
-            self.propose_members(io, core, &change);
-        } else if let Some(next) = seats(&map, &seated, come, &seen) {
-            self.change_to(io, core, &now, next, 0);
+        // An admitted data directory begins as a learner. A lost one has to give up its vote before.
+        let named = replica.replica().configuration();
+        let is_due = |node: &NodeId| {
+            newcomer_in(&map, *node).is_some_and(|newcomer| named.newcomer(*node) != Some(newcomer))
+                && !(map.is_lost(&now, *node) && now.voters.contains(node))
+        };
+        let admitted = map.joining().find(|node| !now.has(*node)).or_else(|| now.all().find(is_due));
+        let mut seated = Seats { voters: now.voters.clone(), learners: now.learners.clone() };
+        seated.learners.extend(admitted.filter(|node| !now.has(*node)));
+        let next = if admitted.is_some() { Some(seated) } else { seats(&map, &seated, come, &seen) };
+        self.core.moves.note_core(clock.now, next.as_ref().map(|_| now.at));
+        if let Some(Seats { voters, learners }) = next {
+            let step =
+                Step { partition: core, now: now.clone(), next: Members::new(voters, learners, |_| 0) };
+            self.propose_members(io, step, Vec::from_iter(admitted.and_then(|node| newcomer_in(&map, node))));
         }
         let left = map.marked().find(|(node, marks)| marks.leaves && !now.has(*node) && !map.holds(*node));
-        let back = founders.iter().find(|node| map.is_gone(**node) && now.has(**node));
-        if let Some(command) =
-            left.map(|(node, _)| Command::Left(node)).or(back.map(|node| Command::Joined(*node)))
-        {
+        let joined = map.joining().find(|node| now.has(*node));
+        // The map remembers the nodes that have left. An id that no node ever had is only forgotten.
+        let end = |node| match founders.contains(&node) || map.directory(node).is_some() {
+            true => Command::Left(node),
+            false => Command::Drain { node, drained: false },
+        };
+        if let Some(command) = left.map(|(node, _)| end(node)).or(joined.map(Command::Joined)) {
             return self.command_core(io, &command);
         }
         let sites: BTreeMap<NodeId, Site> = presence
             .into_iter()
             .filter(|(node, _)| now.has(*node))
-            .map(|(node, (_, away))| (node, Site { is_up: away < AWAY_AFTER }))
+            .map(|(node, (how, away))| (node, Site { is_up: how != Presence::Lost && away < AWAY_AFTER }))
             .collect();
         self.plan_moves(io, &map, &sites);
     }
@@ -419,6 +451,7 @@ impl Shard {
         if known || self.options.replication == 1 {
             return;
         }
+        self.core.stalls.note(now, map, sites);
         // The map takes the first plan for a partition.
         let planned = [self.core.strays.plan(map), plan(map, sites)].concat();
         let again = if planned.is_empty() { NEVER } else { now.after(REPORT_EVERY) };
@@ -446,7 +479,7 @@ impl Shard {
                 Some(command) if !command.is_for_clients() && matches!(origin, Origin::Client(_)) => {
                     "only nodes send this command"
                 }
-                Some(Command::Move { .. } | Command::Remove(_)) if self.options.replication == 1 => {
+                Some(Command::Move { .. } | Command::Remove { .. }) if self.options.replication == 1 => {
                     SINGLE_VOTERS
                 }
                 Some(_) => return None,

@@ -14,7 +14,7 @@ use crate::transport::{PeerBody, PeerMessage};
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, Free, Message, Replica, Restored};
 use tidelog_io::Io;
-use tidelog_types::{PartitionId, Position, Ticket};
+use tidelog_types::{NodeId, PartitionId, Position, Ticket};
 
 /// The reason why a cluster without replication refuses changes of members.
 pub(super) const SINGLE_VOTERS: &str = "the cluster was formed with [cluster] replication = 1, and its logs are kept for single voters: their members cannot change";
@@ -88,15 +88,29 @@ impl Shard {
 
     /// Why a request cannot make nodes members, whatever the partition says to it.
     pub(super) fn cannot_be_members(&self, request: &Request) -> Option<RequestError> {
-        let (voters, learners) = match request {
-            Request::Reconfigure { voters, learners, .. } => (&voters[..], &learners[..]),
-            Request::Admit { .. } => (&[][..], &[][..]),
+        let refused = |why: String| Some(RequestError::invalid(InvalidReason::NotPermitted, why));
+        let (partition, voters, learners, force) = match request {
+            Request::Reconfigure { .. } | Request::Admit { .. } if self.options.replication == 1 => {
+                return refused(SINGLE_VOTERS.into());
+            }
+            Request::Reconfigure { partition, voters, learners, force, .. } => {
+                (*partition, voters, learners, *force)
+            }
             _ => return None,
         };
-        // The other founders learn the log of the consistent core.
-        let learn_core = request.partition() == Some(PartitionId::CORE) && voters == [self.options.node];
-        if self.options.replication == 1 && !learn_core {
-            return Some(RequestError::invalid(InvalidReason::NotPermitted, SINGLE_VOTERS));
+        let (now, replication) = (self.replica(partition)?.configuration(), self.options.replication);
+        if voters.len() < replication.min(now.voters().len()) && !force {
+            return refused(format!(
+                "partition {partition} would have fewer voters than its {replication} replicas. If that is meant, add --force"
+            ));
+        }
+        let leaves = |node: NodeId| self.node.map.as_ref().is_some_and(|map| map.leaves(node));
+        if let Some(node) =
+            voters.iter().chain(learners).find(|node| now.member(**node).is_none() && leaves(**node))
+        {
+            return refused(format!(
+                "node {node} was removed from the cluster: `tidelog member add {node}` adds it again"
+            ));
         }
         let mut nodes = voters.iter().chain(learners);
         let unknown = nodes.find(|node| !self.addresses.contains_key(node) || self.is_strange(**node));

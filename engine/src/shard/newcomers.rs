@@ -1,19 +1,19 @@
 //! Nodes that join the cluster after its formation.
 //!
-//! An operator names the node's id and address. The leader of the partition connects to that address, learns
-//! the data directory of the node that waits there, and proposes a configuration that names both. Every node
-//! that gets this configuration follows it: it connects to the newcomer, hears it, and tells clients its
+//! An operator names the node's id and address. The leader of the consistent core connects to that address, learns
+//! the data directory of the node that waits there, and has the core record both. It then proposes a configuration of the
+//! core that names them. Every node that gets this configuration follows it: it connects to the newcomer, hears it, and tells clients its
 //! address.
 //!
 //! Clients are never told the name of a data directory, so a leader finds it out itself. The operator's
 //! command asks again until it is known.
 
-use super::turn::split;
-use super::{Shard, answer};
+use super::Shard;
+use super::consistent_core::newcomer_in;
 use crate::node::address_book::{AddressBook, NEWCOMERS_MAX};
 use crate::node::formation::Hello;
 use crate::node::identity::Barred;
-use crate::replica::{LocalReplica, Origin, has_another_directory};
+use crate::replica::LocalReplica;
 use crate::request::{InvalidReason, Reply, RequestError, UnavailableReason};
 use crate::transport::{NotFound, PeerShard};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +21,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog_consensus::{Newcomer, Replica};
 use tidelog_io::Io;
+use tidelog_metadata::Command;
 use tidelog_types::{Incarnation, Monotonic, NodeId, PartitionId};
 
 /// How long the answer of a node is used before it is asked again. A node that is emptied meanwhile has
@@ -131,32 +132,59 @@ impl Newcomers {
 }
 
 impl Shard {
-    /// Takes the next step towards making the node at an address a learner.
+    /// Admits the node at an address to the cluster. The core carries the admission out by itself; the request is refused as
+    /// too early until the node is a member of the core.
     pub(super) fn admit(
         &mut self,
         io: &mut dyn Io,
-        origin: Origin,
-        partition: PartitionId,
         (node, address): (NodeId, SocketAddr),
         replace: bool,
-    ) {
-        // This node, at its own address, is what the operator wants already.
-        let is_own = node == self.options.node && self.addresses.get(&node) == Some(&address);
-        if let Some(replica) = self.replica(partition).filter(|replica| is_own && replica.is_leader()) {
-            let position = replica.configured_at();
-            return answer(&mut *self.transport, origin, Ok(Reply::Reconfigured { position }));
+    ) -> Result<Reply, RequestError> {
+        let core = PartitionId::CORE;
+        let is_member = self.replica(core).is_some_and(|core| core.member_of(node).is_some());
+        let leads = self.replica(core).is_some_and(Replica::is_leader);
+        // This node, at its own address, need not be looked for.
+        let found = match leads && node == self.options.node && self.addresses.get(&node) == Some(&address) {
+            true => self.replica(core).and_then(|core| core.configuration().newcomer(node)),
+            // A node that has left, or that a recovery has left out, may come back on any directory.
+            false => self.newcomer(io, core, node, address, replace || !is_member)?,
+        };
+        let Some((replica, map)) = self.replica(core).zip(self.partition_map()) else {
+            return Err(RequestError::unavailable(
+                UnavailableReason::Opening,
+                "the state of the core is being restored",
+            ));
+        };
+        let (named, position) = (replica.configuration(), replica.configured_at());
+        let refused =
+            |again, why| Err(RequestError::MembersUnchanged { current: position.index, again, why });
+        let joins = map.joining().any(|other| other == node);
+        if replace && !is_member && !joins && !map.holds(node) {
+            let why = format!(
+                "node {node} is no member of the cluster: `tidelog member add {node} --address {address}` adds it"
+            );
+            return refused(false, why);
         }
-        match self.newcomer(io, partition, node, address, replace) {
-            Ok(newcomer) => {
-                if let Some((replicas, mut cx)) =
-                    split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
-                    && let Some(p) = replicas.partitions.get_mut(partition)
-                {
-                    p.admit(&mut cx, origin, node, newcomer, replace);
-                    replicas.touched.insert(partition);
-                }
-            }
-            Err(error) => answer(&mut *self.transport, origin, Err(error)),
+        if found.is_none() && map.directory(node).is_some() {
+            let why = format!(
+                "node {node} runs on a data directory that was replaced: start it on the one that replaced it"
+            );
+            return refused(false, why);
+        }
+        if found != newcomer_in(map, node) || !is_member && !joins || map.leaves(node) && !replace {
+            let directory = found.map(|newcomer| newcomer.incarnation);
+            self.command_core(io, &Command::Admit { node, directory, address });
+            return refused(true, format!("the consistent core is recording the admission of node {node}"));
+        }
+        // With an even number of voters, a vote is about to go to a learner.
+        let is_seated = named.is_voter(node) || named.voters().len() % 2 == 1 || map.is_full(node);
+        let is_settled = !named.is_joint() && position.index <= replica.marks().high_water;
+        match is_member && named.newcomer(node) == found && is_seated && is_settled {
+            true => Ok(Reply::Reconfigured { position }),
+            false => refused(
+                true,
+                format!("node {node} is admitted, and is becoming a member of the consistent core"),
+            ),
         }
     }
 
@@ -236,7 +264,9 @@ impl Shard {
             None => self.founder(node).is_some(),
         };
         if another && !replace && connected != Some(incarnation) {
-            return Err(never(has_another_directory(node)));
+            return Err(never(format!(
+                "node {node} is a member with another data directory. If that is lost, `tidelog member replace {node}` gives its place to the new one"
+            )));
         }
         let newcomer = Newcomer::new(node, incarnation, address);
         if !self.addresses.has_room_for(node) {

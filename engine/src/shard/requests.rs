@@ -145,7 +145,8 @@ impl Shard {
         match request {
             Request::Snapshot { .. } => return self.ask_snapshot(io, origin, partition),
             Request::Admit { node, address, replace, .. } => {
-                return self.admit(io, origin, partition, (node, address), replace);
+                let admitted = self.admit(io, (node, address), replace);
+                return answer(&mut *self.transport, origin, admitted);
             }
             _ => {}
         }

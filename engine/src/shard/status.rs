@@ -124,6 +124,7 @@ impl Shard {
     /// The waits of this shard that may not end by themselves. `status` has the replicas that were asked for.
     fn waits(&self, status: &NodeStatus) -> Vec<WaitStatus> {
         let mut waits = Vec::from_iter(self.steady.wait());
+        waits.extend(self.waits_of_moves());
         for replica in &status.partitions {
             let local = self
                 .life

@@ -7,7 +7,7 @@ use core::pin::Pin;
 use core::task::{Context, Poll};
 use core::time::Duration;
 use tidelog_io::wait_on_this_thread;
-use tidelog_metadata::{Answer, Command, NodeView, Outcome, PartitionView, Query};
+use tidelog_metadata::{Answer, Command, NodeProgress, NodeView, Outcome, PartitionView, Query};
 use tidelog_protocol::{InvalidReason, Level, Outcome as Effect, Reply, RequestError, UnavailableReason};
 use tidelog_types::{NodeId, PartitionId};
 
@@ -121,7 +121,23 @@ impl ConsistentCore {
 
     /// A node is to leave the cluster as soon as it holds nothing.
     pub fn remove(&self, node: NodeId) -> Steps<u64> {
-        self.command(Command::Remove(node))
+        self.command(Command::Remove { node, force: false })
+    }
+
+    /// The same, even if partitions have too few replicas then.
+    pub fn remove_by_force(&self, node: NodeId) -> Steps<u64> {
+        self.command(Command::Remove { node, force: true })
+    }
+
+    /// How many replicas a node holds, and how many of them are still to be replaced.
+    pub fn progress(&self, node: NodeId) -> Steps<NodeProgress> {
+        let client = self.client.clone();
+        Steps::new(async move {
+            match ask(&client, Query::Progress(node)).await? {
+                Answer::Progress(progress) => Ok(progress),
+                _ => Err(mismatched()),
+            }
+        })
     }
 
     /// A node is in this zone. Replicas of a partition are in different zones, as far as there are enough. An empty name:

@@ -72,7 +72,8 @@ pub use reserve::{Permit, Reserving};
 pub use tail::{BlockingTail, Tail};
 pub use tidelog_io::{BackEnd, BackEndError};
 pub use tidelog_metadata::{
-    Change, Claim, GroupView, KeyView, LeaseView, Members, NodeView, Order, PartitionView, Reason, Task,
+    Change, Claim, GroupView, KeyView, LeaseView, Members, NodeProgress, NodeView, Order, PartitionView,
+    Reason, Task,
 };
 pub use tidelog_protocol::tail::{From, TailError, Tailed};
 pub use tidelog_protocol::{

@@ -172,13 +172,24 @@ impl ClientRequest {
         learners: impl Into<Vec<NodeId>>,
     ) -> ClientRequest {
         let (voters, learners) = (voters.into(), learners.into());
-        ClientRequest::new(Request::Reconfigure { partition, expect, voters, learners })
+        ClientRequest::new(Request::Reconfigure { partition, expect, voters, learners, force: false })
     }
 
-    /// Takes the next step towards making the node that waits at `address` a learner of a partition. With
-    /// `replace` it takes the place of a member whose data directory is lost.
-    pub fn admit(partition: PartitionId, node: NodeId, address: SocketAddr, replace: bool) -> ClientRequest {
-        ClientRequest::new(Request::Admit { partition, node, address, replace })
+    /// The same change of members, even if it leaves fewer voters than the cluster's replication factor.
+    #[must_use]
+    pub fn forced(mut self) -> ClientRequest {
+        if let Request::Reconfigure { force, .. } = &mut self.request {
+            *force = true;
+        }
+        self
+    }
+
+    /// Has the consistent core admit the node that waits at `address` to the cluster. With `replace` it takes the place of
+    /// a member whose data directory is lost. The core carries that out by itself: see
+    /// [`ConsistentCore::progress`](crate::ConsistentCore::progress). Until the node is a member, the answer is
+    /// `MembersUnchanged`, which says whether to ask again.
+    pub fn admit(node: NodeId, address: SocketAddr, replace: bool) -> ClientRequest {
+        ClientRequest::new(Request::Admit { node, address, replace })
     }
 
     /// Has the partition's leader hand the leadership over to `to`, or without a name to the voter that is

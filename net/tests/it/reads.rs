@@ -206,7 +206,7 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
     let waits = client.request(next);
     let others: Vec<NodeId> = (1..=3).filter(|id| *id != leader).map(NodeId).collect();
     wait_for("both followers to be close", || {
-        match client.change_members(P, Index(0), others.clone(), Vec::new()).wait() {
+        match client.request(ClientRequest::change_members(P, Index(0), others.clone(), []).forced()).wait() {
             Err(ClientError::Refused(RequestError::MembersUnchanged { again: true, .. })) => None,
             changed => Some(changed.unwrap()),
         }

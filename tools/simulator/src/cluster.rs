@@ -170,6 +170,8 @@ pub(crate) struct Node {
     sent: Sent,
     /// Answers to earlier leaderships that it was told late.
     late: Rc<Cell<u64>>,
+    /// It loses all messages of this partition.
+    deaf_to: Rc<Cell<Option<PartitionId>>>,
     journal: Journal,
     /// What came of the embedders of processes that are gone.
     embedded: Embedded,
@@ -234,6 +236,7 @@ impl Cluster {
                 looked_at: BTreeMap::new(),
                 sent: Sent::default(),
                 late: Rc::default(),
+                deaf_to: Rc::default(),
                 journal: Journal::default(),
                 embedded: Embedded::default(),
             };
@@ -262,10 +265,10 @@ impl Cluster {
         node.sent.borrow_mut().clear();
         node.journal = Journal::default();
         node.boots += 1;
-        let (sent, late) = (node.sent.clone(), node.late.clone());
+        let (sent, late, deaf_to) = (node.sent.clone(), node.late.clone(), node.deaf_to.clone());
         let transport = |options: &Options| {
             let inner = Box::new(NetTransport::new(net(options)));
-            Box::new(TapTransport::new(inner, sent.clone(), late.clone()))
+            Box::new(TapTransport::new(inner, sent.clone(), late.clone(), deaf_to.clone()))
         };
         let mut io = TapIo::new(SharedIo::new(self.world.node(id)));
         if let Some((operation, moment)) = crash {
@@ -427,6 +430,12 @@ impl Cluster {
                 node.embedded += embedder.done();
             }
         }
+    }
+
+    /// A node loses all messages of one partition from now on, or of none.
+    #[cfg(test)]
+    pub(crate) fn make_deaf(&self, id: u64, partition: Option<PartitionId>) {
+        self.nodes[&id].deaf_to.set(partition);
     }
 
     /// Answers to earlier leaderships that nodes were told late.

@@ -42,7 +42,7 @@ impl Members {
     pub(crate) fn decode(payload: &[u8]) -> Option<Members> {
         let (numbers, rest) = payload.as_chunks::<8>();
         let mut numbers = numbers.iter().map(|number| u64::from_le_bytes(*number));
-        let head: Vec<u64> = numbers.by_ref().take(5).collect();
+        let head: Vec<u64> = numbers.by_ref().take(4).collect();
         let [voters, outgoing, learners] = [list(&mut numbers)?, list(&mut numbers)?, list(&mut numbers)?];
         let count = numbers.next()?;
         let added: Vec<u64> = numbers.by_ref().take(usize::try_from(3 * count.min(128)).ok()?).collect();

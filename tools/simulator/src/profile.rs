@@ -78,6 +78,8 @@ pub(crate) struct Profile {
     pub(crate) moves: bool,
     /// A node that joins after the faults. It is none of the nodes until then.
     pub(crate) newcomer: Option<u64>,
+    /// Nodes that a scenario lets join. No other node's configuration names them.
+    pub(crate) later_nodes: Vec<u64>,
     /// Whether leaderships move without a fault: when clients ask for it, and to spread them over the nodes.
     pub(crate) hand_overs: bool,
     /// Whether one of three or more nodes becomes a member that lies, in the end.
@@ -153,6 +155,7 @@ impl Profile {
             shards: Vec::new(),
             moves: false,
             newcomer: None,
+            later_nodes: Vec::new(),
             hand_overs: false,
             leases: None,
             wild_clocks: None,
@@ -346,7 +349,8 @@ impl Profile {
 
     /// All nodes that there will be.
     pub(crate) fn all_nodes(&self) -> impl Iterator<Item = u64> {
-        self.nodes.iter().copied().chain(self.newcomer)
+        let later = self.later_nodes.iter().copied().filter(|node| !self.nodes.contains(node));
+        self.nodes.iter().copied().chain(self.newcomer).chain(later)
     }
 
     /// Where each node of the cluster listens.
@@ -439,7 +443,7 @@ impl Profile {
     /// A node's settings.
     pub(crate) fn options(&self, node: u64, world: &World) -> Options {
         let mut nodes = self.addresses(world);
-        if self.newcomer == Some(node) {
+        if self.newcomer == Some(node) || self.later_nodes.contains(&node) {
             nodes.push((NodeId(node), world.address(node, PORT)));
         }
         Options {

@@ -176,6 +176,8 @@ struct Late {
     /// The generation that the node leads, as it says itself, by partition.
     leads: BTreeMap<PartitionId, Generation>,
     told: Rc<Cell<u64>>,
+    /// The node loses all messages of this partition.
+    deaf_to: Rc<Cell<Option<PartitionId>>>,
 }
 
 impl Late {
@@ -189,6 +191,11 @@ impl Late {
     /// that are late by now.
     fn received(&mut self, events: &mut Vec<Event>, before: usize) {
         use Asserting::{AppendRefused, AppendReply, HeartbeatReply};
+        if let Some(deaf_to) = self.deaf_to.get() {
+            events.retain(
+                |event| !matches!(event, Event::Peer { message, .. } if message.partition == deaf_to),
+            );
+        }
         for event in events.iter().skip(before) {
             let Event::Peer { from, message } = event else { continue };
             let PeerBody::Raft(Message::Asserting(
@@ -225,9 +232,14 @@ pub(crate) struct TapTransport {
 }
 
 impl TapTransport {
-    /// `late`: counts answers that came late.
-    pub(crate) fn new(inner: Box<dyn Transport>, sent: Sent, late: Rc<Cell<u64>>) -> TapTransport {
-        TapTransport { inner, sent, late: Late { told: late, ..Late::default() } }
+    /// `late`: counts answers that came late. `deaf_to`: a partition whose messages are lost.
+    pub(crate) fn new(
+        inner: Box<dyn Transport>,
+        sent: Sent,
+        late: Rc<Cell<u64>>,
+        deaf_to: Rc<Cell<Option<PartitionId>>>,
+    ) -> TapTransport {
+        TapTransport { inner, sent, late: Late { told: late, deaf_to, ..Late::default() } }
     }
 }
 

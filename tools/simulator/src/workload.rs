@@ -203,10 +203,10 @@ impl Workload {
         }
     }
 
-    /// A client asks for the next step towards another data directory of a member.
-    pub(crate) fn replace_member(&mut self, partition: u64, node: u64, address: SocketAddr) {
+    /// A client asks the core to admit a node; with `replace`, in place of a lost data directory.
+    pub(crate) fn admit(&mut self, node: u64, address: SocketAddr, replace: bool) {
         if let Some((id, client)) = self.clients.iter_mut().next() {
-            client.replace_member(partition, node, address);
+            client.admit(node, address, replace);
             self.world.wake(*id);
         }
     }

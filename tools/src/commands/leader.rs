@@ -29,6 +29,8 @@ Exit code 1 if a leadership is not where it was asked to be; the message says wh
 const AT_ONCE: usize = 64;
 /// Time before leaders that have refused are asked again.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
+/// A repeated request has this long, however little of `--timeout` is left.
+const LAST_TRY: Duration = Duration::from_secs(1);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -100,9 +102,10 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let (mut refused, mut again_at) = (Vec::new(), clock::now());
     loop {
         if clock::now() >= again_at {
-            refused
-                .drain(..)
-                .try_for_each(|partition| submit(&mut queue, partition, args.to, args.timeout))?;
+            refused.drain(..).try_for_each(|partition| {
+                let spent = begun.get(&partition).map_or(Duration::ZERO, |since| clock::now().since(*since));
+                submit(&mut queue, partition, args.to, args.timeout.saturating_sub(spent).max(LAST_TRY))
+            })?;
             again_at = clock::now().after(AGAIN_AFTER);
         }
         while begun.len() < AT_ONCE

@@ -1,13 +1,10 @@
 //! `tidelog member` and `tidelog partition`: the nodes of a cluster, and the members of partitions.
 //!
-//! In a cluster with a consistent core, nodes join and leave as a whole, and the core moves partitions. With
-//! `--partition`, and in clusters without a core, a command changes the members of partitions itself: it is a loop over one request: *from this configuration to these members*. The loop reads the
-//! configuration from the leader, asks for the next step, and ends when the members are the ones wanted. A
-//! command that was interrupted goes on when it is given again.
+//! Nodes join and leave as a whole, and the consistent core moves the partitions: see [`orders`]. Only
+//! `partition reconfigure` changes the members of a partition without the core, for emergencies.
 
 pub(crate) mod forecast;
-pub(crate) mod leave;
-mod newcomers;
+pub(crate) mod orders;
 pub(crate) mod partitions;
 pub(crate) mod recover;
 
@@ -28,46 +25,44 @@ use tidelog_types::{Index, NodeId, PartitionId, Position};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog member list --cluster 127.0.0.1:7101
-  tidelog member add 4 --address 127.0.0.1:7401 --partition 0 --cluster 127.0.0.1:7101
-  tidelog member promote 4 --partition 0 --cluster 127.0.0.1:7101
-  tidelog member remove 1 --partition 0 --cluster 127.0.0.1:7101
+  tidelog member add 4 --address 127.0.0.1:7401 --cluster 127.0.0.1:7101
+  tidelog member remove 1 --cluster 127.0.0.1:7101
   tidelog member replace 3 --cluster 127.0.0.1:7101";
 const LIST_EXAMPLES: &str = "Example:
   tidelog member list --cluster 127.0.0.1:7101 --output json";
-const ADD_EXAMPLES: &str = "Examples:
+const ADD_EXAMPLES: &str = "Example:
   tidelog member add 4 --address 127.0.0.1:7401 --cluster 127.0.0.1:7101
-  tidelog member add 4 --partition 0 --cluster 127.0.0.1:7101
 
 The node is started with `tidelog serve --join` first, and --address says where it waits. It joins the cluster, and gets its \
-share of the partitions by itself: `tidelog partition list` shows that. With --partition it only gets the log of that partition, \
-and has no vote until `tidelog member promote`.";
-const PROMOTE_EXAMPLES: &str = "Example:
-  tidelog member promote 4 --partition 0 --cluster 127.0.0.1:7101
-
-The node becomes a voter as soon as it has nearly all of the log.";
-const REMOVE_EXAMPLES: &str = "Examples:
+share of the partitions by itself: `tidelog partition list` shows that.";
+const REMOVE_EXAMPLES: &str = "Example:
   tidelog member remove 1 --cluster 127.0.0.1:7102
-  tidelog member remove 1 --partition 0 --cluster 127.0.0.1:7102
 
-The partitions of the node move to other nodes, and then it leaves the cluster. It may be down. With --partition it only gives \
-that replica up: add another voter first, or the partition has one less.";
+The partitions of the node move to other nodes, and then it leaves the cluster. It may be down. The cluster goes on with this \
+if the command is interrupted; `tidelog node undrain` lets the node stay.";
+const REPLACE_EXAMPLES: &str = "Examples:
+  tidelog member replace 3 --cluster 127.0.0.1:7101
+  tidelog member replace 3 --address 127.0.0.1:7301 --cluster 127.0.0.1:7101
+
+For a node whose data directory is lost. Start it first, on an empty directory, with `tidelog serve --join`. \
+In each partition that has the node as a member, the lost directory loses its vote, the new one takes its \
+place and gets the log, and the node votes again. The cluster goes on with this if the command is interrupted. \
+Every node refuses the lost directory, should it come back.";
+
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
     /// The members of each partition, and the id of its configuration
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
-    /// Let a node join the cluster; or give it the log of one partition, without a vote
+    /// Let a node join the cluster
     #[command(after_help = ADD_EXAMPLES)]
-    Add(newcomers::NewcomerArgs),
-    /// Make a node a voter, as soon as it has nearly all of the log
-    #[command(after_help = PROMOTE_EXAMPLES)]
-    Promote(MemberArgs),
-    /// Let a node leave the cluster; or take the replica of one partition away from it
+    Add(orders::AdmitArgs),
+    /// Let a node leave the cluster
     #[command(after_help = REMOVE_EXAMPLES)]
-    Remove(MemberArgs),
+    Remove(orders::RemoveArgs),
     /// Let a node with a new data directory take the place of the one that it lost
-    #[command(after_help = newcomers::REPLACE_EXAMPLES)]
-    Replace(newcomers::NewcomerArgs),
+    #[command(after_help = REPLACE_EXAMPLES)]
+    Replace(orders::AdmitArgs),
 }
 
 #[derive(clap::Args, Debug)]
@@ -79,18 +74,6 @@ pub(crate) struct ListArgs {
     partition: Option<u64>,
     #[command(flatten)]
     output: OutputArgs,
-}
-
-#[derive(clap::Args, Debug)]
-pub(crate) struct MemberArgs {
-    /// The node, by its id
-    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
-    node: u64,
-    #[command(flatten)]
-    how: HowArgs,
-    /// The partition; all if absent
-    #[arg(long, value_name = "P", value_parser = crate::flag::partition)]
-    partition: Option<u64>,
 }
 
 #[derive(clap::Args, Debug)]
@@ -107,7 +90,7 @@ struct HowArgs {
     output: OutputArgs,
 }
 
-type Nodes = BTreeSet<u64>;
+pub(crate) type Nodes = BTreeSet<u64>;
 
 /// Voters and learners.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -117,6 +100,18 @@ struct Members {
 }
 
 impl Members {
+    /// The members after the next step from these to `wanted`, as the core's orders take it.
+    fn step_towards(&self, wanted: &Members) -> Members {
+        let ids = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect();
+        let of = |it: &Members| tidelog_metadata::Members::new(ids(&it.voters), ids(&it.learners), |_| 0);
+        Members::of(&of(self).step_towards(&of(wanted)))
+    }
+
+    fn of(members: &tidelog_metadata::Members) -> Members {
+        let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
+        Members { voters: set(&members.voters), learners: set(&members.learners) }
+    }
+
     fn text(&self) -> String {
         match self.learners.is_empty() {
             true => format!("voters {}", names(&self.voters)),
@@ -146,15 +141,6 @@ struct Plan<'a> {
     next: &'a Members,
 }
 
-/// The next thing to do.
-#[derive(PartialEq, Eq, Debug)]
-enum Step {
-    Done,
-    /// The leader finishes the change before by itself.
-    Wait,
-    Ask(Members),
-}
-
 impl View {
     fn of(status: &PartitionStatus, leader: u64) -> View {
         let set = |nodes: &[u64]| nodes.iter().copied().collect();
@@ -170,23 +156,6 @@ impl View {
 
     fn has(&self, node: u64) -> bool {
         [&self.voters, &self.outgoing, &self.learners].iter().any(|nodes| nodes.contains(&node))
-    }
-
-    /// What leads from here to `wanted`.
-    fn step(&self, wanted: &Members) -> Step {
-        if !self.outgoing.is_empty() {
-            return Step::Wait;
-        }
-        if self.voters == wanted.voters && self.learners == wanted.learners {
-            return Step::Done;
-        }
-        // A voter is a learner first.
-        let strange = wanted.voters.iter().filter(|n| !self.voters.contains(n) && !self.learners.contains(n));
-        let strange: Nodes = strange.copied().collect();
-        Step::Ask(match strange.is_empty() {
-            true => wanted.clone(),
-            false => Members { voters: self.voters.clone(), learners: &self.learners | &strange },
-        })
     }
 
     fn text(&self) -> String {
@@ -251,7 +220,7 @@ impl Cluster<'_> {
     }
 
     /// What the nodes that answer say of themselves.
-    fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
+    pub(crate) fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
         let nodes = nodes_of(&self.client, &self.args.cluster)?;
         if nodes.is_empty() {
             return Err(Failure::failed("no node of the cluster answers")
@@ -260,14 +229,9 @@ impl Cluster<'_> {
         Ok(nodes)
     }
 
-    /// The partition that is the consistent core; none if the cluster has none.
-    pub(crate) fn core(&self) -> Result<Option<u64>, Failure> {
-        Ok(self.nodes()?.iter().find_map(|node| node.core_partition))
-    }
-
-    /// Whether partitions have several replicas. Only then can they move.
-    pub(crate) fn replicates(&self) -> Result<bool, Failure> {
-        Ok(self.nodes()?.iter().any(|node| node.replication > 1))
+    /// Replicas that each partition is to have.
+    pub(crate) fn replication(&self) -> Result<usize, Failure> {
+        Ok(self.nodes()?.iter().map(|node| node.replication).max().unwrap_or(0) as usize)
     }
 
     /// The newest version of the partition map that a node knows.
@@ -277,7 +241,7 @@ impl Cluster<'_> {
 
     /// The nodes of the cluster, as members of the consistent core.
     fn members(&self) -> Result<Nodes, Failure> {
-        let core = self.core()?.ok_or_else(|| Failure::failed("the cluster has no consistent core"))?;
+        let core = PartitionId::CORE.get();
         // The leadership may be on its way to another node.
         let until = clock::now().after(ELECTION);
         let view = loop {
@@ -343,40 +307,11 @@ impl Cluster<'_> {
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    let of = |nodes: &Nodes, node: u64, there: bool| {
-        let mut nodes = nodes.clone();
-        if there {
-            nodes.insert(node)
-        } else {
-            nodes.remove(&node)
-        };
-        nodes
-    };
     match command {
         Command::List(args) => list(&args),
-        Command::Replace(args) => newcomers::replace(&args),
-        Command::Add(args) => {
-            match args.address.map_or_else(|| newcomers::waits_at(&args.member), |at| Ok(Some(at)))? {
-                Some(address) => newcomers::add(&args.member, address),
-                None => each(&args.member, |view, node| Members {
-                    voters: view.voters.clone(),
-                    learners: of(&view.learners, node, !view.voters.contains(&node)),
-                }),
-            }
-        }
-        Command::Promote(args) => each(&args, |view, node| Members {
-            voters: of(&view.voters, node, true),
-            learners: of(&view.learners, node, false),
-        }),
-        Command::Remove(args)
-            if args.partition.is_none() && Cluster::connect(&args.how.cluster)?.core()?.is_some() =>
-        {
-            leave::leave(&Cluster::connect(&args.how.cluster)?, &args)
-        }
-        Command::Remove(args) => each(&args, |view, node| Members {
-            voters: of(&view.voters, node, false),
-            learners: of(&view.learners, node, false),
-        }),
+        Command::Add(args) => orders::admit(&args, false),
+        Command::Replace(args) => orders::admit(&args, true),
+        Command::Remove(args) => orders::remove(&args),
     }
 }
 
@@ -405,18 +340,6 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Changes one partition, or all of them one after the other.
-fn each(args: &MemberArgs, wanted: impl Fn(&View, u64) -> Members) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.how.cluster)?;
-    let core = cluster.core()?;
-    let partitions = match args.partition {
-        Some(partition) => vec![partition],
-        // The core looks after its own members.
-        None => cluster.partitions()?.filter(|partition| Some(*partition) != core).collect(),
-    };
-    reach(&cluster, &args.how, &partitions, Others::GoOn, |view| wanted(view, args.node))
-}
-
 /// Time between two looks at a change that is under way.
 pub(crate) const LOOK: Duration = Duration::from_millis(100);
 /// Time that a leader has to answer before all nodes are asked.
@@ -432,7 +355,7 @@ enum Others {
     /// The change is relative to what there is.
     GoOn,
     /// The wanted members rest on those of this configuration.
-    Stop { expect: u64 },
+    Stop { expect: u64, force: bool },
 }
 
 /// Fails if there is no such partition. Without an answer that says so there may be one.
@@ -467,9 +390,9 @@ fn reach(
                 Some(view) => {
                     let now = Members { voters: view.voters.clone(), learners: view.learners.clone() };
                     let why = match others {
-                        Others::Stop { expect } if own.is_empty() => {
-                            let is_other =
-                                view.configuration != expect && view.step(&wanted(view)) != Step::Done;
+                        Others::Stop { expect, .. } if own.is_empty() => {
+                            let is_other = view.configuration != expect
+                                && (now != wanted(view) || !view.outgoing.is_empty());
                             is_other.then(|| format!("the configuration is not {expect}."))
                         }
                         Others::Stop { .. } if !own.contains(&now) => {
@@ -488,13 +411,17 @@ fn reach(
                     }
                 }
             }
-            let step = view.as_ref().map(|view| view.step(&wanted(view)));
+            // The leader finishes a joint configuration by itself. Within: none if nothing is left to do.
+            let step = view.as_ref().filter(|view| view.outgoing.is_empty()).map(|view| {
+                let now = Members { voters: view.voters.clone(), learners: view.learners.clone() };
+                Some(now.step_towards(&wanted(view))).filter(|next| *next != now)
+            });
             match (view, step) {
-                (Some(view), Some(Step::Done)) => {
+                (Some(view), Some(None)) => {
                     show(how, &view)?;
                     break;
                 }
-                (Some(view), Some(Step::Ask(next))) if how.dry_run => {
+                (Some(view), Some(Some(next))) if how.dry_run => {
                     match how.output.output {
                         Output::Json => out.object(&Plan { view: &view, next: &next })?,
                         Output::Text => out.line(format!("{}\n  next: {}", view.text(), next.text()))?,
@@ -502,9 +429,10 @@ fn reach(
                     out.flush()?;
                     break;
                 }
-                (Some(view), Some(Step::Ask(next))) => {
+                (Some(view), Some(Some(next))) => {
                     own.push(next.clone()); // also if no answer says so
-                    match ask(&cluster.client, &view, &next) {
+                    let force = matches!(others, Others::Stop { force: true, .. });
+                    match ask(&cluster.client, &view, &next, force) {
                         Ok(_) => continue,
                         Err(Refused::Later(reason)) => why = reason,
                         Err(Refused::Never(reason)) => {
@@ -540,58 +468,45 @@ fn show(how: &HowArgs, view: &View) -> Result<(), Failure> {
     Ok(out.flush()?)
 }
 
-enum Refused {
+/// The reason why a step is not done.
+pub(crate) enum Refused {
     Later(String),
     Never(String),
 }
 
-fn ask(client: &Client, view: &View, next: &Members) -> Result<Position, Refused> {
+impl Refused {
+    pub(crate) fn mismatched() -> Refused {
+        Refused::Never("the node's answer is of another kind: is it of this version?".into())
+    }
+}
+
+fn ask(client: &Client, view: &View, next: &Members, force: bool) -> Result<Position, Refused> {
     let nodes = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
     let (expect, partition) = (Index(view.configuration), PartitionId(view.partition));
     let request =
         ClientRequest::change_members(partition, expect, nodes(&next.voters), nodes(&next.learners));
-    asked(client.request(request.within(REQUEST)).wait(), expect)
+    let request = if force { request.forced() } else { request };
+    asked(client.request(request.within(REQUEST)).wait(), Some(expect))
 }
 
 /// What came of a request to change the configuration `expect`: the entry of the new one.
-fn asked(answer: Result<Reply, ClientError>, expect: Index) -> Result<Position, Refused> {
+fn asked(answer: Result<Reply, ClientError>, expect: Option<Index>) -> Result<Position, Refused> {
     match answer {
         Ok(Reply::Reconfigured { position }) => Ok(position),
-        Ok(_) => Err(Refused::Never("the node's answer is of another kind: is it of this version?".into())),
+        Ok(_) => Err(Refused::mismatched()),
         // Somebody else, or an earlier try, has changed it meanwhile: look again.
         Err(ClientError::Refused(RequestError::MembersUnchanged { current, why, .. }))
-            if current != expect =>
+            if expect.is_some_and(|expect| current != expect) =>
         {
             Err(Refused::Later(why))
         }
         Err(ClientError::Refused(RequestError::MembersUnchanged { again: true, why, .. })) => {
             Err(Refused::Later(why))
         }
-        Err(ClientError::Refused(error)) => Err(Refused::Never(error.to_string())),
+        Err(ClientError::Refused(RequestError::MembersUnchanged { why, .. })) => Err(Refused::Never(why)),
+        Err(ClientError::Refused(
+            error @ (RequestError::Invalid { .. } | RequestError::NoSuchPartition(_)),
+        )) => Err(Refused::Never(error.to_string())),
         Err(error) => Err(Refused::Later(error.to_string())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn set(nodes: &[u64]) -> Nodes {
-        nodes.iter().copied().collect()
-    }
-
-    fn view(voters: &[u64], outgoing: &[u64], learners: &[u64]) -> View {
-        let (voters, outgoing, learners) = (set(voters), set(outgoing), set(learners));
-        View { partition: 0, configuration: 7, leader: 1, voters, outgoing, learners }
-    }
-
-    #[test]
-    fn new_voters_learn_first() {
-        let wanted = Members { voters: set(&[1, 2, 4]), learners: set(&[]) };
-        let learning = Members { voters: set(&[1, 2, 3]), learners: set(&[4, 5]) };
-        assert_eq!(view(&[1, 2, 3], &[], &[5]).step(&wanted), Step::Ask(learning));
-        assert_eq!(view(&[1, 2, 3], &[], &[4, 5]).step(&wanted), Step::Ask(wanted.clone()));
-        assert_eq!(view(&[1, 2, 4], &[1, 2, 3], &[]).step(&wanted), Step::Wait);
-        assert_eq!(view(&[1, 2, 4], &[], &[]).step(&wanted), Step::Done);
     }
 }

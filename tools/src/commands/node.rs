@@ -2,8 +2,9 @@
 
 use super::ClusterArgs;
 use super::member::forecast::{self, DryRunArgs};
+use super::member::orders::Watch;
 use super::member::partitions::said;
-use super::member::{Cluster, leave};
+use super::member::{Cluster, Refused};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer, count};
@@ -13,7 +14,6 @@ use std::time::Duration;
 use tidelog::internal::adoption::{Adoption, adopt};
 use tidelog::internal::directory::describe_place;
 use tidelog::internal::request::Reply;
-use tidelog_bench::clock;
 use tidelog_io::{BackEnd, IoOptions, LockError, open_back_end};
 use tidelog_metadata::Command as CoreCommand;
 use tidelog_net::ClientRequest;
@@ -40,9 +40,9 @@ const DRAIN_EXAMPLES: &str = "Examples:
   tidelog node drain 2 --keep-replicas --cluster 127.0.0.1:7101
 
 The node hands over every partition that another voter can lead, and its replicas move to other nodes as far as there are enough.
-`tidelog node undrain` ends this. With --keep-replicas, for a short maintenance, the node only stops leading; a restart ends that,
+So does its vote in the consistent core. `tidelog node undrain` ends this. With --keep-replicas, for a short maintenance, the node only stops leading; a restart ends that,
 too. Exit code 1 if the node still leads something after --timeout, or holds something that another node could take. It stays \
-drained then, and goes on.";
+drained then, and goes on. The last node that is not drained cannot be drained.";
 const ZONE_EXAMPLES: &str = "Examples:
   tidelog node zone 2 rack-7 --cluster 127.0.0.1:7101
   tidelog node zone 2 --cluster 127.0.0.1:7101
@@ -53,11 +53,6 @@ const UNDRAIN_EXAMPLES: &str = "Example:
   tidelog node undrain 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
 The node gets leaderships back when no partition has changed its leader for `replication.balance_after`.";
-
-/// Time between two looks whether a drained node still leads.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Time that a node has for one answer.
-const ANSWER: Duration = Duration::from_secs(2);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -124,10 +119,10 @@ struct Drained {
     leads: u64,
     /// How many it holds that other nodes can take. None if the cluster has no replication, or it keeps its replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
-    holds: Option<usize>,
+    holds: Option<u64>,
     /// How many it holds that no other node can take.
     #[serde(skip_serializing_if = "Option::is_none")]
-    keeps: Option<usize>,
+    keeps: Option<u64>,
 }
 
 #[derive(clap::Args, Debug)]
@@ -229,62 +224,64 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
             None,
         );
     }
-    let moves = !keep_replicas && cluster.replicates()?;
-    if moves {
-        leave::drain(&cluster, args.node, drained)?;
+    let (watch, node) = (Watch::new(&cluster, args.timeout), args.node);
+    let nodes = cluster.nodes()?;
+    let replication = nodes.iter().map(|node| node.replication).max().unwrap_or(0) as usize;
+    let moves = !keep_replicas && replication > 1;
+    let others = match moves {
+        true => watch.until(|| watch.others(node))?.map(|others| others.len()),
+        false => Some(nodes.iter().filter(|other| other.node != node && !other.drained).count()),
+    };
+    let others = others.ok_or_else(|| Failure::failed(format!("node {node} is no member of the cluster")))?;
+    if drained && (others == 0 || replication == 1) {
+        return Err(Failure::failed(format!(
+            "node {node} is not drained: no other node could take over its partitions"
+        ))
+        .advise("see `tidelog status` for nodes that are down or drained"));
     }
-    let begun = clock::now();
-    let (leads, left) = loop {
-        let request = ClientRequest::drain(NodeId(args.node), drained).within(args.timeout.min(ANSWER));
-        let leads = match cluster.client.request(request).wait() {
+    if moves {
+        watch.until(|| watch.order(&CoreCommand::Drain { node: NodeId(node), drained }))?;
+    }
+    let mut last = None;
+    let watched = watch.until(|| {
+        let leads = match watch.ask(ClientRequest::drain(NodeId(node), drained)) {
             Ok(Reply::Drained { leads }) => leads,
-            Ok(_) => return Err(Failure::failed("the node's answer is not one to this request")),
-            // Whoever is down leads nothing.
+            Ok(_) => return Err(Refused::mismatched()),
+            // A node that is down leads nothing.
             Err(_) if moves => 0,
-            Err(error) => return Err(Failure::failed(error)),
+            Err(error) => return Err(Refused::Later(error.to_string())),
         };
-        let left = if moves && drained { Some(leave::left_on(&cluster, args.node)?) } else { None };
-        let holds = left.map_or(0, |(holds, _)| holds);
-        if !drained || leads == 0 && holds == 0 || clock::now().since(begun) >= args.timeout {
-            break (leads, left);
-        }
-        std::thread::park_timeout(LOOK_EVERY);
-    };
+        let held = if moves && drained { Some(watch.progress(node)?.holds) } else { None };
+        let stay = others < replication;
+        let (holds, keeps) =
+            (held.map(|held| if stay { 0 } else { held }), held.map(|held| if stay { held } else { 0 }));
+        last = Some(Drained { node, drained, leads, holds, keeps });
+        Err(Refused::Later(match holds {
+            _ if !drained => return Ok(()),
+            Some(holds @ 1..) => format!("node {node} still holds {}", count(holds, "replica")),
+            _ if leads > 0 => format!("node {node} still leads {}", count(leads, "partition")),
+            _ if moves && others >= replication.clamp(3, 5) && watch.votes(node)? => {
+                format!("node {node} still has a vote in the consistent core")
+            }
+            _ => return Ok(()),
+        }))
+    });
     let mut out = Printer::new();
-    let node = args.node;
-    let (holds, keeps) = left.map_or((0, 0), |left| left);
-    let stays = match keeps {
-        0 => String::new(),
-        keeps => {
-            format!(
-                ". It keeps {}, because no other node that answers could hold them",
-                count(keeps as u64, "replica")
-            )
+    match (args.output.output, last) {
+        (Output::Json, Some(last)) => out.object(&last)?,
+        (Output::Text, Some(_)) if watched.is_ok() && !drained => {
+            out.line(format!("node {node} may lead again"))?
         }
-    };
-    match args.output.output {
-        Output::Json => {
-            let (holds, keeps) = (left.map(|(holds, _)| holds), left.map(|(_, keeps)| keeps));
-            out.object(&Drained { node, drained, leads, holds, keeps })?;
+        (Output::Text, Some(Drained { keeps, .. })) if watched.is_ok() => {
+            let keeps = keeps.filter(|keeps| *keeps > 0).map(|keeps| count(keeps, "replica"));
+            let keeps =
+                keeps.map(|keeps| format!(". It keeps {keeps}, because no other node could hold them"));
+            out.line(format!("node {node} is drained and leads no partition{}", keeps.unwrap_or_default()))?;
         }
-        Output::Text if !drained => out.line(format!("node {node} may lead again"))?,
-        Output::Text if leads == 0 && holds == 0 => {
-            out.line(format!("node {node} is drained and leads no partition{stays}"))?;
-        }
-        Output::Text if leads == 0 => {
-            out.line(format!(
-                "node {node} is drained, and {} still move to other nodes",
-                count(holds as u64, "replica")
-            ))?;
-        }
-        Output::Text => out.line(format!(
-            "node {node} is drained, but still leads {}: no other voter could take over yet. \
-             See `tidelog status` for nodes that are down, drained or behind",
-            count(leads, "partition")
-        ))?,
+        _ => {}
     }
     out.flush()?;
-    Ok(if drained && leads + holds as u64 > 0 { Exit::Failed } else { Exit::Done })
+    watched.map(|()| Exit::Done)
 }
 
 fn line_of(directory: String, adoption: &Adoption) -> Line {

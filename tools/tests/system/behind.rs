@@ -118,10 +118,8 @@ fn a_node_is_added_to_a_log_that_was_shortened() {
             (number(&cluster.partition(*node, 0)?, "low_water") > 100).then_some(())
         });
     }
-    for verb in ["add", "promote"] {
-        let said = member(&["member", verb, &new.to_string(), "--partition", "0"]);
-        assert_eq!(said.code, 0, "{said:?}");
-    }
+    let said = member(&["partition", "reconfigure", "0", "--expect", "0", "--voters", "1,2,3,4"]);
+    assert_eq!(said.code, 0, "{said:?}");
     load.wait_acked(200);
     let told = load.finish();
     [voters[0], new].into_iter().for_each(|node| cluster.wait_high_water(node, 0, last_acked(&told)));

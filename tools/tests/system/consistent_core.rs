@@ -50,15 +50,17 @@ fn partitions_follow_nodes_that_come_and_go() {
         (forecast(&cluster, &["member", "add", "4", "--address", &address])["replicas_copied"] == 6)
             .then_some(())
     });
-    let joined = cluster.done(&["member", "add", "4", "--address", &address]);
-    assert_eq!(joined[0]["partition"], CORE, "it is a member of the core: {joined:?}");
+    cluster.done(&["member", "add", "4", "--address", &address]);
     cluster.node(fourth).wait_ready();
     wait_for("a level cluster", || {
         (loads(&cluster) == [(1, 6), (2, 6), (3, 6), (4, 6)].into()).then_some(())
     });
+    let members = |cluster: &Cluster| joined_now(cluster)[0]["configuration"].clone();
+    let before = members(&cluster);
     for node in ["1", "2", "3", "4"] {
         // Whoever leads the core is a member like the others.
-        assert_eq!(cluster.done(&["member", "add", node]), joined_now(&cluster), "{node} is a member");
+        cluster.done(&["member", "add", node]);
+        assert_eq!(members(&cluster), before, "{node} is a member");
     }
     for (args, moved) in
         [(["node", "drain", "2"], 6), (["member", "remove", "2"], 6), (["node", "undrain", "2"], 0)]
@@ -91,9 +93,13 @@ fn partitions_follow_nodes_that_come_and_go() {
         (&json!(0), &json!(0), &json!(8)),
         "{drained}"
     );
+    cluster.done(&["node", "drain", "3"]);
+    cluster
+        .command(&["node", "drain", "1", "--timeout", "1h"])
+        .refused(1, &["no other node could take over"]);
+    cluster.done(&["node", "undrain", "3"]);
     cluster.done(&["node", "undrain", "4"]);
-    cluster.command(&["member", "remove", "4"]).refused(1, &["only 2 nodes could hold them", "add a node"]);
-    cluster.done(&["node", "undrain", "4"]);
+    cluster.command(&["member", "remove", "4"]).refused(1, &["only 2 nodes could hold them", "--force"]);
 
     client.append(partition, "after").wait().expect("the client finds the others");
     load.wait_acked(100);

@@ -63,7 +63,7 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     let partitions = 7;
     let mut cluster = Cluster::prepare(&Shape { nodes: 5, partitions, ..Shape::default() });
     cluster.start_all();
-    // The test fills the lost places itself.
+    // The lost places are filled only in the end.
     stop_balancing(&cluster);
     let mut ends = Vec::new();
     for partition in 0..partitions {
@@ -125,26 +125,18 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     for node in [4, 5] {
         cluster.begin_joining(node);
         cluster.node(node).wait_waiting(&["joins a running cluster"]);
-        let address = cluster.address(node).to_string();
         let id = node.to_string();
         // It is still a member of the partitions that had kept their majority.
         let replaced = cluster.command(&["member", "replace", &id]);
         assert_eq!(replaced.code, 0, "{replaced:?}");
-        for found in &recoverable {
-            let partition = found["partition"].to_string();
-            let how = ["--partition", &partition];
-            let added = cluster.command(&[&["member", "add", &id, "--address", &address], &how[..]].concat());
-            assert_eq!(added.code, 0, "{added:?}");
-            let voter = cluster.command(&[&["member", "promote", &id], &how[..]].concat());
-            assert_eq!(voter.code, 0, "{voter:?}");
-        }
         cluster.node(node).wait_ready();
     }
-    for found in &recoverable {
-        let said = cluster.command(&["member", "list", "--partition", &found["partition"].to_string()]);
-        let voters = said.json()[0]["voters"].as_array().map(Vec::len);
-        assert_eq!(voters, Some(3), "{said:?}");
-    }
+    cluster.done(&["partition", "balance", "on"]);
+    wait_for("three voters in each partition", || {
+        let is_whole =
+            |line: &Value| line["voters"].as_array().map(Vec::len) == Some(3) && line["moves"].is_null();
+        cluster.done(&["partition", "list"]).iter().all(is_whole).then_some(())
+    });
     cluster.kill_all();
     cluster.start_all();
     for partition in 0..partitions {
@@ -222,7 +214,7 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
     cluster.begin_joining(lost[0]);
     wait_for("the replacement in the consistent core", || {
         let said = cluster.command(&["member", "replace", &lost[0].to_string(), "--timeout", "3s"]);
-        (said.code == 1 && said.stderr.contains("is replaced in all others")).then_some(())
+        (said.code == 1 && said.stderr.contains(&format!("node {} lacks", lost[0]))).then_some(())
     });
     cluster.node(lost[0]).wait_ready();
     cluster.stop();
@@ -301,7 +293,18 @@ fn the_other_survivor_keeps_its_log() {
 
     // The state after an interruption.
     let now = members()["configuration"].to_string();
-    cluster.done(&["partition", "reconfigure", "0", "--expect", &now, "--voters", "1", "--learners", "2"]);
+    cluster.done(&[
+        "partition",
+        "reconfigure",
+        "0",
+        "--expect",
+        &now,
+        "--voters",
+        "1",
+        "--learners",
+        "2",
+        "--force",
+    ]);
     cluster.wait_leader(0);
     let plan = cluster.command(&["recover", "plan", "--partition", "0"]);
     assert_eq!((plan.code, &plan.json()[0]["unpromoted"]), (1, &json!([2])), "{plan:?}");

@@ -1,9 +1,8 @@
-//! A partition's members change while it runs.
+//! `partition reconfigure` and `partition forget`. The simulator's scenarios have the changes of members under faults.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::{Said, tidelog};
-use crate::history::{Load, Record, judge, last_acked, read_local};
 use serde_json::{Value, json};
 
 /// Five nodes, of which three have the partition.
@@ -39,72 +38,6 @@ fn voters(view: &Value) -> Vec<u64> {
 
 fn id(view: &Value) -> String {
     view["configuration"].to_string()
-}
-
-/// Runs a command, and kills the leader that it meets.
-fn while_the_leader_dies(cluster: &mut Cluster, load: &Load, args: &[&str]) {
-    let contact = cluster.contact();
-    let leader = list(cluster)["leader"].as_u64().expect("a leader");
-    std::thread::scope(|scope| {
-        let said = scope.spawn(|| command(&contact, args));
-        cluster.take(leader).kill();
-        load.wait_acked(200);
-        cluster.start_node(leader);
-        let said = said.join().expect("no panic");
-        assert_eq!(said.code, 0, "{said:?}");
-    });
-}
-
-/// Two of three voters are replaced, member by member, and every step loses its leader: nothing acknowledged
-/// is lost, and the nodes that were left give their logs back.
-#[test]
-fn a_partition_moves_under_load_while_its_leaders_are_killed() {
-    let (mut cluster, first) = start();
-    let old = voters(&first);
-    let new: Vec<u64> = cluster.nodes().filter(|node| !old.contains(node)).collect();
-    assert_eq!((old.len(), new.len(), id(&first).as_str()), (3, 2, "0"));
-
-    let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "20s"]);
-    load.wait_acked(500);
-    for (leaves, comes) in old.iter().zip(&new) {
-        let (leaves, comes) = (leaves.to_string(), comes.to_string());
-        for (verb, node) in [("add", &comes), ("promote", &comes), ("remove", &leaves)] {
-            while_the_leader_dies(&mut cluster, &load, &["member", verb, node, "--partition", "0"]);
-        }
-    }
-    load.wait_acked(200);
-    let told = load.finish();
-
-    let last = list(&cluster);
-    let mut wanted = vec![old[2], new[0], new[1]];
-    wanted.sort_unstable();
-    assert_eq!((voters(&last), &last["learners"]), (wanted.clone(), &json!([])), "{last}");
-    let mut logs: Vec<Vec<Record>> = Vec::new();
-    for &node in &wanted {
-        cluster.wait_high_water(node, 0, last_acked(&told));
-        let log = read_local(&cluster, node);
-        assert!(judge(&log, &told) >= 1500, "node {node}");
-        logs.push(log.into_iter().filter(|record| record.index <= last_acked(&told)).collect());
-    }
-    assert!(logs.windows(2).all(|pair| pair[0] == pair[1]), "the members have one log");
-    for &node in &old[..2] {
-        wait_for(&format!("node {node} to give its replica up"), || {
-            (!has_replica(&cluster, node)?).then_some(())
-        });
-    }
-
-    // All of it is as durable as it is said.
-    cluster.kill_all();
-    cluster.start_all();
-    assert_eq!(voters(&list(&cluster)), wanted);
-    for &node in &wanted {
-        cluster.wait_high_water(node, 0, last_acked(&told));
-        judge(&read_local(&cluster, node), &told);
-    }
-    for &node in &old[..2] {
-        assert_eq!(has_replica(&cluster, node), Some(false), "node {node}");
-    }
-    cluster.stop();
 }
 
 /// One command does it all, and given again with the id that it finds then, it goes
@@ -172,7 +105,8 @@ fn one_of_two_operators_hears_of_the_other() {
     assert!(why.contains("somebody else has changed") || why.contains("the configuration is not 0"), "{why}");
 
     // And a partition that does not exist is not waited for.
-    command(&contact, &["member", "remove", "1", "--partition", "77"]).refused(1, &["no partition 77"]);
+    command(&contact, &["partition", "reconfigure", "77", "--expect", "0", "--voters", "1,2,3"])
+        .refused(1, &["no partition 77"]);
     cluster.stop();
 }
 
@@ -193,7 +127,8 @@ fn one_node_alone_removes_no_replica() {
 
     cluster.take(away).kill();
     let args = ["partition", "reconfigure", "0", "--expect", "0", "--voters", &stays.to_string()];
-    let said = command(&cluster.contact(), &args);
+    command(&cluster.contact(), &args).refused(1, &["fewer voters than its 3 replicas", "--force"]);
+    let said = command(&cluster.contact(), &[&args[..], &["--force"]].concat());
     assert_eq!(said.code, 0, "{said:?}");
     cluster.start_node(away);
     wait_for("the replica to be told", || {

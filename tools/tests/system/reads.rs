@@ -61,11 +61,13 @@ fn a_tail_of_one_node_waits_while_that_node_has_no_replica() {
     cluster.take(3).kill();
     std::fs::remove_dir_all(&cluster.place(3).data).expect("it is removed");
     cluster.begin_joining(3);
-    // The core comes first, so the node serves without partition 0.
-    run(&["member", "replace", "3", "--partition", "core"]);
+    // The node is to serve without partition 0 at first.
+    run(&["partition", "balance", "off"]);
+    run(&["partition", "reconfigure", "0", "--expect", "0", "--voters", "1,2", "--force"]);
+    run(&["member", "replace", "3"]);
     cluster.node(3).wait_ready();
     let after = cluster.append_all("after\n", &[])[0];
-    run(&["member", "replace", "3"]);
+    run(&["partition", "balance", "on"]);
     assert_eq!(tail.next_line()["index"], after);
     assert_eq!(tail.stop_reading(), Some(0));
     cluster.stop();

@@ -14,8 +14,6 @@ pub struct Reconfiguration {
     /// The entry of the configuration that this one follows; [`Position::ZERO`] for the one that the
     /// partition was formed with.
     pub replaces: Position,
-    /// The version of the partition map that it carries out; 0: an operator asked for it.
-    pub map_version: u64,
     /// The members from this entry on.
     pub configuration: Configuration,
     /// The majority before is lost: an operator had the only voter go on alone, without the
@@ -28,7 +26,7 @@ impl Reconfiguration {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let Position { index, generation } = self.replaces;
-        for number in [VERSION, u64::from(self.recovers), self.map_version, index.0, generation.0] {
+        for number in [VERSION, u64::from(self.recovers), index.0, generation.0] {
             put(&mut out, number);
         }
         self.configuration.encode(&mut out);
@@ -46,7 +44,6 @@ impl Reconfiguration {
             return Err(DecodeError::Version(version));
         }
         let recovers = input.flag("members")?;
-        let map_version = input.number()?;
         let replaces = Position::new(Index(input.number()?), Generation(input.number()?));
         let configuration = Configuration::decode(&mut input)?;
         if !input.is_empty() {
@@ -55,7 +52,7 @@ impl Reconfiguration {
         if recovers && !configuration.is_of_one() {
             return Err(DecodeError::Contradiction("members"));
         }
-        Ok(Reconfiguration { replaces, map_version, configuration, recovers })
+        Ok(Reconfiguration { replaces, configuration, recovers })
     }
 }
 
@@ -70,8 +67,8 @@ pub struct Change {
     pub learners: Vec<NodeId>,
     /// Members on nodes that the cluster was not formed with, as [`Configuration::changed`] needs them.
     pub newcomers: Vec<Newcomer>,
-    /// The version of the partition map that it carries out; 0: none.
-    pub map_version: u64,
+    /// A new configuration is made even if the members stay the same, so that nobody goes on from the old one.
+    pub renews: bool,
 }
 
 /// Why the members were not changed.
@@ -153,7 +150,7 @@ mod tests {
             &nodes(&[1, 5]),
         );
         let replaces = Position::new(Index(7), Generation(2));
-        Reconfiguration { replaces, map_version: 0, configuration, recovers: false }
+        Reconfiguration { replaces, configuration, recovers: false }
     }
 
     #[test]

@@ -163,7 +163,7 @@ impl Replica {
         self.dismissals.clear();
         self.begin_leading(clock, &Votes::default(), effects);
         let replaces = self.configurations.newest_at();
-        let content = Reconfiguration { replaces, map_version: 0, configuration, recovers: true };
+        let content = Reconfiguration { replaces, configuration, recovers: true };
         self.enter(clock, content, effects);
     }
 

@@ -99,7 +99,7 @@ impl Replica {
         change: &Change,
         effects: &mut Effects,
     ) -> Result<Position, ChangeRefused> {
-        let Change { expect, ref voters, ref learners, ref newcomers, map_version } = *change;
+        let Change { expect, ref voters, ref learners, ref newcomers, renews } = *change;
         let State::Leader(leader) = &self.state else {
             return Err(ChangeRefused::NotLeader { hint: self.leader });
         };
@@ -119,9 +119,7 @@ impl Replica {
         {
             return Err(ChangeRefused::Invalid(VOTES));
         }
-        // The consistent core may want a new configuration with the same members, so that nobody goes on from the old
-        // one.
-        if next == *now && map_version == 0 {
+        if next == *now && !renews {
             return Ok(at);
         }
         if leader.transfers.is_under_way() {
@@ -134,11 +132,7 @@ impl Replica {
             return Err(ChangeRefused::Other { current: at.index, expected: expect });
         }
         is_possible(voters, learners).map_err(ChangeRefused::Invalid)?;
-        let timeout = self.config.election_timeout;
-        let ready = |node: NodeId| {
-            node == self.config.node
-                || leader.progress.get(node).is_some_and(|peer| peer.is_close(clock.now, timeout))
-        };
+        let ready = |node: NodeId| self.has_caught_up(node, clock);
         for &node in voters.iter().filter(|node| !now.is_voter(**node)) {
             let learns = now.learners().contains(&node);
             if !learns || !ready(node) {
@@ -148,19 +142,21 @@ impl Replica {
         if !Configuration::new(voters.clone()).is_won(ready) {
             return Err(ChangeRefused::NoMajority);
         }
-        Ok(self.configure(clock, next, map_version, effects))
+        Ok(self.configure(clock, next, effects))
+    }
+
+    /// Whether a member has nearly all of this leader's log, and was heard a moment ago.
+    pub fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool {
+        let State::Leader(leader) = &self.state else { return false };
+        let timeout = self.config.election_timeout;
+        node == self.config.node
+            || leader.progress.get(node).is_some_and(|peer| peer.is_close(clock.now, timeout))
     }
 
     /// Makes the entry of a configuration, which holds from here on.
-    fn configure(
-        &mut self,
-        clock: Clock,
-        configuration: Configuration,
-        map_version: u64,
-        effects: &mut Effects,
-    ) -> Position {
+    fn configure(&mut self, clock: Clock, configuration: Configuration, effects: &mut Effects) -> Position {
         let replaces = self.configurations.newest_at();
-        self.enter(clock, Reconfiguration { replaces, map_version, configuration, recovers: false }, effects)
+        self.enter(clock, Reconfiguration { replaces, configuration, recovers: false }, effects)
     }
 
     /// The same for one whose content is known.
@@ -196,7 +192,7 @@ impl Replica {
         if self.membership.configuration().is_joint() {
             tidelog_types::Branch::JointInherited.mark_if(at.generation < self.generation);
             let next = self.membership.configuration().left();
-            self.configure(clock, next, 0, effects);
+            self.configure(clock, next, effects);
             return;
         }
         for to in self.former_members() {

@@ -207,7 +207,7 @@ mod tests {
         let second = first.changed(position(8), &one, &learners);
         for (at, replaces, configuration) in [(5, 0, first), (8, 5, second)] {
             let replaces = if replaces == 0 { Position::ZERO } else { position(replaces) };
-            let next = Reconfiguration { replaces, map_version: 0, configuration, recovers: false };
+            let next = Reconfiguration { replaces, configuration, recovers: false };
             assert!(all.fits(&next, Some(&formed())));
             all.push(position(at), next.configuration.clone());
             assert!(!all.fits(&next, Some(&formed())), "it names the one that it follows");

@@ -52,7 +52,7 @@ fn restored() -> Restored {
     let formed = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
     let at = Position::new(Index(6), Generation(3));
     let configuration = formed.changed(at, formed.voters(), &[NodeId(4)]);
-    let change = Reconfiguration { replaces: Position::ZERO, map_version: 0, configuration, recovers: false };
+    let change = Reconfiguration { replaces: Position::ZERO, configuration, recovers: false };
     restored.configuration(NodeId(1), &entry(RecordKind::Configuration, 6, (3, 3)), &change.encode());
     restored.damaged(lost(4, 4));
     restored.suspect(lost(7, 8));
@@ -144,7 +144,7 @@ fn the_payload_of_a_configuration() {
     let configuration =
         Configuration::new(nodes(&[1, 2, 3])).changed(at, &nodes(&[2, 3, 4]), &nodes(&[1, 5]));
     let replaces = Position::new(Index(7), Generation(2));
-    let change = Reconfiguration { replaces, map_version: 0, configuration, recovers: false };
+    let change = Reconfiguration { replaces, configuration, recovers: false };
     pinned(RECORD, 2, &change.encode());
 
     let bytes = example(RECORD, 2);

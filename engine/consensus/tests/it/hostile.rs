@@ -153,7 +153,7 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
             if stamp % 2 == 0 { vec![NodeId(1), NodeId(2), NodeId(3)] } else { vec![NodeId(2), NodeId(4)] };
         let at = Position::new(Index(index.0.clamp(1, 1 << 40)), Generation(1));
         let configuration = formed.changed(at, &voters, &[NodeId(5)]);
-        (index, Reconfiguration { replaces: Position::ZERO, map_version: 0, configuration, recovers: false })
+        (index, Reconfiguration { replaces: Position::ZERO, configuration, recovers: false })
     };
     kinds.map(content).collect()
 }
@@ -281,7 +281,7 @@ fn play(events: Vec<Event>) -> Replica {
                 let learners = if learner { vec![NodeId(4)] } else { Vec::new() };
                 let voters = vec![NodeId(1), NodeId(2), NodeId(if learner { 3 } else { 4 })];
                 let expect = replica.configured_at().index;
-                let change = Change { expect, voters, learners, newcomers: Vec::new(), map_version: 0 };
+                let change = Change { expect, voters, learners, newcomers: Vec::new(), renews: false };
                 let _ = replica.change(clock, &change, &mut effects);
             }
             Event::Read => {

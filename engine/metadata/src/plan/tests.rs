@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Command, Members};
+use crate::{Command, Stall, stalls};
 use proptest::prelude::*;
 use tidelog_cluster::Placement;
 use tidelog_types::{Generation, Index};
@@ -128,7 +128,7 @@ fn a_drain_moves_only_the_replicas_of_its_node() {
 #[test]
 fn a_drained_node_of_three_keeps_what_nobody_else_can_hold() {
     let mut cluster = Cluster::new(3, 8, 3);
-    cluster.map.apply(Command::Remove(NodeId(2)));
+    cluster.map.apply(Command::Remove { node: NodeId(2), force: false });
     assert_eq!(cluster.settle(), 0);
     cluster.join(4);
     cluster.settle();
@@ -148,14 +148,14 @@ fn replicas_go_to_different_zones_as_long_as_there_are_enough() {
     assert_eq!(loads[&NodeId(5)], 60);
     assert!((1..=4).all(|node| (29..=31).contains(&loads[&NodeId(node)])), "{loads:?}");
     // Without zone c, two replicas share a zone, and all are there.
-    cluster.map.apply(Command::Remove(NodeId(5)));
+    cluster.map.apply(Command::Remove { node: NodeId(5), force: false });
     cluster.settle();
     assert!(!cluster.map.holds(NodeId(5)) && cluster.clashes() == 60);
 }
 
 #[test]
 fn a_move_to_a_node_that_went_away_is_taken_back() {
-    let mut cluster = Cluster::new(3, 8, 3);
+    let mut cluster = Cluster::new(3, 2 * MOVES_PER_NODE as u64, 3);
     cluster.join(4);
     let planned = plan(&cluster.map, &cluster.sites);
     assert_eq!(planned.len(), MOVES_PER_NODE);
@@ -176,7 +176,7 @@ fn a_move_that_is_taken_back_leaves_no_learner() {
     let report = |cluster: &mut Cluster, index, voters: &[u64], learners: &[u64]| {
         let at = Position::new(Index(index), Generation(1));
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-        let members = Members { at, voters: nodes(voters), learners: nodes(learners) };
+        let members = Members { at, voters: nodes(voters), learners: nodes(learners), directories: vec![] };
         cluster.map.apply(Command::Report(vec![(PartitionId(0), members)]));
     };
     // Node 5 is an operator's learner.
@@ -208,10 +208,13 @@ fn a_learner_that_leaves_is_not_waited_for() {
     let lost = voters.pop().unwrap();
     let at = Position::new(Index(9), Generation(1));
     cluster.entries = 9;
-    cluster.map.apply(Command::Report(vec![(PartitionId(0), Members { at, voters, learners: vec![lost] })]));
+    cluster.map.apply(Command::Report(vec![(
+        PartitionId(0),
+        Members { at, voters, learners: vec![lost], directories: vec![] },
+    )]));
     cluster.sites.insert(lost, Site { is_up: false });
     assert_eq!(cluster.settle(), 0, "it may come back");
-    cluster.map.apply(Command::Remove(lost));
+    cluster.map.apply(Command::Remove { node: lost, force: false });
     assert_eq!(cluster.settle(), 1);
     assert!(!cluster.map.holds(lost) && cluster.map.held(PartitionId(0)).unwrap().members.voters.len() == 3);
 }
@@ -223,11 +226,11 @@ fn a_node_that_leaves_holds_no_learner_either() {
     let voters = cluster.map.held(PartitionId(0)).unwrap().members.voters.clone();
     let fourth = (1..=4).map(NodeId).find(|node| !voters.contains(node)).unwrap();
     let at = Position::new(Index(9), Generation(1));
-    let members = Members { at, voters: voters.clone(), learners: vec![fourth] };
+    let members = Members { at, voters: voters.clone(), learners: vec![fourth], directories: vec![] };
     cluster.map.apply(Command::Report(vec![(PartitionId(0), members)]));
     cluster.entries = 9;
     assert_eq!(cluster.settle(), 0, "the operator's learner stays");
-    cluster.map.apply(Command::Remove(fourth));
+    cluster.map.apply(Command::Remove { node: fourth, force: false });
     assert_eq!(cluster.settle(), 1);
     assert!(!cluster.map.holds(fourth) && cluster.map.held(PartitionId(0)).unwrap().members.voters == voters);
 }
@@ -246,7 +249,7 @@ fn a_node_that_is_away_keeps_its_replicas() {
 fn a_partition_that_went_on_alone_gets_its_replicas_again() {
     let mut cluster = Cluster::new(4, 4, 3);
     let at = Position::new(Index(9), Generation(70_000));
-    let alone = Members { at, voters: vec![NodeId(1)], learners: vec![] };
+    let alone = Members { at, voters: vec![NodeId(1)], learners: vec![], directories: vec![] };
     cluster.map.apply(Command::Report(vec![(PartitionId(2), alone)]));
     cluster.entries = 100;
     cluster.map.apply(Command::Freeze(true));
@@ -261,14 +264,17 @@ fn a_partition_that_went_on_alone_gets_its_replicas_again() {
     );
 }
 
-/// `tidelog member replace` makes a lost directory a learner first. Nobody else is to get its place.
+/// A learner may have nearly all of the log. Nobody else is to get its place.
 #[test]
 fn a_partition_whose_replica_is_being_replaced_is_left_alone() {
     let mut cluster = Cluster::new(4, 1, 3);
     let lost = *cluster.map.held(PartitionId(0)).unwrap().members.voters.last().unwrap();
     let at = Position::new(Index(9), Generation(1));
     let voters = cluster.map.held(PartitionId(0)).unwrap().members.voters[..2].to_vec();
-    cluster.map.apply(Command::Report(vec![(PartitionId(0), Members { at, voters, learners: vec![lost] })]));
+    cluster.map.apply(Command::Report(vec![(
+        PartitionId(0),
+        Members { at, voters, learners: vec![lost], directories: vec![] },
+    )]));
     cluster.sites.insert(lost, Site { is_up: false });
     assert_eq!(plan(&cluster.map, &cluster.sites), []);
     cluster.sites.insert(lost, Site { is_up: true });
@@ -285,20 +291,18 @@ fn nothing_is_levelled_because_a_node_is_being_replaced() {
         let demoted =
             cluster.map.all().filter(|(_, held)| held.members.has(lost)).take(20).map(|(id, held)| {
                 let voters = held.members.voters.iter().copied().filter(|node| *node != lost).collect();
-                (id, Members { at, voters, learners: vec![lost] })
+                (id, Members { at, voters, learners: vec![lost], directories: vec![] })
             });
         let demoted: Vec<_> = demoted.collect();
         cluster.map.apply(Command::Report(demoted.clone()));
         cluster.sites.insert(lost, Site { is_up });
         cluster.join(6);
         let planned = plan(&cluster.map, &cluster.sites);
-        assert!(!planned.is_empty());
+        let missing = planned.iter().filter(|planned| planned.reason == Reason::Missing).count();
+        assert!(!planned.is_empty() && missing == if is_up { demoted.len() } else { 0 });
         for planned in planned {
             let is_demoted = demoted.iter().any(|(id, _)| *id == planned.partition);
-            assert_eq!(
-                (planned.reason, is_demoted),
-                (if is_up { Reason::Missing } else { Reason::Load }, is_up)
-            );
+            assert_eq!(planned.reason, if is_demoted { Reason::Missing } else { Reason::Load });
         }
     }
 }
@@ -308,7 +312,10 @@ fn a_drained_node_gives_up_a_replica_too_many() {
     let mut cluster = Cluster::new(4, 1, 3);
     let at = Position::new(Index(9), Generation(1));
     let voters = (1..=4).map(NodeId).collect();
-    cluster.map.apply(Command::Report(vec![(PartitionId(0), Members { at, voters, learners: vec![] })]));
+    cluster.map.apply(Command::Report(vec![(
+        PartitionId(0),
+        Members { at, voters, learners: vec![], directories: vec![] },
+    )]));
     assert_eq!(plan(&cluster.map, &cluster.sites), [], "an operator has given it four");
     cluster.map.apply(Command::Drain { node: NodeId(2), drained: true });
     assert_eq!(plan(&cluster.map, &cluster.sites)[0].voters, [1, 3, 4].map(NodeId));
@@ -418,6 +425,82 @@ proptest! {
             for (_, held) in cluster.map.all() {
                 prop_assert!(!possible || outlives_a_zone(&zones, &held.members.voters), "{held:?}");
             }
+        }
+    }
+}
+
+fn admit(cluster: &mut Cluster, node: u64, directory: u64) {
+    let (directory, address) = (Some(tidelog_types::Incarnation(directory)), ([10, 0, 0, 1], 7101).into());
+    cluster.map.apply(Command::Admit { node: NodeId(node), directory, address });
+}
+
+#[test]
+fn lost_replicas_come_back_first_where_the_fewest_copies_are_left() {
+    let mut cluster = Cluster::new(5, 4 * MOVES_PER_NODE as u64, 3);
+    cluster.map.apply(Command::Freeze(true));
+    cluster.sites.insert(NodeId(5), Site { is_up: false });
+    admit(&mut cluster, 3, 33);
+    let has = |id, node| cluster.map.held(id).unwrap().members.has(NodeId(node));
+    let planned = plan(&cluster.map, &cluster.sites);
+    assert!(
+        planned.len() == MOVES_PER_NODE && planned.iter().all(|it| it.reason == Reason::Replaced(NodeId(3)))
+    );
+    assert!(planned.iter().all(|it| has(it.partition, 5)), "these have one copy that is up");
+    let before = cluster.loads();
+    assert_eq!(cluster.settle(), before[&NodeId(3)]);
+    assert_eq!(cluster.loads(), before);
+    assert!(cluster.map.all().all(|(_, held)| !cluster.map.is_lost(&held.members, NodeId(3))));
+}
+
+#[test]
+fn a_replacement_waits_for_its_node_and_follows_it_to_a_third_directory() {
+    let mut cluster = Cluster::new(3, 1, 3);
+    admit(&mut cluster, 3, 33);
+    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+    assert!(matches!(cluster.map.apply(Command::Cancel(PartitionId(0))), crate::Outcome::Refused(_)));
+    cluster.sites.insert(NodeId(3), Site { is_up: false });
+    assert_eq!(plan(&cluster.map, &cluster.sites), []);
+    admit(&mut cluster, 3, 34);
+    cluster.map.apply(Command::Plan(plan(&cluster.map, &cluster.sites)));
+    assert_eq!(cluster.map.order(PartitionId(0)).unwrap().to.directory(NodeId(3)), 34);
+    cluster.map.apply(Command::Remove { node: NodeId(3), force: false });
+    assert_eq!(plan(&cluster.map, &cluster.sites)[0].reason, Reason::Cancelled);
+}
+
+#[test]
+fn only_a_forced_removal_goes_below_the_replication_factor_and_never_to_nothing() {
+    let mut cluster = Cluster::new(3, 4, 3);
+    for (node, force, left) in [(3, false, 3), (3, true, 2), (2, true, 1), (1, true, 1)] {
+        cluster.map.apply(Command::Remove { node: NodeId(node), force });
+        cluster.settle();
+        assert!(cluster.map.all().all(|(_, held)| held.members.voters.len() == left), "{node} {force}");
+    }
+}
+
+proptest! {
+    /// When the planner has nothing more to do, each partition is as it is to be, or is counted by a stall.
+    #[test]
+    fn whatever_the_planner_leaves_undone_is_a_stall(steps in proptest::collection::vec((0u8..8, 1u64..6), 1..14)) {
+        let mut cluster = Cluster::new(3, 6, 3);
+        for (directory, (what, node)) in (1..).zip(steps) {
+            let id = NodeId(node);
+            match what {
+                0 => cluster.join(node),
+                1 => _ = cluster.map.apply(Command::Drain { node: id, drained: directory % 2 == 0 }),
+                2 => _ = cluster.map.apply(Command::Remove { node: id, force: directory % 3 != 0 }),
+                3 | 4 => _ = cluster.sites.get_mut(&id).map(|site| site.is_up = !site.is_up),
+                5 => admit(&mut cluster, node, directory),
+                6 => report_disk(&mut cluster, node, directory % 2 == 0),
+                _ => _ = cluster.map.apply(Command::Freeze(directory % 2 == 0)),
+            }
+            cluster.settle();
+            let map = &cluster.map;
+            let is_wrong = |now: &Members| {
+                now.voters.len() < 3 || now.all().any(|node| map.is_drained(node) || map.is_lost(now, node))
+            };
+            let stalls: BTreeMap<Stall, _> = stalls(map, &cluster.sites);
+            let counted: usize = stalls.values().map(|(_, partitions)| partitions).sum();
+            prop_assert_eq!(counted, map.all().filter(|(_, held)| is_wrong(&held.members)).count(), "{:?}", stalls);
         }
     }
 }

@@ -67,13 +67,13 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         }
         Request::AcceptTime => (FrameKind::AcceptTime, [number, 0, 0, 0, 0]),
         Request::Drain { drained } => (FrameKind::Drain, [number, u64::from(*drained), 0, 0, 0]),
-        Request::Reconfigure { partition, expect, voters, learners } => {
-            let crc = tidelog_types::checksum(&members(voters, learners));
+        Request::Reconfigure { partition, expect, voters, .. } => {
+            let crc = tidelog_types::checksum(&request_payload(request));
             (FrameKind::Reconfigure, [number, partition.0, expect.0, voters.len() as u64, u64::from(crc)])
         }
-        Request::Admit { partition, node, replace, .. } => {
+        Request::Admit { node, replace, .. } => {
             let crc = tidelog_types::checksum(&request_payload(request));
-            let fields = [number, partition.0, node.0, u64::from(*replace), u64::from(crc)];
+            let fields = [number, 0, node.0, u64::from(*replace), u64::from(crc)];
             (FrameKind::Admit, fields)
         }
         Request::Transfer { partition, to } => {
@@ -90,7 +90,9 @@ pub fn request_payload(request: &Request) -> Bytes {
             [&encode_conditions(conditions)[..], payload].concat().into()
         }
         Request::Command { command } => command.clone(),
-        Request::Reconfigure { voters, learners, .. } => members(voters, learners).into(),
+        Request::Reconfigure { voters, learners, force, .. } => {
+            [members(voters, learners), u64::from(*force).to_le_bytes().to_vec()].concat().into()
+        }
         Request::Recover { prepared, kept, .. } => recovery(*prepared, kept).into(),
         Request::Query { level, patience, query, .. } => {
             [&patience_bytes(*level, *patience)[..], query].concat().into()
@@ -338,12 +340,13 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
             Request::Recover { partition, end: Position::new(Index(a), Generation(b)), prepared, kept }
         }
         FrameKind::Reconfigure => {
-            let (voters, learners) = decode_members(&payload, b, c)?;
-            Request::Reconfigure { partition, expect: Index(a), voters, learners }
+            let (voters, mut learners) = decode_members(&payload, b, c)?;
+            let force = learners.pop().filter(|last| last.0 <= 1).ok_or(WireError::Field("members"))?.0 == 1;
+            Request::Reconfigure { partition, expect: Index(a), voters, learners, force }
         }
-        FrameKind::Admit if a != 0 && b <= 1 => {
+        FrameKind::Admit if partition.0 == 0 && a != 0 && b <= 1 => {
             let address = decode_address(&payload, c)?;
-            Request::Admit { partition, node: NodeId(a), address, replace: b == 1 }
+            Request::Admit { node: NodeId(a), address, replace: b == 1 }
         }
         FrameKind::AcceptTime if [partition.0, a, b, c] == [0; 4] => Request::AcceptTime,
         FrameKind::Drain if partition.0 <= 1 && [a, b, c] == [0; 3] => {

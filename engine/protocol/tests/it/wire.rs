@@ -253,17 +253,13 @@ fn request() -> impl Strategy<Value = Request> {
             .prop_map(|([partition, expect], voters, learners)| Request::Reconfigure {
                 partition: PartitionId(partition),
                 expect: Index(expect),
+                force: expect % 2 == 0,
                 voters: voters.into_iter().map(NodeId).collect(),
                 learners: learners.into_iter().map(NodeId).collect(),
             }),
-        (any::<u64>(), 1u64.., any::<(std::net::IpAddr, u16)>(), any::<bool>()).prop_map(
-            |(partition, node, address, replace)| Request::Admit {
-                partition: PartitionId(partition),
-                node: NodeId(node),
-                address: address.into(),
-                replace,
-            }
-        ),
+        (1u64.., any::<(std::net::IpAddr, u16)>(), any::<bool>()).prop_map(|(node, address, replace)| {
+            Request::Admit { node: NodeId(node), address: address.into(), replace }
+        }),
         any::<bool>().prop_map(|drained| Request::Drain { drained }),
         Just(Request::AcceptTime),
         any::<u64>().prop_map(|p| Request::Forget { partition: PartitionId(p) }),

@@ -32,12 +32,12 @@ impl Client {
         }
     }
 
-    /// Asks for other members, as an operator does.
+    /// Asks for other members, as an operator does in an emergency.
     pub(crate) fn change_members(&mut self, partition: u64, expect: u64, voters: &[u64], learners: &[u64]) {
         let nodes = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
         let (partition, expect) = (PartitionId(partition), Index(expect));
         let request = ClientRequest::change_members(partition, expect, nodes(voters), nodes(learners));
-        self.submit(request, Asked::Change);
+        self.submit(request.forced(), Asked::Change);
     }
 
     /// Asks for a step of a recovery.
@@ -45,9 +45,9 @@ impl Client {
         self.submit(step, Asked::Change);
     }
 
-    /// Asks for the next step towards another data directory of a member.
-    pub(crate) fn replace_member(&mut self, partition: u64, node: u64, address: SocketAddr) {
-        self.submit(ClientRequest::admit(PartitionId(partition), NodeId(node), address, true), Asked::Change);
+    /// Asks the core to admit a node; with `replace`, in place of a lost data directory.
+    pub(crate) fn admit(&mut self, node: u64, address: SocketAddr, replace: bool) {
+        self.submit(ClientRequest::admit(NodeId(node), address, replace), Asked::Change);
     }
 
     /// Whether it has asked for other members, and has no answer.

@@ -3,7 +3,7 @@
 use super::{Run, SECOND};
 use crate::checkers::{Maps, Verdict, broken, ensure};
 use std::collections::BTreeMap;
-use tidelog_metadata::{Command, Map};
+use tidelog_metadata::{Command, Map, Order};
 use tidelog_types::{NodeId, PartitionId};
 
 /// Longest that partitions may take to come to rest.
@@ -21,12 +21,32 @@ impl Run {
             return Ok(());
         }
         self.workload.leave_core_alone();
+        self.end_moves()?;
         let limit = self.world.now() + REST_MAX_NS;
         loop {
             let Err(why) = self.rests() else { return Ok(()) };
             if self.world.now() >= limit {
                 return broken(24, format!("partitions do not come to rest: {why}"));
             }
+            self.until(self.world.now() + LOOK_NS, |_| false)?;
+        }
+    }
+
+    /// Every move ends without an operator's help, unless it waits for disk space (invariant 39).
+    fn end_moves(&mut self) -> Verdict {
+        let limit = self.world.now() + REST_MAX_NS;
+        loop {
+            let why = match self.leading_map() {
+                Some(map) => {
+                    let has_room = |order: &Order| !order.moved().0.into_iter().any(|node| map.is_full(node));
+                    let Some((partition, order)) = map.orders().find(|(_, order)| has_room(order)) else {
+                        return Ok(());
+                    };
+                    format!("partition {partition} has {order:?}")
+                }
+                None => "the core has no leader".to_owned(),
+            };
+            ensure(39, self.world.now() < limit, || format!("a move does not end: {why}"))?;
             self.until(self.world.now() + LOOK_NS, |_| false)?;
         }
     }
@@ -52,7 +72,7 @@ impl Run {
     }
 
     /// The map of the node that leads the core.
-    fn leading_map(&self) -> Option<Map> {
+    pub(super) fn leading_map(&self) -> Option<Map> {
         let core = PartitionId::CORE;
         let leads = |id: &&u64| self.cluster.replica(**id, core).is_some_and(|replica| replica.is_leader());
         let leader = self.profile.nodes.iter().find(leads)?;
@@ -60,7 +80,7 @@ impl Run {
     }
 
     /// Why not everything is as it is to be. What operators have said is taken back meanwhile.
-    fn rests(&mut self) -> Result<(), String> {
+    pub(super) fn rests(&mut self) -> Result<(), String> {
         let map = self.leading_map().ok_or("the core has no leader")?;
         let marked: Vec<NodeId> = map.marked().map(|(node, _)| node).collect();
         for node in &marked {
@@ -91,6 +111,9 @@ impl Run {
             if !held.reported {
                 return Err(format!("the leader of partition {partition} does not report its members"));
             }
+            if let Some(node) = held.members.all().find(|node| map.is_lost(&held.members, *node)) {
+                return Err(format!("partition {partition} has a lost directory of node {node}"));
+            }
             if held.members.voters.len() < self.profile.replication {
                 return Err(format!("partition {partition} lacks a replica: {held:?}"));
             }
@@ -117,7 +140,7 @@ mod tests {
                 return;
             }
             assert!(run.world.now() < limit, "{}", run.cluster.describe().join("; "));
-            run.workload.replace_member(PartitionId::CORE.get(), id, address);
+            run.workload.admit(id, address, false);
             run.until(run.world.now() + LOOK_NS, |_| false).unwrap();
         }
     }

@@ -83,9 +83,9 @@ impl Run {
             self.boot(*id)?;
         }
         let mut patience = Patience::new(self);
-        while !self.ask_to_return(&lost) {
+        while let Err(why) = self.ask_to_admit(&lost) {
             ensure(18, patience.lasts(self, &lost), || {
-                format!("nodes {lost:?} are no voters again: {}", self.cluster.describe().join("; "))
+                format!("nodes {lost:?} are no voters again: {why}: {}", self.cluster.describe().join("; "))
             })?;
             self.until(self.world.now() + PAUSE_NS, |_| false)?;
         }
@@ -99,42 +99,5 @@ impl Run {
         let core = PartitionId::CORE;
         let replicas = self.profile.nodes.iter().filter_map(|node| self.cluster.replica(*node, core));
         replicas.map(|replica| replica.marks().high_water.0).max().unwrap_or(0)
-    }
-
-    /// Asks for the next step that makes these nodes voters; whether nothing is left to do.
-    fn ask_to_return(&mut self, lost: &[u64]) -> bool {
-        if !self.ask_the_core(lost) {
-            return false;
-        }
-        for partition in 0..self.profile.partitions {
-            let leader = self.checkers.leader(partition);
-            let replica = leader.and_then(|leader| self.cluster.replica(leader, PartitionId(partition)));
-            let Some(replica) = replica.filter(|replica| replica.is_leader()) else { return false };
-            let now = replica.configuration();
-            let away = lost.iter().copied().find(|id| !now.voters().contains(&NodeId(*id)));
-            let (joint, learns) =
-                (now.is_joint(), away.is_some_and(|id| now.learners().contains(&NodeId(id))));
-            match away {
-                None if joint => return false,
-                None => continue,
-                Some(id) if !self.workload.changes_members() => self.ask_for_voter(partition, id, learns),
-                Some(_) => {} // one at a time
-            }
-            return false;
-        }
-        true
-    }
-    /// Asks the consistent core to take these nodes back; whether it has. It makes them voters itself.
-    fn ask_the_core(&mut self, lost: &[u64]) -> bool {
-        let core = PartitionId::CORE;
-        let mut replicas = self.profile.nodes.iter().filter_map(|node| self.cluster.replica(*node, core));
-        let Some(leader) = replicas.find(|replica| replica.is_leader()) else { return false };
-        let is_member = |id: &&u64| leader.member_of(NodeId(**id)).is_some();
-        let away = lost.iter().find(|id| !is_member(id)).copied();
-        if let Some(id) = away.filter(|_| !self.workload.changes_members()) {
-            let address = self.world.address(id, crate::profile::PORT);
-            self.workload.replace_member(PartitionId::CORE.get(), id, address);
-        }
-        away.is_none()
     }
 }

@@ -1,4 +1,4 @@
-//! A node that the cluster was not formed with joins it and becomes a voter of every partition.
+//! A node that the cluster was not formed with joins it and gets its share of the partitions.
 //!
 //! This happens in the calm. From then on it is a node like the others.
 
@@ -11,7 +11,7 @@ impl Run {
         self.cluster.joined.insert(id);
         self.profile.nodes.push(id);
         self.boot(id)?;
-        self.let_it_vote(id, &(0..self.profile.partitions).collect())?;
+        self.let_it_in(id)?;
         *self.dealt.entry("members: a node joined").or_insert(0) += 1;
         self.progress()
     }
@@ -22,14 +22,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_was_no_founder_gets_a_vote_everywhere() {
+    fn a_node_that_was_no_founder_gets_its_share() {
         for seed in 51..55 {
             let mut run = Run::calmed(seed, |profile| (profile.partitions, profile.newcomer) = (2, Some(4)));
             run.add_a_node().unwrap();
             run.converge().unwrap();
             run.stop_all().unwrap();
             run.checkers.finish(&run.lost).unwrap();
-            assert!((0..2).all(|partition| run.checkers.disk((4, 0)).unwrap().log(partition).last() > 0));
+            assert!((0..2).any(|partition| run.checkers.disk((4, 0)).unwrap().log(partition).last() > 0));
         }
     }
 }

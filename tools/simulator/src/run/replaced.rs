@@ -1,12 +1,11 @@
 //! A node that loses its disk for good: a new directory takes its place.
 //!
 //! This happens in the calm, because the other disks must hold everything that the lost one had. The new node
-//! crashes now and then before it is a voter again, or loses its disk once more. An operator repeats the same
-//! requests until nothing is left to do.
+//! crashes now and then before it is a voter again, or loses its disk once more. An operator admits each new
+//! directory, and the core does the rest.
 
 use super::{Run, SECOND};
 use crate::checkers::{Verdict, ensure};
-use std::collections::BTreeSet;
 use tidelog_types::{NodeId, PartitionId};
 
 /// Longest time without progress until nodes with new disks are voters: a log may be long, and is sent at a bounded
@@ -67,26 +66,22 @@ impl Run {
         let spare = |id: &u64| all.iter().all(|voters| !voters.contains(id) || voters.len() > 2);
         let spares: Vec<u64> = self.profile.nodes.iter().copied().filter(spare).collect();
         let Some(id) = self.random.pick(&spares).copied() else { return Ok(()) };
-        let voted: BTreeSet<u64> = (0..).zip(&all).filter(|(_, v)| v.contains(&id)).map(|(p, _)| p).collect();
 
         self.lose_disk(id)?;
-        self.let_it_vote(id, &voted)?;
+        self.let_it_in(id)?;
         *self.dealt.entry("members: a disk replaced for good").or_insert(0) += 1;
         self.progress()
     }
 
-    /// An operator admits a node that waits on a new disk, and makes it a voter of these partitions. Now and then the
+    /// An operator admits a node that waits on a new disk, and waits until it has its replicas. Now and then the
     /// node crashes meanwhile, or loses its disk.
-    pub(super) fn let_it_vote(&mut self, id: u64, votes: &BTreeSet<u64>) -> Verdict {
+    pub(super) fn let_it_in(&mut self, id: u64) -> Verdict {
         let mut interruptions = self.random.below(3);
         let mut next = self.world.now() + self.random.between(INTERRUPTED_NS);
         let mut patience = Patience::new(self);
-        while !self.ask_to_admit(id, votes) {
-            ensure(18, patience.lasts(self, &[id]), || {
-                format!(
-                    "node {id} has a new disk, and is no voter of partitions {votes:?}: {}",
-                    self.cluster.describe().join("; ")
-                )
+        while let Err(why) = self.ask_to_admit(&[id]) {
+            ensure(39, patience.lasts(self, &[id]), || {
+                format!("node {id} has a new disk, and {why}: {}", self.cluster.describe().join("; "))
             })?;
             self.until(self.world.now() + PAUSE_NS, |_| false)?;
             if interruptions > 0 && self.world.now() >= next {
@@ -124,54 +119,30 @@ impl Run {
         Ok(())
     }
 
-    /// Asks for the next step in each partition; whether nothing is left to do. `votes`: partitions in which
-    /// the node is to have a vote.
-    pub(super) fn ask_to_admit(&mut self, id: u64, votes: &BTreeSet<u64>) -> bool {
-        let node = NodeId(id);
-        let directory = super::identity::identity(self, id).map(|identity| identity.incarnation);
-        let mut done = true;
-        for partition in 0..self.profile.partitions {
-            let leader = self.checkers.leader(partition);
-            let replica = leader.and_then(|leader| self.cluster.replica(leader, PartitionId(partition)));
-            let Some(replica) = replica.filter(|replica| replica.is_leader()) else {
-                done = false;
-                continue;
-            };
-            let (now, at) = (replica.configuration(), replica.configured_at().index);
-            // The consistent core may have given the replica to another node meanwhile.
-            let given =
-                self.profile.newcomer != Some(id) && now.voters().len() >= self.profile.replication.max(2);
-            if now.member(node).is_none() && (given || !votes.contains(&partition)) {
-                continue;
+    /// Asks the core to admit those of these nodes whose present directories it does not have. An error until they are
+    /// admitted, and all partitions have come to rest with all their replicas.
+    pub(super) fn ask_to_admit(&mut self, ids: &[u64]) -> Result<(), String> {
+        let map = self.leading_map().ok_or("the core has no leader")?;
+        for &id in ids {
+            let directory = super::identity::identity(self, id).map(|identity| identity.incarnation);
+            if directory.is_none() || map.directory(NodeId(id)) != directory {
+                if !self.workload.changes_members() {
+                    let address = self.world.address(id, crate::profile::PORT);
+                    self.workload.admit(id, address, map.holds(NodeId(id)) || !self.is_new_to_the_core(id));
+                }
+                return Err(format!("node {id} is not admitted"));
             }
-            let is_new = now.newcomer(node).map(|newcomer| newcomer.incarnation) == directory;
-            let settled = !now.is_joint() && at <= replica.marks().high_water;
-            if is_new && settled && (now.is_voter(node) || !votes.contains(&partition)) {
-                continue;
+            if self.cluster.replica(id, PartitionId::CORE).is_none() {
+                return Err(format!("node {id} has no replica of the core"));
             }
-            done = false;
-            if self.workload.changes_members() {
-                continue; // one at a time
-            }
-            self.ask_for_voter(partition, id, is_new);
         }
-        done
+        self.rests()
     }
 
-    /// Asks for the next step that makes a node a voter. `learns`: it is a learner, on its present directory.
-    pub(super) fn ask_for_voter(&mut self, partition: u64, id: u64, learns: bool) {
-        let leader = self.checkers.leader(partition);
-        let replica = leader.and_then(|leader| self.cluster.replica(leader, PartitionId(partition)));
-        let Some(replica) = replica.filter(|_| learns) else {
-            let address = self.world.address(id, crate::profile::PORT);
-            return self.workload.replace_member(partition, id, address);
-        };
-        let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).filter(|node| *node != id).collect();
-        let (mut voters, learners): (Vec<u64>, Vec<u64>) =
-            (ids(replica.configuration().voters()), ids(replica.configuration().learners()));
-        voters.push(id);
-        voters.sort_unstable();
-        let at = replica.configured_at().index;
-        self.workload.change_members(partition, at.0, &voters, &learners);
+    /// Whether no leader of the core has the node as a member.
+    fn is_new_to_the_core(&self, id: u64) -> bool {
+        let mut cores =
+            self.profile.nodes.iter().filter_map(|node| self.cluster.replica(*node, PartitionId::CORE));
+        !cores.any(|core| core.is_leader() && core.member_of(NodeId(id)).is_some())
     }
 }

@@ -11,6 +11,7 @@ mod client;
 mod behind;
 mod keys;
 mod leases;
+mod members;
 mod quiet;
 mod reads;
 mod removed;
@@ -19,7 +20,7 @@ mod time;
 mod transfer;
 
 use super::{Run, rounds};
-use crate::checkers::Verdict;
+use crate::checkers::{Maps, Verdict};
 use crate::faults::Schedule;
 use crate::profile::{CLIENTS_FROM, PORT, Profile};
 use client::{Client, Load, Program};
@@ -30,6 +31,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use tidelog_metadata::Map;
 use tidelog_net::client::{NodeStatus, Reply, RequestError, TransferReason};
 use tidelog_net::{ClientError, ClientOptions, ClientRequest};
 use tidelog_sim::{Random, Step, World};
@@ -325,6 +327,66 @@ impl Scenario {
         });
         self.kill(operator.id());
         generation
+    }
+
+    /// Starts one of `Profile::later_nodes` on an empty disk. It waits to be admitted.
+    #[track_caller]
+    fn start_joining(&self, node: u64) {
+        let mut run = self.run.borrow_mut();
+        run.cluster.joined.insert(node);
+        run.profile.nodes.push(node);
+        drop(run);
+        self.start(node);
+    }
+
+    /// Admits a node that waits, as `tidelog member add` or `replace` does. Returns when it is a member of the core.
+    #[track_caller]
+    fn admit(&self, node: u64, replace: bool) -> Result<(), ClientError> {
+        self.insist(ClientRequest::admit(NodeId(node), self.address(node), replace))
+    }
+
+    /// Removes a node from the cluster, and waits until it has left.
+    #[track_caller]
+    fn remove(&self, node: u64) {
+        self.leader(CORE);
+        self.wait(self.client().core().remove(NodeId(node))).unwrap();
+        self.until(PATIENCE, "the node has left", || self.map(|map| map.is_gone(NodeId(node))));
+    }
+
+    /// Repeats a request about members until it is carried out, or refused for good.
+    #[track_caller]
+    fn insist(&self, request: ClientRequest) -> Result<(), ClientError> {
+        use RequestError::{Invalid, MembersUnchanged};
+        let operator = self.client();
+        let result = self.wait(async {
+            loop {
+                match operator.request(request.clone()).await {
+                    Ok(_) => break Ok(()),
+                    Err(
+                        never @ ClientError::Refused(Invalid { .. } | MembersUnchanged { again: false, .. }),
+                    ) => break Err(never),
+                    Err(_) => operator.sleep(ms(100)).await,
+                }
+            }
+        });
+        self.kill(operator.id());
+        result
+    }
+
+    /// Waits until no partition has an order.
+    #[track_caller]
+    fn rest(&self) {
+        self.until(PATIENCE, "no partition moves", || self.map(|map| map.orders().next().is_none()));
+    }
+
+    /// Whether the core has a leader, and its map meets a condition.
+    fn map(&self, condition: impl FnOnce(&Map) -> bool) -> bool {
+        self.leading(CORE).is_some_and(|leader| self.map_of(leader, condition))
+    }
+
+    /// Whether a node has a copy of the map that meets a condition.
+    fn map_of(&self, node: u64, condition: impl FnOnce(&Map) -> bool) -> bool {
+        self.run.borrow().cluster.nodes.get(&node).and_then(Maps::of).is_some_and(condition)
     }
 
     /// Waits until all replicas are the same, on disk and in their marks. Every node must run.

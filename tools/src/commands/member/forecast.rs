@@ -1,7 +1,7 @@
 //! `--dry-run` of the commands after which the consistent core moves partitions.
 
 use super::partitions::full_nodes;
-use super::{Cluster, Members, Nodes};
+use super::{Cluster, Members};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer, count};
 use serde::Serialize;
@@ -52,15 +52,17 @@ pub(crate) fn show(
         sites: sites.map(|node| (NodeId(node), Site { is_up: is_up(node) })).collect(),
     };
     let moves = forecast.after([command]).map_err(Failure::failed)?;
-    let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Nodes>();
-    let members =
-        |of: &tidelog_metadata::Members| Members { voters: set(&of.voters), learners: set(&of.learners) };
     let mut sum = Sum { event: "dry_run", partitions_moved: moves.len() as u64, replicas_copied: 0 };
     let mut out = Printer::new();
     for moved in &moves {
-        sum.replicas_copied += moved.to.voters.iter().filter(|node| !moved.from.has(**node)).count() as u64;
-        let line =
-            Line { partition: moved.partition.get(), now: members(&moved.from), next: members(&moved.to) };
+        let (from, to) = (&moved.from, &moved.to);
+        let is_new = |node: &NodeId| !from.has(*node) || from.directory(*node) != to.directory(*node);
+        sum.replicas_copied += to.all().filter(is_new).count() as u64;
+        let line = Line {
+            partition: moved.partition.get(),
+            now: Members::of(&moved.from),
+            next: Members::of(&moved.to),
+        };
         match output.output {
             Output::Json => out.object(&line)?,
             Output::Text => out.line(format!(

@@ -50,7 +50,7 @@ const BALANCE_EXAMPLES: &str = "Examples:
   tidelog partition balance off --cluster 127.0.0.1:7101
   tidelog partition balance on --cluster 127.0.0.1:7101
 
-While balancing is off, partitions only leave nodes that are drained or removed. They neither move to new nodes nor get replicas \
+While balancing is off, partitions only leave nodes that are drained or removed, and follow `member replace`. They neither move to new nodes nor get replicas \
 that they lack: operators do that with `tidelog partition reconfigure`.";
 const FORGET_EXAMPLES: &str = "Example:
   tidelog partition forget 0 3 --cluster 127.0.0.1:7101
@@ -63,6 +63,7 @@ const RECONFIGURE_EXAMPLES: &str = "Examples:
   tidelog partition reconfigure 0 --expect 0 --voters 1,2,4 --cluster 127.0.0.1:7101
   tidelog partition reconfigure 0 --expect 0 --voters 1,2,4 --dry-run --cluster 127.0.0.1:7101
 
+For emergencies: it works without the consistent core, and does not look at zones. `tidelog partition move` is the usual way.
 `tidelog member list` shows the id of the configuration that --expect names. New voters are learners until they have nearly
 all of the log; then the voters change. An interrupted command is given again with the id that it finds then.";
 
@@ -83,7 +84,7 @@ pub(crate) enum Command {
     /// Let partitions move to level the loads of the nodes, or keep them where they are
     #[command(after_help = BALANCE_EXAMPLES)]
     Balance(BalanceArgs),
-    /// Give a partition other voters and learners
+    /// Give a partition other voters and learners, in an emergency
     #[command(after_help = RECONFIGURE_EXAMPLES)]
     Reconfigure(ReconfigureArgs),
     /// Delete a node's replica that the partition does not have any more
@@ -181,6 +182,9 @@ pub(crate) struct ReconfigureArgs {
     /// The learners that there are to be
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     learners: Vec<u64>,
+    /// Allow fewer voters than `[cluster] replication`
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     how: HowArgs,
 }
@@ -361,12 +365,24 @@ fn cancel(args: &CancelArgs) -> Result<Exit, Failure> {
     if args.plan.dry_run {
         return forecast::show(&cluster, &args.output, CoreCommand::Cancel(PartitionId(partition)), None);
     }
-    let rests = view_of(&cluster, partition)?.is_some_and(|view| view.order.is_none());
+    let before = view_of(&cluster, partition)?.and_then(|view| view.order);
     let cancelled = cluster.client.consistent_core().cancel_move(PartitionId(partition));
     let map_version = cancelled.wait().map_err(Failure::failed)?;
-    let text = match rests {
-        true => format!("partition {partition} does not move: nothing is taken back"),
-        false => format!("the move of partition {partition} is taken back"),
+    let text = match (before, view_of(&cluster, partition)?) {
+        (None, _) => format!("partition {partition} does not move: nothing is taken back"),
+        (Some(before), Some(now)) if now.members.voters != before.from.voters => {
+            return Err(Failure::failed(format!(
+                "the move of partition {partition} was carried out before it could be taken back"
+            ))
+            .advise("`tidelog partition move` moves the replica back"));
+        }
+        (_, Some(PartitionView { order: Some(order), .. })) if order.confirmed => {
+            return Err(Failure::failed(format!(
+                "the move of partition {partition} was at its last step, and may still be carried out"
+            ))
+            .advise("`tidelog partition list` shows where the partition ends up"));
+        }
+        _ => format!("the move of partition {partition} is taken back"),
     };
     said(&args.output, map_version, &text)
 }
@@ -532,7 +548,13 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
         learners: args.learners.iter().copied().collect(),
     };
     let cluster = Cluster::connect(&args.how.cluster)?;
-    reach(&cluster, &args.how, &[args.partition], Others::Stop { expect: args.expect }, |_| wanted.clone())
+    reach(
+        &cluster,
+        &args.how,
+        &[args.partition],
+        Others::Stop { expect: args.expect, force: args.force },
+        |_| wanted.clone(),
+    )
 }
 
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
@@ -556,12 +578,23 @@ mod tests {
     use tidelog_types::Position;
 
     fn held(voters: [u64; 3]) -> Held {
-        Held { at: Position::ZERO, voters: voters.map(NodeId).to_vec(), learners: vec![] }
+        Held {
+            at: Position::ZERO,
+            voters: voters.map(NodeId).to_vec(),
+            learners: vec![],
+            directories: vec![],
+        }
     }
 
     #[test]
     fn a_move_counts_for_the_node_that_gets_the_replica() {
-        let order = Order { number: 1, from: held([1, 2, 3]), to: held([1, 2, 4]), reason: Reason::Load };
+        let order = Order {
+            number: 1,
+            from: held([1, 2, 3]),
+            to: held([1, 2, 4]),
+            reason: Reason::Load,
+            confirmed: false,
+        };
         let view = |partition, order| PartitionView {
             partition: PartitionId(partition),
             members: held([1, 2, 3]),
@@ -585,7 +618,13 @@ mod tests {
         let told = is_moved(&rests, 3, 4).expect("it is there");
         assert!(told.contains("has a replica on node 4 already") && told.contains("nothing moves"), "{told}");
         assert_eq!((is_moved(&rests, 1, 3), is_moved(&rests, 1, 4)), (None, None));
-        let order = Order { number: 1, from: held([1, 2, 4]), to: held([1, 2, 3]), reason: Reason::Operator };
+        let order = Order {
+            number: 1,
+            from: held([1, 2, 4]),
+            to: held([1, 2, 3]),
+            reason: Reason::Operator,
+            confirmed: false,
+        };
         let moves = PartitionView { order: Some(order), ..rests };
         assert!(
             is_moved(&moves, 4, 3).is_some_and(|told| told.contains("moves from node 4 to node 3 already"))

@@ -26,7 +26,7 @@ impl World {
             voters: nodes(voters),
             learners: nodes(learners),
             newcomers: Vec::new(),
-            map_version: 0,
+            renews: false,
         };
         self.input(id, &[], |replica, clock, effects| replica.change(clock, &change, effects))
     }

@@ -28,7 +28,7 @@ impl Scenario {
         let expect = self.run.borrow().cluster.replica(leader, P0).expect("it leads").configured_at().index;
         let ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().copied().map(NodeId));
         let request = ClientRequest::change_members(P0, expect, ids(voters), ids(learners));
-        self.wait(self.client().request(request)).unwrap();
+        self.wait(self.client().request(request.forced())).unwrap();
         self.pass(secs(1));
     }
 

@@ -1,0 +1,60 @@
+//! Changes of members that are wanted, and that the planner cannot bring on. Each waits without a time limit.
+
+use crate::map::Map;
+use crate::order::Reason;
+use crate::plan::Site;
+use std::collections::BTreeMap;
+use tidelog_types::{NodeId, PartitionId};
+
+/// A reason why the members of partitions are not the ones wanted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Stall {
+    /// No other node is up, undrained and has room for the replicas of this drained node.
+    NoPlace(NodeId),
+    /// Partitions lack replicas, and no node can take one.
+    TooFewNodes,
+    /// Partitions lack replicas, and balancing is off.
+    Frozen,
+    /// This node is to get replicas or votes back, and is not up.
+    Away(NodeId),
+    /// This node is to get replicas, and its disk is full.
+    Full(NodeId),
+    /// No leader has ever reported the members of partitions that are to change.
+    Unreported,
+}
+
+/// All stalls. Each has the first partition that it concerns, and their number.
+pub fn stalls(map: &Map, sites: &BTreeMap<NodeId, Site>) -> BTreeMap<Stall, (PartitionId, usize)> {
+    let is_up = |node: NodeId| sites.get(&node).is_some_and(|site| site.is_up);
+    let open: Vec<NodeId> =
+        sites.keys().copied().filter(|node| is_up(*node) && !map.is_drained(*node)).collect();
+    let stall_of = |partition| {
+        let held = map.held(partition)?;
+        let now = &held.members;
+        if let Some(order) = map.order(partition) {
+            return match order.reason {
+                Reason::Replaced(node) if !is_up(node) => Some(Stall::Away(node)),
+                _ => order.moved().0.into_iter().find(|node| map.is_full(*node)).map(Stall::Full),
+            };
+        }
+        let lost = now.all().find(|node| map.is_lost(now, *node) && !map.is_drained(*node));
+        let leaver = now.voters.iter().copied().find(|node| map.is_drained(*node));
+        let has_place =
+            || open.iter().any(|node| !now.voters.contains(node) && (now.has(*node) || !map.is_full(*node)));
+        let learners = || now.learners.iter().copied().filter(|node| !map.is_drained(*node));
+        match (lost, leaver) {
+            _ if !held.reported => lost.or(leaver).map(|_| Stall::Unreported),
+            (Some(node), _) if !is_up(node) => Some(Stall::Away(node)),
+            (_, Some(node)) if !has_place() => Some(Stall::NoPlace(node)),
+            _ if now.voters.len() >= map.replication() => None,
+            _ if map.is_frozen() => Some(Stall::Frozen),
+            _ if learners().any(is_up) => None,
+            _ => learners().next().map(Stall::Away).or_else(|| (!has_place()).then_some(Stall::TooFewNodes)),
+        }
+    };
+    let mut stalls = BTreeMap::new();
+    for (partition, stall) in map.all().filter_map(|(partition, _)| Some((partition, stall_of(partition)?))) {
+        stalls.entry(stall).or_insert((partition, 0)).1 += 1;
+    }
+    stalls
+}

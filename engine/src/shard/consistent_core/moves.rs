@@ -1,0 +1,209 @@
+//! The orders of the partition map, as the leaders of partitions carry them out.
+//!
+//! [`Moves`] decides which steps are due, and remembers what the others wait for. It does no I/O.
+
+use super::{REPORT_EVERY, members};
+use crate::request::WaitStatus;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidelog_consensus::Replica;
+use tidelog_metadata::{Map, Members, Reason};
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, Position, filled};
+
+/// A log of more bytes is large, and so is one that needs a snapshot.
+const LARGE_BYTES: u64 = 1 << 20;
+/// Most large partitions that a shard copies to one node at a time. They share `replication.catch_up_rate`, and each must
+/// gain on its writers.
+const COPIES_PER_NODE: usize = 2;
+/// The status lists a step that has waited for this long.
+const LISTED_AFTER: Duration = Duration::from_secs(2);
+
+/// The reason why a step is not taken.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Obstacle {
+    /// This node's copy of the map lacks the last report, or the core's consent.
+    Core,
+    /// The node is not connected, on the data directory that it is to have.
+    Unconnected(NodeId),
+    /// The node does not have nearly all of the log.
+    Behind(NodeId),
+    /// The replica has refused the change, for this reason.
+    Refused(String),
+}
+
+/// A change of members that a leader is to propose.
+#[derive(Debug)]
+pub(super) struct Step {
+    pub(super) partition: PartitionId,
+    pub(super) now: Members,
+    pub(super) next: Members,
+}
+
+/// The results of a look.
+#[derive(Debug, Default)]
+pub(super) struct Due {
+    pub(super) steps: Vec<Step>,
+    /// Orders whose last step is ready, by their numbers.
+    pub(super) to_confirm: Vec<(PartitionId, u64)>,
+    /// Partitions whose members the map does not have.
+    pub(super) to_report: Vec<PartitionId>,
+}
+
+/// The next step of one partition.
+#[derive(Debug)]
+struct Progress {
+    /// The number of the order, and the configuration that the step begins with.
+    step: (u64, Position),
+    since: Monotonic,
+    /// The core is not asked for its consent before then.
+    ask_at: Monotonic,
+    obstacle: Option<Obstacle>,
+    /// The leadership that has tried to hand over before this step.
+    handed_over: Option<Generation>,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Moves(BTreeMap<PartitionId, Progress>);
+
+impl Moves {
+    /// Whether this shard leads a partition that has an order.
+    pub(super) fn are_under_way(&self) -> bool {
+        self.0.keys().any(|partition| *partition != PartitionId::CORE)
+    }
+
+    /// Looks at all orders. `led`: the replica of a partition, if it leads here. `runs_on`: the tag of the data directory of a
+    /// node that is connected.
+    pub(super) fn look<'a>(
+        &mut self,
+        clock: Clock,
+        map: &Map,
+        led: impl Fn(PartitionId) -> Option<&'a Replica>,
+        runs_on: impl Fn(NodeId) -> Option<u32>,
+    ) -> Due {
+        self.0.retain(|id, _| (*id == PartitionId::CORE || map.order(*id).is_some()) && led(*id).is_some());
+        let mut due = Due::default();
+        let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let mut large = Vec::new();
+        for (partition, order) in map.orders() {
+            let Some(replica) = led(partition) else { continue };
+            let progress = self.progress(clock.now, partition, (order.number, replica.configured_at()));
+            let (come, is_large) = (order.moved().0, is_large(replica));
+            let in_force = replica.configuration();
+            let is_behind = |node: &NodeId| !in_force.is_voter(*node) && !replica.has_caught_up(*node, clock);
+            let has_begun =
+                |node: &&NodeId| super::tag_in(in_force, **node) == Some(order.to.directory(**node));
+            for node in come.iter().filter(has_begun).filter(|node| is_large && is_behind(node)) {
+                *copies.entry(*node).or_default() += 1;
+            }
+            let Some(now) = members(replica) else {
+                progress.obstacle = Some(Obstacle::Refused("the change before is not committed".into()));
+                continue;
+            };
+            let Some(next) = map.next_step(partition, &now) else {
+                progress.obstacle = Some(Obstacle::Core);
+                due.to_report.push(partition);
+                continue;
+            };
+            let is_away = |node: &&NodeId| {
+                runs_on(**node) != Some(order.to.directory(**node)) || map.is_lost(&order.to, **node)
+            };
+            let away = come.iter().filter(|node| !has_begun(node)).find(is_away);
+            let behind = next.voters.iter().copied().find(is_behind);
+            progress.obstacle = away.copied().map(Obstacle::Unconnected).or(behind.map(Obstacle::Behind));
+            if progress.obstacle.is_some() {
+                continue;
+            }
+            if order.needs_consent(&now, &next) {
+                progress.obstacle = Some(Obstacle::Core);
+                if clock.now >= progress.ask_at {
+                    progress.ask_at = clock.now.after(REPORT_EVERY);
+                    due.to_confirm.push((partition, order.number));
+                }
+                continue;
+            }
+            let begins = come.iter().find(|node| !has_begun(node) && next.voters == now.voters);
+            let step = Step { partition, now, next };
+            match begins.filter(|_| is_large) {
+                Some(node) => {
+                    let repairs = matches!(order.reason, Reason::Missing | Reason::Replaced(_));
+                    large.push(((!repairs, step.now.voters.len(), order.number), *node, step));
+                }
+                None => due.steps.push(step),
+            }
+        }
+        large.sort_by_key(|(rank, ..)| *rank);
+        for (_, node, step) in large {
+            let copies = copies.entry(node).or_default();
+            if *copies < COPIES_PER_NODE {
+                *copies += 1;
+                due.steps.push(step);
+            }
+        }
+        due
+    }
+
+    fn progress(&mut self, now: Monotonic, partition: PartitionId, step: (u64, Position)) -> &mut Progress {
+        let new = || Progress { step, since: now, ask_at: now, obstacle: None, handed_over: None };
+        let progress = self.0.entry(partition).or_insert_with(new);
+        if progress.step != step {
+            *progress = new();
+        }
+        progress
+    }
+
+    /// The core, which has no orders, is to leave this configuration; none: its members are right.
+    pub(super) fn note_core(&mut self, now: Monotonic, leaves: Option<Position>) {
+        match leaves {
+            Some(at) => _ = self.progress(now, PartitionId::CORE, (0, at)),
+            None => _ = self.0.remove(&PartitionId::CORE),
+        }
+    }
+
+    /// A replica has refused its step.
+    pub(super) fn note_refusal(&mut self, partition: PartitionId, obstacle: Obstacle) {
+        self.0.entry(partition).and_modify(|progress| progress.obstacle = Some(obstacle));
+    }
+
+    /// Whether this leadership is to hand over before its step. It tries that once.
+    pub(super) fn hands_over(&mut self, partition: PartitionId, generation: Generation) -> bool {
+        let progress = self.0.get_mut(&partition);
+        progress.is_some_and(|progress| progress.handed_over.replace(generation) != Some(generation))
+    }
+
+    /// The steps that have waited for some time.
+    pub(super) fn waits(&self, now: Monotonic, map: &Map) -> impl Iterator<Item = WaitStatus> {
+        self.0.iter().filter_map(move |(partition, progress)| {
+            let waited = Some(now.since(progress.since)).filter(|waited| *waited >= LISTED_AFTER)?;
+            let obstacle = progress.obstacle.as_ref()?;
+            let waits_for = match obstacle {
+                Obstacle::Core => "an answer of the consistent core".to_owned(),
+                Obstacle::Unconnected(node) => format!("a connection to node {node}"),
+                Obstacle::Behind(node) => format!("node {node} to catch up with the log"),
+                Obstacle::Refused(why) => format!("its leader to accept it ({why})"),
+            };
+            let command = match (obstacle, map.order(*partition).map(|order| order.reason)) {
+                (Obstacle::Unconnected(node) | Obstacle::Behind(node), None | Some(Reason::Replaced(_))) => {
+                    format!("tidelog member remove {node}")
+                }
+                (Obstacle::Core, _) | (_, None | Some(Reason::Replaced(_) | Reason::Cancelled)) => {
+                    "tidelog recover plan".to_owned()
+                }
+                _ => format!("tidelog partition cancel {partition}"),
+            };
+            Some(filled!(WaitStatus {
+                kind: "move".to_owned(),
+                partition: Some(partition.get()),
+                subject: format!("the change of the members of partition {partition}"),
+                waits_for,
+                waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
+                command,
+            }))
+        })
+    }
+}
+
+fn is_large(replica: &Replica) -> bool {
+    let first = replica.marks().low_water;
+    first > Index(1) && replica.snapshot() != Position::ZERO || replica.bytes_from(first) > LARGE_BYTES
+}

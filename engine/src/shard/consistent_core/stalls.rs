@@ -1,0 +1,82 @@
+//! The waits that only the core's leader sees: changes that cannot be planned, and orders that nobody carries out.
+
+use crate::request::WaitStatus;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidelog_metadata::{Map, Site, Stall, stalls};
+use tidelog_types::{Monotonic, NodeId, PartitionId, Position, filled};
+
+/// The status lists orders that have made no step for this long. The leaders of their partitions say why, if there are any.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Stalls {
+    /// Each with its beginning, its first partition, and the number of its partitions.
+    stalls: BTreeMap<Stall, (Monotonic, PartitionId, usize)>,
+    /// The beginning of each order's present step, by partition, number of the order, and configuration.
+    steps: BTreeMap<(PartitionId, u64, Position), Monotonic>,
+}
+
+impl Stalls {
+    /// Looks at a new map, or at other nodes.
+    pub(super) fn note(&mut self, now: Monotonic, map: &Map, sites: &BTreeMap<NodeId, Site>) {
+        let since = |stall| self.stalls.get(&stall).map_or(now, |(since, ..)| *since);
+        let found = stalls(map, sites).into_iter();
+        self.stalls = found.map(|(stall, (first, count))| (stall, (since(stall), first, count))).collect();
+        let steps = map.orders().filter_map(|(id, order)| Some((id, order.number, map.held(id)?.members.at)));
+        self.steps = steps.map(|step| (step, self.steps.get(&step).copied().unwrap_or(now))).collect();
+    }
+
+    /// The same for the status.
+    pub(super) fn waits(&self, now: Monotonic, map: &Map) -> Vec<WaitStatus> {
+        let wait =
+            |kind: &str, (since, first, count): (Monotonic, PartitionId, usize), waits_for, command| {
+                let others = if count > 1 { format!(" and of {} more", count - 1) } else { String::new() };
+                filled!(WaitStatus {
+                    kind: kind.to_owned(),
+                    subject: format!("the change of the members of partition {first}{others}"),
+                    waits_for,
+                    waited_ms: u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX),
+                    command,
+                })
+            };
+        let (add, recover) = ("tidelog member add NODE --address ADDRESS", "tidelog recover plan");
+        let mut waits = Vec::new();
+        for (stall, partitions) in &self.stalls {
+            let (kind, waits_for, command) = match *stall {
+                Stall::NoPlace(node) => (
+                    "no_place",
+                    format!("another node that is up and has room for the replicas of node {node}"),
+                    if map.leaves(node) { add.to_owned() } else { format!("tidelog node undrain {node}") },
+                ),
+                Stall::TooFewNodes => (
+                    "too_few_nodes",
+                    "a node that is up and has room for a missing replica".into(),
+                    add.into(),
+                ),
+                Stall::Frozen => (
+                    "balancing_off",
+                    "balancing, without which no missing replica is added".into(),
+                    "tidelog partition balance on".into(),
+                ),
+                Stall::Away(node) => {
+                    ("node_away", format!("node {node} to start"), format!("tidelog member remove {node}"))
+                }
+                Stall::Full(node) => {
+                    ("node_full", format!("disk space on node {node}"), format!("tidelog node drain {node}"))
+                }
+                Stall::Unreported => {
+                    ("unreported", "a leader that reports the members".into(), recover.into())
+                }
+            };
+            waits.push(wait(kind, *partitions, waits_for, command));
+        }
+        let idle = || self.steps.iter().filter(|(_, since)| now.since(**since) >= IDLE_AFTER);
+        if let Some(((first, ..), since)) = idle().min_by_key(|(_, since)| **since) {
+            let waits_for = "the partition's leader to take the next step".to_owned();
+            waits.push(wait("move_idle", (*since, *first, idle().count()), waits_for, recover.into()));
+        }
+        waits
+    }
+}
