@@ -141,7 +141,7 @@ impl LocalReplica {
     }
 
     pub(super) fn is_alone(&self) -> bool {
-        self.replica.peers().is_empty()
+        self.replica.is_alone()
     }
 
     /// A single voter with damage takes no appends: what it is told that asks for one.

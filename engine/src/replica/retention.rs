@@ -287,7 +287,7 @@ impl LocalReplica {
                 },
             );
         }
-        if self.replica.peers().is_empty() {
+        if self.is_alone() {
             return first;
         }
         // Let go of, it would never be known, and this replica could not lead any more

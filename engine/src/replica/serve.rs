@@ -118,9 +118,10 @@ impl LocalReplica {
         self.replica.note_next_beat(cx.shared.beats.next_number());
         let mut asked = self.replica.read_index(cx.clock, round, &mut cx.shared.effects);
         if matches!(asked, Err(Refused::NotLeader { .. })) {
-            if self.refused_for_damage().is_some() {
-                // The only voter, kept from leading by damage: what is committed is what its log holds.
-                return self.reflect(cx, wanted, self.marks().high_water);
+            let high_water = self.marks().high_water;
+            if self.refused_for_damage().is_some() && self.replica.damaged_from(high_water.next()).is_none() {
+                // Damage keeps the only member from leading, and its mark covers all that it has acknowledged.
+                return self.reflect(cx, wanted, high_water);
             }
             if wanted.until.is_some() {
                 asked = self.replica.ask_read_index(round);

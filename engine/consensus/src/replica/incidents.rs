@@ -17,11 +17,19 @@ pub(super) struct Incidents {
     pub(super) contradicted: Option<Generation>,
     /// The leader has removed what comes next here, and a base does not do.
     pub(super) needs_snapshot: Option<Member>,
+    /// The last replica that spoke to this one while its newest configuration was damaged. It may have that entry.
+    pub(super) informant: Option<Member>,
 }
 
 impl Unused for Incidents {
-    const UNUSED: &Incidents =
-        &Incidents { malformed: 0, accusation: None, jumps: 0, contradicted: None, needs_snapshot: None };
+    const UNUSED: &Incidents = &Incidents {
+        malformed: 0,
+        accusation: None,
+        jumps: 0,
+        contradicted: None,
+        needs_snapshot: None,
+        informant: None,
+    };
 }
 
 impl Replica {

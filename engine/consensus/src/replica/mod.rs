@@ -308,9 +308,7 @@ impl Replica {
             replica.await_leader(clock); // otherwise it has nobody to wait for
         }
         if replica.is_alone() && !replica.damage.is_empty() {
-            // Entries that a single voter has made durable are committed; one that may not lead has nobody
-            // else to learn it from.
-            replica.high_water = replica.log.last().index;
+            replica.high_water = replica.committed_alone();
         }
         replica
     }
@@ -330,6 +328,9 @@ impl Replica {
     ) {
         if from.node == self.config.node {
             return self.note_malformed("it comes from this node's own id");
+        }
+        if !self.damage.is_empty() && self.configurations.is_uncertain() {
+            self.incidents.informant = Some(from);
         }
         if self.removed || message.is_counted() && !self.membership.configuration().names(from) {
             return; // not even its generation is looked at
@@ -545,9 +546,9 @@ impl Replica {
         self.sessions.len()
     }
 
-    /// Whether it is the only voter.
-    fn is_alone(&self) -> bool {
-        self.membership.is_alone()
+    /// Whether it is known to be the only member. A later configuration whose entry is damaged may name others.
+    pub fn is_alone(&self) -> bool {
+        self.membership.is_alone() && !self.configurations.is_uncertain()
     }
 
     /// Gives a leader a whole wait to be heard: a fifth of one if the last leader is known to be gone.

@@ -30,6 +30,16 @@ impl Replica {
         if self.is_alone() || !matches!(self.state, State::Leader(_)) {
             self.step_down(clock, effects);
         }
+        if self.is_alone() {
+            self.commit(self.committed_alone(), effects);
+        }
+    }
+
+    /// The high-water mark of the only member, which damage keeps from leading. Its durable entries are committed, and
+    /// nobody else can tell it so. Suspect entries may never have been durable.
+    pub(super) fn committed_alone(&self) -> Index {
+        let suspect = self.damage.suspect_from(self.high_water.next());
+        suspect.map_or(self.tickets.index(), Index::prev).max(self.high_water)
     }
 
     /// A peer gave bytes of entries, verified: those among them that are damaged here become a step of the
@@ -129,10 +139,11 @@ impl Replica {
                 helpers.push(then);
             }
         }
-        if let Some(leader) = self.incidents.needs_snapshot {
-            // This log may not have the configuration yet that names it.
-            helpers.retain(|member| member.node != leader.node);
-            helpers.push(leader);
+        // The configuration that names these may be damaged here, or may not be in this log yet.
+        let informant = self.incidents.informant.filter(|_| self.configurations.is_uncertain());
+        for other in informant.into_iter().chain(self.incidents.needs_snapshot) {
+            helpers.retain(|member| member.node != other.node);
+            helpers.push(other);
         }
         helpers
     }

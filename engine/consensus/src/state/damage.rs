@@ -120,6 +120,11 @@ impl Damage {
         self.all.first_from(from).map(|(first, _)| first)
     }
 
+    /// The first suspect index at or behind `from`.
+    pub(crate) fn suspect_from(&self, from: Index) -> Option<Index> {
+        self.suspect.first_from(from).map(|(first, _)| first)
+    }
+
     /// How many entries are damaged.
     pub(crate) fn count(&self) -> u64 {
         self.all.count()

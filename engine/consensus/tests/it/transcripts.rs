@@ -501,6 +501,7 @@ transcripts! {
     damage_below_the_others_logs
     damaged_candidate_cuts
     damaged_candidate_is_healed
+    damaged_configurations_are_not_alone
     damaged_follower
     damaged_is_not_lost
     damaged_longest_log
@@ -575,6 +576,7 @@ transcripts! {
     session_over_failover
     session_sequence_reused
     single_voter
+    single_voter_finds_damage
     stale_leader
     stale_round
     stalled_leader_leads_on
