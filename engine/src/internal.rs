@@ -10,7 +10,6 @@ pub use crate::node::data_dir::{MAP_VERSION, wal_dir};
 pub use crate::node::sibling::Sibling;
 pub use crate::options::Options;
 pub use crate::shard::{Shard, Turn};
-pub use tidelog_consensus::{GENERATIONS_LEFT_OUT, is_before_recovery};
 pub use tidelog_protocol as request;
 
 /// The nodes of a cluster as one node knows them.

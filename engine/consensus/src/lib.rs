@@ -131,7 +131,7 @@ pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Refused};
 pub use replica::{
     AnsweredBeat, Common, GENERATIONS_LEFT_OUT, LoadError, Marks, NoRecovery, PLEDGE_MAX, Peer, READS_MAX,
-    Replica, Retention, Role, is_before_recovery,
+    Replica, Retention, Role,
 };
 pub use state::base::Base;
 pub use state::damage::DamagedRange;

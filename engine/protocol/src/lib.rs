@@ -34,6 +34,7 @@ pub use reply::{Appended, Read, Record, Records, Reply, Response};
 pub use request::{Conditions, Level, Patience, Request, Until, index_bounds};
 pub use routes::{Host, Routes, Way};
 pub use status::{
-    BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, ScrubStatus, SnapshotProgress, WaitStatus,
+    BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ScrubStatus, SnapshotProgress,
+    WaitStatus,
 };
 pub use token::{NoToken, Token};

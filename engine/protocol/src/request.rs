@@ -215,7 +215,7 @@ pub enum Request {
     Recover {
         /// The partition.
         partition: PartitionId,
-        /// The end of the node's log, as the operator has seen it ([`crate::PartitionStatus::last`]).
+        /// The last entry to keep, as the operator has seen it: the end of the node's log, or the entry before its first damaged one.
         end: Position,
         /// The generation that all replicas have promised ([`Request::PrepareRecovery`]).
         prepared: Generation,

@@ -218,6 +218,20 @@ pub struct SnapshotProgress {
     pub running_ms: u64,
 }
 
+/// The first entry that keeps a replica from leading: its bytes are lost, or its effect is not known.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DamageStatus {
+    /// Its index.
+    pub index: u64,
+    /// Its generation; 0: the entry is not kept any more.
+    pub generation: u64,
+    /// The generation of the entry before it, if a recovery may drop the log from here on; none: the entry is known to be committed.
+    pub generation_before: Option<u64>,
+    /// Nodes that were asked for it, and do not have its bytes.
+    pub lacked_by: Vec<u64>,
+}
+
 /// State of one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -291,6 +305,15 @@ pub struct PartitionStatus {
     pub dismissed_by: Vec<u64>,
     /// Number of damaged entries.
     pub damaged: u64,
+    /// The first entry that keeps the replica from leading.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<DamageStatus>,
+    /// The newest generation whose promise is durable on this node.
+    #[serde(default)]
+    pub promised: u64,
+    /// The replica has had no leader for ten election time-outs. Only then does it take part in a recovery.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leaderless: bool,
     /// At a leader: replicas that lost entries which they had confirmed to it, and that no longer count
     /// towards a majority.
     #[serde(default)]

@@ -15,7 +15,7 @@
 
 use super::log_writes::{Source, fitting};
 use super::{Context, LocalReplica};
-use crate::request::{RequestError, UnavailableReason};
+use crate::request::{DamageStatus, RequestError, UnavailableReason};
 use crate::shard::reads::ReadFor;
 use crate::transport::{PeerBody, PeerMessage};
 use bytes::Bytes;
@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{DamagedRange, Entries, Member, Repair};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::memory::Unused;
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position};
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, filled};
 use tidelog_wal::{ReadError, Run};
 
 /// How long an answer may take.
@@ -138,6 +138,17 @@ impl LocalReplica {
 
     pub(crate) fn is_damaged(&self) -> bool {
         self.replica.damaged_entries() > 0
+    }
+
+    /// The first entry that keeps this replica from leading, for the status.
+    pub(crate) fn damage_status(&self) -> Option<DamageStatus> {
+        let (first, (denied, by)) = (self.replica.first_unusable()?, &self.repairs.denied);
+        Some(filled!(DamageStatus {
+            index: first.get(),
+            generation: self.replica.generation_at(first).unwrap_or_default().get(),
+            generation_before: self.replica.recoverable_end().map(|end| end.generation.get()),
+            lacked_by: by.iter().filter(|_| *denied == first).map(|node| node.get()).collect(),
+        }))
     }
 
     pub(super) fn is_alone(&self) -> bool {

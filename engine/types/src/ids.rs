@@ -69,8 +69,6 @@ id!(
 impl SessionId {
     /// Bits of an id that hold the index.
     const INDEX_BITS: u32 = 48;
-    /// Generations of one era. A partition that goes on after a lost majority leaves so many out.
-    pub const ERA_GENERATIONS: u64 = 1 << 16;
 
     /// The id for clients of the session that the entry at `opening` has opened.
     ///
@@ -84,7 +82,7 @@ impl SessionId {
     /// assert!(lost == SessionId(7) && lost < later && later.in_log() == SessionId(7));
     /// ```
     pub fn of(opening: crate::Position) -> SessionId {
-        let era = (opening.generation.0 / SessionId::ERA_GENERATIONS).min(u16::MAX.into());
+        let era = (opening.generation.0 / crate::Generation::ERA).min(u16::MAX.into());
         SessionId(opening.index.0 | era << SessionId::INDEX_BITS)
     }
 

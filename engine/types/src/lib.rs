@@ -27,5 +27,5 @@ pub use ids::{
     ClusterId, Incarnation, NodeId, PartitionId, Sequence, SessionId, SessionKey, ShardId, Ticket,
 };
 pub use little_endian::{u32_at, u64_at};
-pub use position::{Generation, Index, Lsn, Position};
+pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
 pub use record::{EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};

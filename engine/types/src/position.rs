@@ -35,9 +35,23 @@ impl Index {
     }
 }
 
+/// Whether a recovery lies between two generations. A recovery skips an [era](Generation::ERA). The lost replicas may have held
+/// elections since, so half of that distance counts.
+pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
+    later.0.saturating_sub(generation.0) >= Generation::ERA / 2
+}
+
 impl Generation {
     /// Before any leader.
     pub const ZERO: Generation = Generation(0);
+    /// Generations of one *era*. A log that may have lost its end leaves so many out. Session ids, fencing tokens and versions of keys
+    /// have the era in their highest bits, so they are not given twice.
+    pub const ERA: u64 = 1 << 16;
+    /// This generation, so many eras later.
+    #[must_use]
+    pub const fn plus_eras(self, eras: u64) -> Generation {
+        Generation(self.0.saturating_add(eras.saturating_mul(Generation::ERA)))
+    }
     /// The generation after this one.
     #[must_use]
     pub const fn next(self) -> Generation {

@@ -34,6 +34,7 @@
 //!   nodes as well, but never for an append that the silent node may have taken. When another node turns out
 //!   to lead, those appends end as unknown.
 
+pub mod admin;
 mod consistent_core;
 mod core;
 mod driver;
@@ -59,6 +60,7 @@ pub mod internal {
 }
 
 pub use self::core::{ClientCore, Done, Routing};
+pub use admin::Admin;
 pub use consistent_core::{ConsistentCore, Steps};
 pub use error::ClientError;
 pub use groups::{HeldTask, Membership, TaskEvent};
@@ -77,9 +79,9 @@ pub use tidelog_metadata::{
 };
 pub use tidelog_protocol::tail::{From, TailError, Tailed};
 pub use tidelog_protocol::{
-    Appended, BusyReason, InvalidReason, Level, NoToken, NodeStatus, Outcome, PartitionStatus, Patience,
-    Read, Record, Records, Reply, Request, RequestError, Token, TransferReason, UnavailableReason, Until,
-    WaitStatus,
+    Appended, BusyReason, DamageStatus, InvalidReason, Level, NoToken, NodeStatus, Outcome, PartitionStatus,
+    Patience, Read, Record, Records, Reply, Request, RequestError, Token, TransferReason, UnavailableReason,
+    Until, WaitStatus,
 };
 pub use tidelog_types::{
     AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, ResourceId,

@@ -224,7 +224,7 @@ impl ClientRequest {
     }
 
     /// Has a node go on alone with a partition whose majority is lost for good. `end` is the end of that
-    /// node's log. Entries that only the lost nodes had are lost with them.
+    /// node's log, or the entry before its first damaged one. [`crate::admin::Recovery`] makes these requests. Entries that only the lost nodes had are lost with them.
     ///
     /// `prepared` is the generation of [`ClientRequest::prepare_recovery`]. The members among `kept` keep their replicas, as
     /// learners; their logs must not be newer than `end`.

@@ -444,7 +444,9 @@ impl Client {
             | (Asked::Core, Ok(Reply::Appended { .. }))
             | (Asked::Drain, Ok(Reply::Drained { .. }))
             | (Asked::Raise, Ok(Reply::Raised { .. }) | Err(_))
-            | (Asked::Change, Ok(Reply::Reconfigured { .. } | Reply::Prepared)) => Ok(None),
+            | (Asked::Change, Ok(Reply::Reconfigured { .. } | Reply::Prepared | Reply::Forgotten)) => {
+                Ok(None)
+            }
             (asked, Ok(reply)) => {
                 broken(17, format!("client {}: {asked:?} was answered with {reply:?}", self.id))
             }

@@ -512,9 +512,15 @@ impl Cluster {
     }
 
     /// What a node says of itself; none while it is down.
-    #[cfg(test)]
     pub(crate) fn status(&self, id: u64) -> Option<tidelog::internal::request::NodeStatus> {
-        Some(self.nodes.get(&id)?.process.as_ref()?.node.status())
+        let process = self.nodes.get(&id)?.process.as_ref()?;
+        let mut all = process.node.status();
+        for part in process.others.iter().map(|seat| seat.sibling.status()) {
+            all.partitions.extend(part.partitions);
+            all.scrub.extend(part.scrub);
+            all.waits.extend(part.waits);
+        }
+        Some(all)
     }
 
     pub(crate) fn replica(&self, id: u64, partition: PartitionId) -> Option<&Replica> {

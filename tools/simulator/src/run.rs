@@ -105,7 +105,7 @@ struct Run {
     /// Of the hostile member, if they are not to be drawn.
     habits: Option<Habits>,
     outlived: hostile::Outlived,
-    /// A partition can have no leader: see [`crate::undecided`].
+    /// A partition can have no leader without a recovery: see [`crate::undecided`].
     undecided: bool,
     /// Stalls in the calm.
     stalls_outlived: u64,
@@ -322,6 +322,8 @@ impl Run {
         // The others may have lost power while they wrote the same entries.
         if self.undecided {
             self.checkers.judge_histories()?;
+            self.recover()?;
+            self.progress()?;
             self.lost = self.atlas.unhealed(&self.checkers);
             self.lost.extend(self.cluster.every_damaged(self.profile.partitions));
         } else {

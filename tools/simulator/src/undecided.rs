@@ -7,7 +7,7 @@
 //! acknowledged. Such a partition waits (`docs/protocol.md`, "Suspects").
 //!
 //! The simulator sees all replicas and can recognise this situation. Only this situation excuses a partition.
-//! A replica that could lead and does not is a failure.
+//! The recovery planner must then make it serve (invariant 36). A replica that could lead and does not is a failure.
 
 use crate::members::{Member, Members, number};
 use tidelog_consensus::Replica;

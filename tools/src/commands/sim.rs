@@ -96,7 +96,7 @@ fn tell(out: &mut Printer, report: &SeedReport) -> std::io::Result<()> {
         Outcome::Ok => "ok",
         Outcome::Thin => "ok, but too little happened to count",
         Outcome::Undecided => {
-            "ok, but undecided: a partition waits, because no node can tell whether an entry was committed"
+            "ok, but undecided: a partition needed a recovery, because no node could tell whether an entry was committed"
         }
         Outcome::Failed => "FAILED",
     };

@@ -11,14 +11,13 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::is_before_recovery;
 use tidelog::internal::request::{
     FollowerStatus, NodeStatus, PartitionStatus, Reply, SnapshotProgress, WaitStatus,
 };
 use tidelog::internal::space::about;
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, ClientRequest, RequestQueue, Target};
-use tidelog_types::{Generation, PartitionId, filled};
+use tidelog_types::{Generation, PartitionId, filled, is_before_recovery};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog status --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
@@ -501,10 +500,7 @@ mod tests {
             line
         };
         assert_eq!(two_logs(&[leads(1, 8), leads(2, 7), line(3, 0, 1, 0)]), None);
-        assert_eq!(
-            two_logs(&[leads(1, 8 + tidelog::internal::GENERATIONS_LEFT_OUT), leads(2, 9)]),
-            Some((3, [2, 1]))
-        );
+        assert_eq!(two_logs(&[leads(1, 8 + Generation::ERA), leads(2, 9)]), Some((3, [2, 1])));
     }
 
     #[test]

@@ -308,6 +308,13 @@ impl Configuration {
         if valid { Ok(read) } else { Err(DecodeError::Contradiction("members")) }
     }
 
+    /// Whether [`Self::decode`] takes its bytes.
+    pub(crate) fn is_readable(&self) -> bool {
+        let mut bytes = Vec::new();
+        self.encode(&mut bytes);
+        Configuration::decode(&mut Input::new(&bytes)).is_ok_and(|read| read == *self)
+    }
+
     /// The sets of voters of which each needs a majority of its own.
     fn halves(&self) -> impl Iterator<Item = &[NodeId]> {
         [self.voters.as_slice(), &self.outgoing].into_iter().filter(|half| !half.is_empty())

@@ -33,6 +33,11 @@ impl Reconfiguration {
         out
     }
 
+    /// Whether [`Self::decode`] takes its bytes. A node cannot start on a log with an entry that it cannot read.
+    pub(crate) fn is_readable(&self) -> bool {
+        Reconfiguration::decode(&self.encode()).is_ok_and(|read| read == *self)
+    }
+
     /// From the payload of an entry.
     ///
     /// # Errors

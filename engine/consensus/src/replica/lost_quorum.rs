@@ -5,6 +5,12 @@
 //! which it is the only voter, under a higher generation, and leads by it. The other members that are left become its learners,
 //! and keep their logs unless these are newer.
 //!
+//! A partition also waits for ever if nobody has the bytes of an entry that may have been committed. The same steps end that wait: the
+//! replica that goes on drops its log from its first damaged entry on. It never drops an entry that it knows to be committed.
+//!
+//! A replica takes part in a recovery only after it has had no leader for a long time. This prevents accidents. The operator must still
+//! stop the lost nodes.
+//!
 //! Acknowledged entries that only the lost replicas have are lost with them. If those replicas run again, three
 //! rules keep them apart:
 //!
@@ -27,19 +33,14 @@ use crate::membership::{Member, Membership, Reconfiguration};
 use crate::message::{Free, Message};
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, SessionId};
+use tidelog_types::limits::LEARNERS_MAX;
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, SessionId, is_before_recovery};
 
 /// So many generations stay unused: the lost replicas do not get there by elections of their own.
-pub const GENERATIONS_LEFT_OUT: u64 = SessionId::ERA_GENERATIONS;
+pub const GENERATIONS_LEFT_OUT: u64 = Generation::ERA;
 
 /// A partition with a working majority has a leader within so many election time-outs (invariant 18).
 const LEADERLESS_TIMEOUTS: u32 = 10;
-
-/// Whether a recovery lies between two generations. A recovery skips [`GENERATIONS_LEFT_OUT`] generations. The
-/// lost replicas may have held elections since, so half of that distance counts.
-pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
-    later.0.saturating_sub(generation.0) >= GENERATIONS_LEFT_OUT / 2
-}
 
 /// Why a replica does not go on alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -47,14 +48,20 @@ pub enum NoRecovery {
     /// The partition works, or did a moment ago.
     #[error("node {0} leads the partition: it needs no recovery")]
     Led(NodeId),
+    /// An election may still succeed.
+    #[error("it has had no leader for only {0:.1?}, and a recovery needs ten election time-outs without one")]
+    Early(Duration),
     /// The log is not the one that was looked at.
     #[error("the log ends at entry {} of generation {}, not where the plan says: make a new plan", .0.index, .0.generation)]
     Moved(Position),
-    /// Entries are damaged, or unknown.
-    #[error("entries of its log are damaged: choose another replica")]
+    /// Committed entries are damaged, or unknown.
+    #[error("committed entries of its log are damaged: choose another replica")]
     Damaged,
+    /// More members are to be kept than a configuration has learners.
+    #[error("a partition has at most {LEARNERS_MAX} learners: keep fewer replicas")]
+    TooMany,
     /// The replica has another generation than the one that was prepared.
-    #[error("its generation is {0}, not the one that was prepared: another recovery may be under way")]
+    #[error("its generation {0} was not prepared for this recovery: another one may be under way")]
     Unprepared(Generation),
     /// The node takes no part in the partition.
     #[error("this replica takes no part any more: it was removed, or it is an older state of itself")]
@@ -76,8 +83,27 @@ impl Replica {
         match self.leader.filter(|_| self.is_leader() || self.is_led(clock)) {
             Some(leader) => Err(NoRecovery::Led(leader)),
             None if self.removed || self.barred || generation.0 > NUMBER_MAX => Err(NoRecovery::Barred),
+            None if !self.is_long_leaderless(clock.now) => {
+                Err(NoRecovery::Early(self.leaderless_for(clock.now)))
+            }
             None => Ok(()),
         }
+    }
+
+    /// The first entry that keeps this replica from leading: it is damaged, or its effect is not known.
+    pub fn first_unusable(&self) -> Option<Index> {
+        let configuration = self.configurations.unknown_from(self.configured_at().index.next());
+        [self.damage.first_from(Index(1)), self.unknown_from(Index(1)), configuration]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// The last entry that it keeps if it goes on alone. None: it would have to drop entries that it knows to be committed.
+    pub fn recoverable_end(&self) -> Option<Position> {
+        let Some(first) = self.first_unusable() else { return Some(self.log.last()) };
+        let generation = self.log.generation_at(first.prev()).filter(|_| first > self.high_water)?;
+        Some(Position::new(first.prev(), generation))
     }
 
     /// Promises `generation`, because the replica of `chosen` is about to go on alone. Returns whether the promise is durable;
@@ -117,8 +143,8 @@ impl Replica {
             && is_before_recovery(message.generation(), self.generation)
     }
 
-    /// Goes on alone, because an operator knows that the majority is lost. `end` is the end of the log that
-    /// the operator has chosen this replica for, and `prepared` the generation that all have promised. The members among
+    /// Goes on alone, because an operator knows that the majority is lost. `end` is the
+    /// [end](Self::recoverable_end) that the operator has chosen this replica for, and `prepared` the generation that all have promised. The members among
     /// `kept` stay, as learners; their logs must not be newer. The entry returned makes it the only voter; the
     /// partition is back when that is committed. A repeated call returns the same entry.
     ///
@@ -134,22 +160,27 @@ impl Replica {
     ) -> Result<Position, NoRecovery> {
         let generation = Generation(prepared.0.saturating_add(GENERATIONS_LEFT_OUT));
         self.may_recover(clock, generation)?;
-        if !self.damage.is_empty() || self.sessions.has_unknown() || self.configurations.is_uncertain() {
-            return Err(NoRecovery::Damaged);
+        let kept_to = self.recoverable_end().ok_or(NoRecovery::Damaged)?;
+        if kept_to != end || self.beginning.is_some() {
+            return Err(NoRecovery::Moved(kept_to));
         }
-        let last = self.log.last();
-        if last != end || self.beginning.is_some() {
-            return Err(NoRecovery::Moved(last));
+        let entry = Position::new(end.index.next(), generation);
+        let (_, members) = self.configurations.at(end.index, &self.formed).ok_or(NoRecovery::Damaged)?;
+        if !members.recovered(entry, self.config.node, kept).is_readable() {
+            return Err(NoRecovery::TooMany);
         }
         if !matches!(self.state, State::GoesOnAlone(..)) || self.generation != generation {
-            if self.generation != prepared {
+            if self.generation != prepared || !is_before_recovery(self.log.last().generation, prepared) {
                 return Err(NoRecovery::Unprepared(self.generation));
             }
             self.promise(clock, generation, Some(self.config.node), effects);
+            if end != self.log.last() {
+                self.cut(clock, end.index, effects);
+            }
             self.state = State::GoesOnAlone(self.promised, kept.to_vec());
             self.await_leader(clock);
         }
-        Ok(Position::new(last.index.next(), self.generation))
+        Ok(entry)
     }
 
     /// The promise is durable: this replica is the only voter from now on, and leads.
@@ -202,5 +233,42 @@ impl Replica {
         if let Some(by) = self.removal_of(from).filter(|_| !self.removed) {
             effects.send_now.push(Outgoing { to: from, message: Free::Removed { by } });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Config, Configuration, Restored};
+    use tidelog_types::PartitionId;
+
+    /// A recovery kept two voters beside 64 learners. The node could not read that entry, and never started again.
+    #[test]
+    fn a_recovery_keeps_no_more_learners_than_its_entry_can_name() {
+        let nodes = |ids: core::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
+        let added = Position::new(Index(1), Generation(1));
+        let config = Config {
+            node: NodeId(1),
+            partition: PartitionId(0),
+            configuration: Configuration::new(nodes(1..=3)).changed(added, &nodes(1..=3), &nodes(4..=67)),
+            election_timeout: Duration::from_millis(100),
+            stall_timeout: Duration::from_millis(200),
+            heartbeat: Duration::from_millis(10),
+            in_flight_messages_max: 1,
+            in_flight_bytes_max: 1,
+            uncommitted_entries_max: 3,
+            uncommitted_bytes_max: 1000,
+            session_expiry: Duration::ZERO,
+            fences_kept: 1,
+            seed: 0,
+        };
+        let (mut clock, effects) = (Clock::default(), &mut Effects::default());
+        let mut replica = Replica::new(config, Restored::new(), clock);
+        clock.now = clock.now.after(Duration::from_secs(1));
+        let prepared = Generation::ZERO.plus_eras(2);
+        replica.prepare_recovery(clock, prepared, NodeId(1), effects).unwrap();
+        let mut go_on = |kept| replica.go_on_alone(clock, Position::ZERO, prepared, &nodes(kept), effects);
+        assert_eq!(go_on(2..=67), Err(NoRecovery::TooMany));
+        assert_eq!(go_on(2..=65), Ok(Position::new(Index(1), prepared.plus_eras(1))));
     }
 }

@@ -42,7 +42,7 @@ pub use checkpoint::LoadError;
 use dismissals::Dismissals;
 use generation_step::Step;
 pub use lease::PLEDGE_MAX;
-pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery, is_before_recovery};
+pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
 pub use marks::Marks;
 pub use memory::Common;
 pub use read_index::READS_MAX;

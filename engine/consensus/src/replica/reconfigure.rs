@@ -132,6 +132,9 @@ impl Replica {
             return Err(ChangeRefused::Other { current: at.index, expected: expect });
         }
         is_possible(voters, learners).map_err(ChangeRefused::Invalid)?;
+        if !next.is_readable() {
+            return Err(ChangeRefused::Invalid("a member has no usable id or data directory"));
+        }
         let ready = |node: NodeId| self.has_caught_up(node, clock);
         for &node in voters.iter().filter(|node| !now.is_voter(**node)) {
             let learns = now.learners().contains(&node);
@@ -166,6 +169,7 @@ impl Replica {
         content: Reconfiguration,
         effects: &mut Effects,
     ) -> Position {
+        assert!(content.is_readable(), "a configuration that cannot be read back is refused before");
         let payload = content.encode();
         let entry = Entry {
             record_bytes: u32::try_from(record_bytes(payload.len(), false)).unwrap_or(u32::MAX),

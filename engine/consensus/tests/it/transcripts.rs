@@ -555,7 +555,10 @@ transcripts! {
     quiet_ends
     quiet_partition
     read_index
+    recovery_drops_an_undecidable_entry
+    recovery_during_a_transfer
     recovery_is_abandoned
+    recovery_keeps_committed_entries
     recovery_keeps_learners
     refusals_before_a_confirmation
     removal_is_cut

@@ -359,8 +359,13 @@ impl ClientCore {
             }
             (Target::Address(address), _) => RouteKey::Address(address),
         };
-        if bytes > PAYLOAD_BYTES_MAX {
-            let error = RequestError::TooLarge { bytes: bytes as u64, limit: PAYLOAD_BYTES_MAX as u64 };
+        // A node closes the connection at a frame that is longer than its kind allows.
+        let (size, limit) = match &asked.request {
+            Request::Append { .. } => (bytes, PAYLOAD_BYTES_MAX),
+            other => (request_payload(other).len(), request_head(0, other).0.limits().1 as usize),
+        };
+        if size > limit {
+            let error = RequestError::TooLarge { bytes: size as u64, limit: limit as u64 };
             self.done.push(Done { tag, result: Err(ClientError::Refused(error)) });
             return Ok(());
         }

@@ -89,6 +89,12 @@ pub(crate) struct Disk {
 
 static EMPTY: DurableLog = DurableLog::empty();
 
+/// The number of the member that a node is from this record on, if the record makes it go on alone.
+fn goes_on_as(node: u64, record: &Record) -> Option<(u64, u64)> {
+    let (members, number) = (record.members.as_ref()?, (record.index, record.generation));
+    (members.recovers && members.voters.first() == Some(&(node, number))).then_some(number)
+}
+
 impl Disk {
     pub(crate) fn new(node: u64) -> Disk {
         Disk { node, ..Disk::default() }
@@ -263,11 +269,9 @@ impl Disk {
 
     /// The replica goes on without the majority: it is another member from this entry on, with the same log.
     fn follow_recovery(&mut self, record: &Record, contents: &mut Contents) {
-        let Record { partition, index, generation, .. } = *record;
-        let Some(members) = record.members.as_ref().filter(|members| members.recovers) else { return };
+        let (partition, Some(number)) = (record.partition, goes_on_as(self.node, record)) else { return };
         let log = self.logs.entry(partition).or_default();
-        let number = (index, generation);
-        if members.voters.first() != Some(&(self.node, number)) || log.replica.0 == number {
+        if log.replica.0 == number {
             return;
         }
         log.replica.0 = number;
@@ -361,6 +365,9 @@ impl Disk {
         for w in self.written.iter().filter(kept) {
             let log = self.logs.entry(w.record.partition).or_default();
             let before = self.before.as_ref().and_then(|before| before.get(&w.record.partition));
+            if let Some(number) = goes_on_as(self.node, &w.record).filter(|_| !w.moved) {
+                log.replica.0 = number;
+            }
             match w.moved {
                 true => log.relocate(self.node, &w.record, w.lsn)?,
                 // What an earlier opening lost is still what it was.

@@ -9,10 +9,8 @@ use super::replaced::Patience;
 use super::{Run, SECOND};
 use crate::checkers::{Verdict, ensure};
 use crate::profile::with_core;
-use std::collections::BTreeMap;
-use tidelog_consensus::{GENERATIONS_LEFT_OUT, Replica};
-use tidelog_net::ClientRequest;
-use tidelog_types::{Generation, NodeId, PartitionId};
+use tidelog_net::client::admin::{Consent, Nodes, PartitionPlan, Prospect, Recovery, RecoveryPlan, Survey};
+use tidelog_types::{PartitionId, filled};
 
 /// For so long a moment is waited for at which the node has everything.
 const MOMENT_MAX_NS: u64 = 2 * SECOND;
@@ -51,34 +49,7 @@ impl Run {
             self.take_disk(*id)?;
         }
 
-        let limit = self.world.now() + WAIT_MAX_NS;
-        let mut promises = BTreeMap::new();
-        loop {
-            let alone = |partition: &u64| {
-                let replica = self.cluster.replica(kept, PartitionId(*partition));
-                // The leader of before does not know for a moment that it has lost the others.
-                let alone = |r: &Replica| r.is_leader() && r.configuration().members().len() == 1;
-                replica.is_some_and(|r| alone(r) && r.configured_at().index <= r.marks().high_water)
-            };
-            let Some(partition) = with_core(partitions).find(|partition| !alone(partition)) else {
-                break;
-            };
-            ensure(18, self.world.now() < limit, || {
-                format!("partition {partition} does not go on: {}", self.cluster.describe().join("; "))
-            })?;
-            let replica = self.cluster.replica(kept, PartitionId(partition));
-            if let Some(replica) = replica.filter(|_| !self.workload.changes_members()) {
-                let name = PartitionId(partition);
-                let now = replica.generation();
-                let promise =
-                    *promises.entry(partition).or_insert(Generation(now.0 + 2 * GENERATIONS_LEFT_OUT));
-                self.workload.recover(match now < promise {
-                    true => ClientRequest::prepare_recovery(name, NodeId(kept), promise, NodeId(kept)),
-                    false => ClientRequest::recover(name, NodeId(kept), replica.last(), now, Vec::new()),
-                });
-            }
-            self.until(self.world.now() + PAUSE_NS, |_| false)?;
-        }
+        self.recover()?;
         for id in &lost {
             self.boot(*id)?;
         }
@@ -92,6 +63,49 @@ impl Run {
         self.workload.rest(false);
         *self.dealt.entry("members: a majority lost for good").or_insert(0) += 1;
         self.progress()
+    }
+
+    /// Every partition serves, or the recovery planner offers a plan that makes it serve (invariant 36). The nodes that are down
+    /// are lost for good.
+    pub(super) fn recover(&mut self) -> Verdict {
+        let limit = self.world.now() + WAIT_MAX_NS;
+        let mut recovery = None;
+        while let Err(why) = self.step_to_recovery(&mut recovery) {
+            ensure(36, self.world.now() < limit, || {
+                format!(
+                    "no recovery makes all partitions serve: {why}; {}",
+                    self.cluster.describe().join("; ")
+                )
+            })?;
+            self.until(self.world.now() + PAUSE_NS, |_| false)?;
+        }
+        Ok(())
+    }
+
+    /// Accepts a plan, or takes the next step of one. The error says why not all partitions serve yet.
+    fn step_to_recovery(&mut self, under_way: &mut Option<Recovery>) -> Result<(), String> {
+        if self.workload.changes_members() {
+            return Err("a request has no answer".into());
+        }
+        let answered: Vec<_> =
+            self.cluster.up().into_iter().filter_map(|id| self.cluster.status(id)).collect();
+        if let Some(mut recovery) = under_way.take()
+            && let Some(step) = recovery.next(&answered).map_err(|error| error.to_string())?
+        {
+            step.requests.into_iter().for_each(|request| self.workload.recover(request));
+            *under_way = Some(recovery);
+            return Err(step.waits_for);
+        }
+        let lost: Nodes = self.profile.all_nodes().filter(|id| !self.world.is_up(*id)).collect();
+        let survey = filled!(Survey { answered, silent: lost.clone() });
+        let plan = RecoveryPlan::new(survey, None).map_err(|error| error.to_string())?;
+        // A leader does not know for a moment that it has lost the others.
+        let serves =
+            |p: &&PartitionPlan| p.outcome == Prospect::Works && 2 * p.missing.len() < p.voters.len();
+        let Some(stuck) = plan.partitions.iter().find(|p| !serves(p)) else { return Ok(()) };
+        let consent = Consent { lost, plan: Some(plan.id.clone()) };
+        *under_way = Some(plan.accept(&consent).map_err(|error| error.to_string())?);
+        Err(format!("{stuck:?}"))
     }
 
     /// The last entry of the consistent core that some replica knows to be committed.

@@ -14,6 +14,7 @@ mod leases;
 mod members;
 mod quiet;
 mod reads;
+mod recovery;
 mod removed;
 mod slow;
 mod time;

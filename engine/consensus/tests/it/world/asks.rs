@@ -38,7 +38,9 @@ impl World {
         prepared: u64,
         kept: &[u64],
     ) -> Option<Result<Position, NoRecovery>> {
-        let (end, prepared) = (self.node(id).replica.as_ref()?.last(), tidelog_types::Generation(prepared));
+        let replica = self.node(id).replica.as_ref()?;
+        let end = replica.recoverable_end().unwrap_or(replica.last());
+        let prepared = tidelog_types::Generation(prepared);
         let kept: Vec<NodeId> = kept.iter().copied().map(NodeId).collect();
         self.input(id, &[], |replica, clock, effects| {
             replica.go_on_alone(clock, end, prepared, &kept, effects)

@@ -1,0 +1,131 @@
+//! [`Admin`]: the operator's view of a cluster, and the recovery of partitions that cannot go on by themselves.
+//!
+//! The decisions are made without I/O, so the command `tidelog recover` and the simulator share them. [`RecoveryPlan`] compares the
+//! replicas in a [`Survey`]. [`Recovery`] names the next requests of a plan that the operator has accepted. [`Admin`] asks the nodes.
+//!
+//! # Examples
+//! ```no_run
+//! use tidelog_client::admin::{Consent, RecoveryPlan};
+//! use tidelog_client::{Admin, Client, ClientOptions};
+//! let admin = Admin::new(Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?);
+//! let plan = RecoveryPlan::new(admin.survey([1, 2, 3]).wait()?, None)?;
+//! let mut recovery = plan.accept(&Consent { lost: [2, 3].into(), plan: Some(plan.id.clone()) })?;
+//! while let Some(step) = recovery.next(&admin.statuses(recovery.nodes()).wait()?)? {
+//!     println!("waiting: {}", admin.perform(step).wait()?);
+//!     std::thread::park_timeout(std::time::Duration::from_millis(100));
+//! }
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod plan;
+mod recovery;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+pub use plan::{Consent, DamagedEntry, PartitionPlan, Prospect, RecoveryPlan};
+pub use recovery::{Recovery, RecoveryStep};
+pub use survey::Survey;
+
+use crate::{Client, ClientRequest, NodeId, NodeStatus, PartitionId, Reply, Steps, Target};
+use core::time::Duration;
+use std::collections::BTreeSet;
+
+/// Time that a node has for one answer.
+const ANSWER: Duration = Duration::from_secs(5);
+
+/// Nodes, by their ids.
+pub type Nodes = BTreeSet<u64>;
+
+/// The ids, with commas between them.
+pub fn names(nodes: &Nodes) -> String {
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// The reason why a recovery does not begin, or does not go on.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{why}: {advice}")]
+#[non_exhaustive]
+pub struct RecoveryError {
+    /// The reason, in words.
+    pub why: String,
+    /// The operator's next step.
+    pub advice: String,
+}
+
+impl RecoveryError {
+    fn new(why: String, advice: impl Into<String>) -> RecoveryError {
+        RecoveryError { why, advice: advice.into() }
+    }
+}
+
+/// The requests of an operator. [The module](self) has an example.
+#[derive(Clone, Debug)]
+pub struct Admin {
+    client: Client,
+}
+
+impl Admin {
+    /// It sends its requests through this client.
+    pub fn new(client: Client) -> Admin {
+        Admin { client }
+    }
+
+    /// The whole status of each of these nodes that answers.
+    pub fn statuses(&self, nodes: impl IntoIterator<Item = u64>) -> Steps<Vec<NodeStatus>> {
+        let (client, nodes) = (self.client.clone(), Vec::from_iter(nodes));
+        Steps::new(async move {
+            let ask = |node, first| {
+                let request = ClientRequest::status_from(Target::Node(NodeId(node)), PartitionId(first));
+                client.request(request.within(ANSWER))
+            };
+            let asked: Vec<_> = nodes.into_iter().map(|node| (node, ask(node, 0))).collect();
+            let mut all = Vec::new();
+            'nodes: for (node, answer) in asked {
+                let Ok(Reply::Status(mut status)) = answer.await else { continue };
+                while let Some(first) = status.next_partition {
+                    let Ok(Reply::Status(piece)) = ask(node, first).await else { continue 'nodes };
+                    status.next_partition = piece.next_partition.filter(|next| *next > first);
+                    status.partitions.extend(piece.partitions);
+                    status.waits.extend(piece.waits);
+                }
+                all.push(*status);
+            }
+            Ok(all)
+        })
+    }
+
+    /// Asks these nodes for their replicas and for their copies of the partition map. Name every node that may be left.
+    pub fn survey(&self, nodes: impl IntoIterator<Item = u64>) -> Steps<Survey> {
+        let (admin, mut silent) = (self.clone(), Nodes::from_iter(nodes));
+        Steps::new(async move {
+            let answered = admin.statuses(silent.clone()).await?;
+            let mut survey = Survey::default();
+            for node in &answered {
+                silent.remove(&node.node);
+                if node.partitions.iter().any(|p| Some(p.partition) == node.core_partition) {
+                    let map = admin.client.consistent_core().partitions_known_by(NodeId(node.node));
+                    survey.add_map(map.await?);
+                }
+            }
+            Ok(Survey { answered, silent, ..survey })
+        })
+    }
+
+    /// Sends the requests of a step, and waits for their answers. Returns what the recovery waits for, with the reason of a refusal.
+    pub fn perform(&self, step: RecoveryStep) -> Steps<String> {
+        let client = self.client.clone();
+        Steps::new(async move {
+            let send = |request: ClientRequest| client.request(request.within(ANSWER));
+            let asked: Vec<_> = step.requests.into_iter().map(send).collect();
+            let mut refusal = None;
+            for answer in asked {
+                refusal = refusal.or(answer.await.err());
+            }
+            Ok(match refusal {
+                Some(error) => format!("{} ({error})", step.waits_for),
+                None => step.waits_for,
+            })
+        })
+    }
+}

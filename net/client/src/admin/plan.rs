@@ -1,0 +1,387 @@
+//! [`RecoveryPlan`]: the partitions that cannot go on by themselves, the replica that can go on in each, and the cost.
+//!
+//! A replica may have been removed while its node was away, and name voters that have left long ago. So the members are those of the
+//! partition map, where that is newer than every log. This module does no I/O.
+
+use super::{Nodes, Recovery, RecoveryError, Survey, names};
+use crate::{NodeStatus, PartitionStatus, PartitionView};
+use serde::Serialize;
+use tidelog_cluster::key_hash;
+use tidelog_types::{Generation, Index, NodeId, PartitionId, Position, is_before_recovery};
+
+/// The outlook of a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Prospect {
+    /// It has a leader.
+    Works,
+    /// A majority answers, and can elect a leader by itself.
+    Waits,
+    /// Its majority is missing. One of the replicas that are left can go on.
+    Recoverable,
+    /// A majority answers, but nobody has the bytes of an entry that may have been committed. One replica can go on without it.
+    Undecidable,
+    /// Every replica that is left has lost entries which it knows to be committed.
+    Damaged,
+    /// No replica answers.
+    #[default]
+    Gone,
+}
+
+/// An entry whose bytes are lost.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
+pub struct DamagedEntry {
+    /// The node whose log has it.
+    pub node: u64,
+    /// Its index.
+    pub index: u64,
+    /// Its generation.
+    pub generation: u64,
+}
+
+/// One partition in a plan.
+#[derive(Clone, Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct PartitionPlan {
+    /// The partition.
+    pub partition: u64,
+    /// Its outlook.
+    pub outcome: Prospect,
+    /// Its voters, outgoing ones included.
+    pub voters: Nodes,
+    /// Learners that answer, of a partition that has gone on with one voter: its recovery is not finished.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    pub unpromoted: Nodes,
+    /// Voters that do not answer, have no replica, or are barred.
+    pub missing: Nodes,
+    /// The same of learners. A learner that was away while the partition went on without its leader does not follow again by
+    /// itself.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    pub missing_learners: Nodes,
+    /// Nodes that must answer or be named as lost before a recovery changes the partition. Those that are no members are among them.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    pub silent: Nodes,
+    /// The node that leads, or is to go on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<u64>,
+    /// The last entry of that node's log that is kept.
+    pub kept_to: u64,
+    /// The generation of that entry.
+    pub kept_to_generation: u64,
+    /// Entries up to here are known to have been committed. They are surely kept, as far as that log reaches.
+    /// Others may have been committed where nobody is left to say so.
+    pub committed_to: u64,
+    /// The first damaged entry of the newest log that has one, if the partition has no leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damaged: Option<DamagedEntry>,
+    /// Nodes that still run with replicas of before the partition went on without them.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    pub left_behind: Nodes,
+    /// One of those leads the others, or a node that went on in another recovery leads: it serves clients, too, with
+    /// other records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub also_led_by: Option<u64>,
+    /// Nodes that wait for a recovery of which no log has an entry, although a majority of the voters answers.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    pub stranded: Nodes,
+    /// Nodes that have other committed entries than their leader.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    pub contradicted: Nodes,
+}
+
+/// The replicas of a partition that take part in it, by node.
+pub(super) fn replicas_of(partition: u64, nodes: &[NodeStatus]) -> Vec<(u64, &PartitionStatus)> {
+    let is_it = |p: &&PartitionStatus| p.partition == partition && !p.barred;
+    nodes.iter().filter_map(|node| Some((node.node, node.partitions.iter().find(is_it)?))).collect()
+}
+
+/// The end of a replica's log. The newer log has the higher position.
+pub(super) fn end(replica: &PartitionStatus) -> Position {
+    Position::new(Index(replica.last), Generation(replica.last_generation))
+}
+
+/// The last entry that a replica keeps if it goes on; none if it cannot.
+pub(super) fn keeps(replica: &PartitionStatus) -> Option<Position> {
+    let Some(damage) = &replica.damage else { return Some(end(replica)) };
+    Some(Position::new(Index(damage.index).prev(), Generation(damage.generation_before?)))
+}
+
+/// Whether the configuration of a replica names a node.
+pub(super) fn has(replica: &PartitionStatus, node: u64) -> bool {
+    [&replica.voters, &replica.outgoing, &replica.learners].iter().any(|of| of.contains(&node))
+}
+
+/// Whether these nodes are a majority of the voters, and of the outgoing voters.
+fn is_majority(members: &PartitionStatus, counts: impl Fn(u64) -> bool) -> bool {
+    let won =
+        |half: &[u64]| half.is_empty() || 2 * half.iter().filter(|node| counts(**node)).count() > half.len();
+    won(&members.voters) && won(&members.outgoing)
+}
+
+/// Whether damage keeps a majority that answers from electing a leader, and will go on to do so.
+fn is_blocked(members: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -> bool {
+    let can_lead = |&(node, p): &(u64, &PartitionStatus)| {
+        let grants = |voter| replicas.iter().any(|(other, of)| *other == voter && end(of) <= end(p));
+        p.damage.is_none() && p.voters.contains(&node) && is_majority(members, grants)
+    };
+    let is_being_repaired = |&(node, p): &(u64, &PartitionStatus)| {
+        let Some(damage) = &p.damage else { return false };
+        replicas.iter().any(|&(other, of)| {
+            let is_asked = other != node && has(p, other) && !damage.lacked_by.contains(&other);
+            let is_whole = of.damage.as_ref().is_none_or(|own| own.index != damage.index);
+            is_asked && is_whole && (of.low_water..=of.last).contains(&damage.index)
+        })
+    };
+    replicas.iter().any(|(_, p)| p.damage.is_some())
+        && replicas.iter().all(|(_, p)| p.leaderless)
+        && !replicas.iter().any(|replica| can_lead(replica) || is_being_repaired(replica))
+}
+
+/// Nodes with replicas of a partition as it was before it went on without them.
+fn left_behind(partition: u64, nodes: &[NodeStatus]) -> Nodes {
+    let of = |node: &NodeStatus| {
+        let replica = node.partitions.iter().find(|p| p.partition == partition)?;
+        let reached = if replica.role == "leader" { replica.generation } else { replica.last_generation };
+        Some((node.node, reached, replica.generation))
+    };
+    let replicas: Vec<_> = nodes.iter().filter_map(of).collect();
+    let newest = Generation(replicas.iter().map(|(_, reached, _)| *reached).max().unwrap_or(0));
+    let behind = replicas.iter().filter(|(.., at)| is_before_recovery(Generation(*at), newest));
+    behind.map(|(node, ..)| *node).collect()
+}
+
+impl PartitionPlan {
+    /// Compares the replicas of a partition. `mapped` is the partition in the newest map.
+    pub(super) fn new(partition: u64, nodes: &[NodeStatus], mapped: Option<&PartitionView>) -> PartitionPlan {
+        let replicas = replicas_of(partition, nodes);
+        // One that goes on alone leads once that is durable.
+        let settled = |p: &PartitionStatus| p.voters.len() > 1 || p.high_water >= p.configuration;
+        let leads = |p: &PartitionStatus| p.role == "leader" && settled(p);
+        // A leader of replicas from before a recovery does not count, even if the recovered log has no leader.
+        let left_behind = left_behind(partition, nodes);
+        let leaders = replicas.iter().filter(|(node, p)| leads(p) && !left_behind.contains(node));
+        let leader = leaders.max_by_key(|(_, p)| p.generation).copied();
+        let newest = leader.or_else(|| replicas.iter().max_by_key(|(_, p)| end(p)).copied());
+        let Some((_, members)) = newest else {
+            return PartitionPlan { partition, ..PartitionPlan::default() };
+        };
+        let mut members = members.clone();
+        let mut committed_to = replicas.iter().map(|(_, p)| p.high_water).max().unwrap_or(0);
+        if let Some(view) = mapped.filter(|_| leader.is_none()) {
+            let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Vec<u64>>();
+            if end(&members) < view.members.at {
+                (members.voters, members.learners) = (ids(&view.members.voters), ids(&view.members.learners));
+                members.outgoing.clear();
+                committed_to = committed_to.max(view.members.at.index.get());
+            }
+            // A move may have gone further than the map says.
+            members.learners.extend(view.order.iter().flat_map(|order| ids(&order.moved().0)));
+        }
+        let is_apart =
+            |node, p| leader.is_some_and(|(first, of)| first != node && !(has(of, node) && has(p, first)));
+        // A single voter that was deposed elects itself again.
+        let may_lead = |node, p: &PartitionStatus| {
+            leads(p) || p.voters == [node] && p.outgoing.is_empty() && p.damage.is_none()
+        };
+        let also = replicas
+            .iter()
+            .find(|&&(node, p)| may_lead(node, p) && (left_behind.contains(&node) || is_apart(node, p)));
+        let there = |node: u64| replicas.iter().any(|(there, _)| *there == node);
+        // Among equals an undamaged voter: the others that are left ask it first.
+        let able = replicas.iter().filter(|(_, p)| keeps(p).is_some());
+        let best = able
+            .max_by_key(|(node, p)| (keeps(p), p.damage.is_none(), members.voters.contains(node)))
+            .copied();
+        let has_majority = is_majority(&members, there);
+        let outcome = match best {
+            _ if leader.is_some() => Prospect::Works,
+            _ if has_majority && !is_blocked(&members, &replicas) => Prospect::Waits,
+            Some(_) if has_majority => Prospect::Undecidable,
+            Some(_) => Prospect::Recoverable,
+            None => Prospect::Damaged,
+        };
+        let kept = leader.map(|(_, p)| end(p)).or_else(|| keeps(best?.1)).unwrap_or(Position::ZERO);
+        let damaged = replicas.iter().filter(|(_, p)| leader.is_none() && p.damage.is_some());
+        let damaged = damaged.max_by_key(|(_, p)| end(p)).and_then(|&(node, p)| {
+            p.damage.as_ref().map(|first| DamagedEntry {
+                node,
+                index: first.index,
+                generation: first.generation,
+            })
+        });
+        let voters: Nodes = members.voters.iter().chain(&members.outgoing).copied().collect();
+        let is_core = nodes.iter().any(|node| node.core_partition == Some(partition));
+        let is_alone =
+            leader.is_some() && voters.len() == 1 && members.generation > Generation::ERA && !is_core;
+        let answers = |learner: &u64| nodes.iter().any(|node| node.node == *learner);
+        let those = |is: &dyn Fn(&PartitionStatus) -> bool| {
+            replicas.iter().filter(|(_, p)| is(p)).map(|(node, _)| *node).collect()
+        };
+        let newest_entry = Generation(replicas.iter().map(|(_, p)| p.last_generation).max().unwrap_or(0));
+        let waits_in_vain = |p: &PartitionStatus| {
+            p.awaits_recovery && is_before_recovery(newest_entry, Generation(p.generation))
+        };
+        PartitionPlan {
+            partition,
+            outcome,
+            unpromoted: members.learners.iter().copied().filter(|node| is_alone && answers(node)).collect(),
+            missing: voters.iter().copied().filter(|node| !there(*node)).collect(),
+            missing_learners: members.learners.iter().copied().filter(|node| !there(*node)).collect(),
+            silent: Nodes::new(),
+            voters,
+            node: leader.or(best).map(|(node, _)| node),
+            kept_to: kept.index.get(),
+            kept_to_generation: kept.generation.get(),
+            committed_to,
+            damaged,
+            also_led_by: also.map(|(node, _)| *node),
+            stranded: those(&|p| matches!(outcome, Prospect::Works | Prospect::Waits) && waits_in_vain(p)),
+            contradicted: those(&|p| p.contradicted),
+            left_behind,
+        }
+    }
+
+    /// Whether a recovery has one replica go on alone.
+    pub fn goes_on_alone(&self) -> bool {
+        matches!(self.outcome, Prospect::Recoverable | Prospect::Undecidable)
+    }
+
+    /// Whether a recovery may change this partition only if every node answers or is lost.
+    fn needs_all_nodes(&self) -> bool {
+        self.goes_on_alone() || !self.stranded.is_empty()
+    }
+
+    /// Whether nothing is left to do.
+    pub fn is_well(&self) -> bool {
+        let troubled = [&self.left_behind, &self.unpromoted, &self.stranded, &self.contradicted];
+        self.outcome == Prospect::Works
+            && self.also_led_by.is_none()
+            && troubled.iter().all(|nodes| nodes.is_empty())
+    }
+
+    /// Whether it is in trouble that no recovery ends.
+    pub fn is_beyond_recovery(&self) -> bool {
+        match self.outcome {
+            Prospect::Works => !self.contradicted.is_empty(),
+            _ => !self.needs_all_nodes(),
+        }
+    }
+
+    /// Members of which no replica answers.
+    fn absent(&self) -> Nodes {
+        &self.missing | &self.missing_learners
+    }
+}
+
+/// The operator's agreement to a plan.
+#[derive(Clone, Debug, Default)]
+pub struct Consent {
+    /// The nodes that never come back. Records that only they have are given up.
+    pub lost: Nodes,
+    /// The [id](RecoveryPlan::id) of the plan that the operator has read. It is needed to drop an entry although no voter is lost.
+    pub plan: Option<String>,
+}
+
+/// The plan for the partitions of a cluster. [The module](super) has an example.
+#[derive(Clone, Debug)]
+pub struct RecoveryPlan {
+    /// A name that changes with the replicas that go on, with the entries that they keep, and with the nodes that are silent.
+    pub id: String,
+    /// The partitions, in ascending order.
+    pub partitions: Vec<PartitionPlan>,
+    survey: Survey,
+}
+
+impl RecoveryPlan {
+    /// The plan for all partitions, or for one.
+    ///
+    /// # Errors
+    /// If no node answers, or there is no such partition.
+    pub fn new(survey: Survey, only: Option<u64>) -> Result<RecoveryPlan, RecoveryError> {
+        if survey.answered.is_empty() {
+            let why = "no node of the cluster answers".into();
+            return Err(RecoveryError::new(why, "see with `tidelog status` which nodes run"));
+        }
+        let mut wanted = survey.partitions();
+        wanted.retain(|partition| only.is_none_or(|only| only == *partition));
+        if let Some(only) = only.filter(|_| wanted.is_empty()) {
+            let why = format!("there is no partition {only}");
+            return Err(RecoveryError::new(why, "`tidelog status` lists the partitions"));
+        }
+        let plan = |partition| PartitionPlan::new(partition, &survey.answered, survey.map.get(&partition));
+        // Every node is a member of the core. A silent one may have a newer map than all others, or a replica that no map knows.
+        let others = survey.core().map_or_else(|| survey.silent.clone(), |core| plan(core).absent());
+        let mut partitions: Vec<PartitionPlan> = wanted.into_iter().map(plan).collect();
+        let mut facts = Vec::new();
+        for p in partitions.iter_mut().filter(|p| p.needs_all_nodes()) {
+            p.silent = survey.unheard(&(&p.absent() | &others));
+            facts.extend([p.partition, p.silent.len() as u64].iter().chain(&p.silent));
+            if p.goes_on_alone() {
+                facts.extend([p.node.unwrap_or(0), p.kept_to, p.kept_to_generation, p.committed_to]);
+            }
+        }
+        let facts: Vec<u8> = facts.into_iter().flat_map(u64::to_le_bytes).collect();
+        Ok(RecoveryPlan { id: format!("{:016x}", key_hash(&facts)), partitions, survey })
+    }
+
+    /// The nodes that must be named as lost, unless they come back.
+    pub fn silent(&self) -> Nodes {
+        self.partitions.iter().flat_map(|p| &p.silent).copied().collect()
+    }
+
+    /// Checks that the plan knows of all nodes that matter to it.
+    ///
+    /// # Errors
+    /// If there is a sign of a node that was not asked.
+    pub fn check_complete(&self) -> Result<(), RecoveryError> {
+        match self.partitions.iter().any(PartitionPlan::needs_all_nodes) {
+            true => self.survey.check_complete(),
+            false => Ok(()),
+        }
+    }
+
+    /// The recovery by this plan. It leaves out the partitions that are [beyond it](PartitionPlan::is_beyond_recovery).
+    ///
+    /// # Errors
+    /// If the consent does not cover all of the plan. Nothing has changed then.
+    pub fn accept(&self, consent: &Consent) -> Result<Recovery, RecoveryError> {
+        let (Consent { lost, plan }, nodes) = (consent, &self.survey.answered);
+        let is_there =
+            |node: &&NodeStatus| lost.contains(&node.node) && node.partitions.iter().any(|p| !p.barred);
+        if let Some(node) = nodes.iter().find(is_there) {
+            let why = format!("node {} answers, and has its replicas: it is not lost", node.node);
+            return Err(RecoveryError::new(why, "name only nodes that never come back"));
+        }
+        self.check_complete()?;
+        if let Some(shown) = plan.as_ref().filter(|shown| **shown != self.id) {
+            let why = format!("the cluster has changed since the plan {shown} was made");
+            return Err(RecoveryError::new(why, "read the new plan with `tidelog recover plan`"));
+        }
+        for p in &self.partitions {
+            let (partition, others) = (PartitionId(p.partition), &p.silent - lost);
+            if p.also_led_by.is_some() {
+                let why = format!("partition {partition} has two logs that serve clients");
+                return Err(RecoveryError::new(why, "`tidelog recover plan` names their leaders"));
+            }
+            if !others.is_empty() {
+                let why = if others.is_subset(&p.absent()) {
+                    format!("partition {partition}: the members {} do not answer either", names(&others))
+                } else {
+                    format!("the nodes {} do not answer either, and may have newer replicas", names(&others))
+                };
+                let advice = "start them, and give the command again; or name them with --lost, too. A barred node counts as lost";
+                return Err(RecoveryError::new(why, advice));
+            }
+            if p.outcome == Prospect::Undecidable && p.missing.is_disjoint(lost) && plan.is_none() {
+                let why =
+                    format!("partition {partition} can go on only without its entries behind {}", p.kept_to);
+                return Err(RecoveryError::new(
+                    why,
+                    "read `tidelog recover plan`, and name its id with --plan",
+                ));
+            }
+        }
+        Ok(Recovery::new(&self.partitions, nodes, lost))
+    }
+}

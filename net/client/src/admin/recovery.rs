@@ -1,0 +1,262 @@
+//! [`Recovery`]: the steps of a plan that was accepted. The logs record each step, so a later plan goes on from there.
+//!
+//! 1. Every replica that is left confirms that it has had no leader for a long time, and that its log is the one in the plan.
+//! 2. They all promise a higher generation, the chosen one first. The others wait for it from then on.
+//! 3. The chosen one goes on. Members whose logs are not newer keep them, as its learners.
+//! 4. The other nodes with a replica become learners, too, and begin anew.
+//! 5. The learners become voters. The consistent core chooses its voters itself.
+//!
+//! Each step follows from the present status of the nodes, so a lost request or answer only costs time. This module does no I/O.
+
+use super::plan::{end, has, keeps, replicas_of};
+use super::{Nodes, PartitionPlan, Prospect, RecoveryError};
+use crate::{ClientRequest, NodeStatus, PartitionStatus};
+use std::collections::BTreeMap;
+use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
+use tidelog_types::{Generation, Index, NodeId, PartitionId, Position, is_before_recovery};
+
+/// Requests that bring a recovery on. [`Admin::perform`](super::Admin::perform) sends them.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RecoveryStep {
+    /// The requests, which may be sent at once. There are none if the recovery only waits.
+    pub requests: Vec<ClientRequest>,
+    /// The event that the first unfinished partition waits for.
+    pub waits_for: String,
+}
+
+impl RecoveryStep {
+    fn new(waits_for: impl Into<String>, requests: impl IntoIterator<Item = ClientRequest>) -> RecoveryStep {
+        RecoveryStep { requests: requests.into_iter().collect(), waits_for: waits_for.into() }
+    }
+}
+
+/// The next promise for a replica of this generation. A recovery that the replica has not heard of lies at most one era above its
+/// generation, and the promise lies as far above that.
+fn promise_above(generation: u64) -> Generation {
+    Generation(generation).plus_eras(2)
+}
+
+/// A replica that is to go on. The choice stands: if its node falls silent, another one must not go on beside it.
+#[derive(Clone, Debug)]
+struct Chosen {
+    node: u64,
+    end: Position,
+    /// The nodes with a replica, and the last entry that each could keep when the plan was made.
+    planned: BTreeMap<u64, Option<Position>>,
+    /// The generation that all are to promise.
+    promise: Generation,
+    /// The node was told to go on.
+    told: bool,
+}
+
+impl Chosen {
+    /// The next step of a partition that has no leader.
+    fn next(&mut self, id: u64, nodes: &[NodeStatus]) -> Result<RecoveryStep, RecoveryError> {
+        let mut replicas = replicas_of(id, nodes);
+        replicas.retain(|(node, _)| self.planned.contains_key(node));
+        let find = |node: u64| replicas.iter().find(|(there, _)| *there == node).map(|(_, p)| *p);
+        let wait =
+            |node: u64, event: &str| Ok(RecoveryStep::new(format!("node {node} has yet to {event}"), []));
+        let Some(own) = find(self.node) else { return wait(self.node, "answer") };
+        if own.promised < own.generation
+            || self.told
+                && is_before_recovery(self.end.generation, end(own).generation)
+                && own.damage.is_none()
+        {
+            return wait(self.node, "make it durable");
+        }
+        for (&node, planned) in &self.planned {
+            let Some(replica) = find(node) else { return wait(node, "answer") };
+            if !replica.leaderless {
+                return wait(node, "be without a leader for ten election time-outs");
+            }
+            if keeps(replica) != *planned {
+                let why = format!(
+                    "partition {}: the log of node {node} has changed since the plan was made",
+                    PartitionId(id)
+                );
+                return Err(RecoveryError::new(why, "read the new plan with `tidelog recover plan`"));
+            }
+        }
+        // A majority that answers goes on with its elections, which may overtake the promise.
+        let highest = replicas.iter().map(|(_, p)| p.generation).max().unwrap_or(0);
+        if self.promise == Generation::ZERO || highest > self.promise.0 {
+            self.promise = promise_above(highest);
+        }
+        let (partition, chosen, promise) = (PartitionId(id), NodeId(self.node), self.promise);
+        let prepare = |node: u64| ClientRequest::prepare_recovery(partition, NodeId(node), promise, chosen);
+        if own.promised < promise.0 {
+            return Ok(RecoveryStep::new(
+                format!("node {chosen} has yet to promise a generation"),
+                [prepare(self.node)],
+            ));
+        }
+        let is_ready = |node: u64, p: &PartitionStatus| {
+            node == self.node || p.awaits_recovery && p.promised >= promise.0
+        };
+        let unprepared: Vec<_> =
+            replicas.iter().filter(|(node, p)| !is_ready(*node, p)).map(|(node, _)| prepare(*node)).collect();
+        if !unprepared.is_empty() {
+            return Ok(RecoveryStep::new("the other nodes have yet to promise a generation", unprepared));
+        }
+        // A damaged end that is not known to be committed is cut by the new leader, like any other.
+        let fits = |p: &PartitionStatus| keeps(p).unwrap_or(end(p)) <= self.end;
+        replicas.retain(|(node, p)| *node != self.node && fits(p));
+        replicas.sort_by_key(|(node, _)| !own.voters.contains(node));
+        let kept = replicas.iter().take(LEARNERS_MAX).map(|(node, _)| NodeId(*node)).collect();
+        self.told = true;
+        let recover = ClientRequest::recover(partition, chosen, self.end, promise, kept);
+        Ok(RecoveryStep::new(format!("node {chosen} has yet to go on"), [recover]))
+    }
+}
+
+/// The work that is left in one partition.
+#[derive(Clone, Debug)]
+enum Task {
+    /// One replica goes on alone, and the others become its members.
+    GoOn(Chosen),
+    /// The partition has gone on. These nodes have yet to become its members.
+    Finish(Nodes),
+    /// These replicas wait for a recovery that has not taken place. Each is to promise a generation above that recovery, in case a
+    /// lost node has carried it out.
+    Release(BTreeMap<u64, Generation>),
+}
+
+/// A recovery under way. [The module](super) has an example.
+#[derive(Clone, Debug)]
+pub struct Recovery {
+    tasks: BTreeMap<u64, Task>,
+    nodes: Nodes,
+}
+
+impl Recovery {
+    pub(super) fn new(partitions: &[PartitionPlan], nodes: &[NodeStatus], lost: &Nodes) -> Recovery {
+        let task = |p: &PartitionPlan| {
+            let replicas = replicas_of(p.partition, nodes).into_iter();
+            if !p.stranded.is_empty() {
+                let stranded = replicas.filter(|(node, _)| p.stranded.contains(node));
+                return Some(Task::Release(
+                    stranded.map(|(node, of)| (node, promise_above(of.generation))).collect(),
+                ));
+            }
+            if !p.goes_on_alone() {
+                let back = &(&p.left_behind | &p.unpromoted) - lost;
+                return (!back.is_empty()).then_some(Task::Finish(back));
+            }
+            Some(Task::GoOn(Chosen {
+                node: p.node?,
+                end: Position::new(Index(p.kept_to), Generation(p.kept_to_generation)),
+                planned: replicas.map(|(node, of)| (node, keeps(of))).collect(),
+                promise: Generation::ZERO,
+                told: false,
+            }))
+        };
+        let tasks = partitions
+            .iter()
+            .filter(|p| !p.is_beyond_recovery())
+            .filter_map(|p| Some((p.partition, task(p)?)));
+        let nodes = nodes.iter().map(|node| node.node).filter(|node| !lost.contains(node));
+        Recovery { tasks: tasks.collect(), nodes: nodes.collect() }
+    }
+
+    /// The nodes whose status [`Self::next`] needs.
+    pub fn nodes(&self) -> Nodes {
+        self.nodes.clone()
+    }
+
+    /// The partitions that it has yet to finish.
+    pub fn partitions(&self) -> Vec<u64> {
+        self.tasks.keys().copied().collect()
+    }
+
+    /// The next step, by the present status of the nodes that answer. None: the recovery is finished.
+    ///
+    /// # Errors
+    /// If a log is not the one in the plan any more.
+    pub fn next(&mut self, nodes: &[NodeStatus]) -> Result<Option<RecoveryStep>, RecoveryError> {
+        let (mut all, mut finished) = (None, Vec::new());
+        for (&id, task) in &mut self.tasks {
+            let Some(step) = task.next(id, nodes)? else {
+                finished.push(id);
+                continue;
+            };
+            let first =
+                || RecoveryStep::new(format!("partition {}: {}", PartitionId(id), step.waits_for), []);
+            all.get_or_insert_with(first).requests.extend(step.requests);
+        }
+        finished.iter().for_each(|id| _ = self.tasks.remove(id));
+        Ok(all)
+    }
+}
+
+impl Task {
+    fn next(&mut self, id: u64, nodes: &[NodeStatus]) -> Result<Option<RecoveryStep>, RecoveryError> {
+        let now = PartitionPlan::new(id, nodes, None);
+        match self {
+            Task::GoOn(chosen) if now.outcome != Prospect::Works => chosen.next(id, nodes).map(Some),
+            // The missing nodes have come back, or the damage was repaired.
+            Task::GoOn(chosen) if !chosen.told => Ok(None),
+            Task::GoOn(chosen) => {
+                *self = Task::Finish(chosen.planned.keys().copied().collect());
+                self.next(id, nodes)
+            }
+            Task::Finish(back) => Ok(finish(&now, nodes, back)),
+            Task::Release(promises) => {
+                for (node, replica) in replicas_of(id, nodes) {
+                    if !replica.awaits_recovery && replica.promised == replica.generation {
+                        promises.remove(&node);
+                    }
+                }
+                let release = |(node, promise): (&u64, &Generation)| {
+                    ClientRequest::prepare_recovery(PartitionId(id), NodeId(*node), *promise, NodeId(*node))
+                };
+                let step = RecoveryStep::new(
+                    "nodes have yet to stop waiting for a recovery",
+                    promises.iter().map(release),
+                );
+                Ok((!promises.is_empty()).then_some(step))
+            }
+        }
+    }
+}
+
+/// The next step that makes the nodes `back` members of a partition that has gone on, as far as a configuration has room.
+fn finish(now: &PartitionPlan, nodes: &[NodeStatus], back: &Nodes) -> Option<RecoveryStep> {
+    let partition = PartitionId(now.partition);
+    let leads = |(node, _): &(u64, _)| now.outcome == Prospect::Works && now.node == Some(*node);
+    let Some((_, leader)) = replicas_of(now.partition, nodes).into_iter().find(leads) else {
+        return Some(RecoveryStep::new("no node that answers leads it", []));
+    };
+    if !leader.outgoing.is_empty() || leader.high_water < leader.configuration {
+        return Some(RecoveryStep::new("a change of its members is under way", []));
+    }
+    let set = |nodes: &[u64]| nodes.iter().copied().collect::<Nodes>();
+    let (voters, learners) = (set(&leader.voters), set(&leader.learners));
+    let change = |waits_for: &str, voters: Nodes, learners: Nodes| {
+        let ids = |nodes: Nodes| nodes.into_iter().map(NodeId).collect::<Vec<_>>();
+        let expect = Index(leader.configuration);
+        Some(RecoveryStep::new(
+            waits_for,
+            [ClientRequest::change_members(partition, expect, ids(voters), ids(learners))],
+        ))
+    };
+    let strangers = back.iter().copied().filter(|node| !has(leader, *node));
+    let strangers: Nodes = strangers.take(LEARNERS_MAX.saturating_sub(learners.len())).collect();
+    if !strangers.is_empty() {
+        return change("the other nodes have yet to become learners", voters, &learners | &strangers);
+    }
+    // A replica that was kept refuses this, and follows its leader in a moment.
+    let forget = |node: &u64| ClientRequest::forget(partition, NodeId(*node));
+    let stale: Vec<_> = now.left_behind.intersection(back).map(forget).collect();
+    if !stale.is_empty() {
+        return Some(RecoveryStep::new("the other nodes have yet to learn that it went on", stale));
+    }
+    let is_core = nodes.iter().any(|node| node.core_partition == Some(now.partition));
+    let room = if is_core { 0 } else { VOTERS_MAX.saturating_sub(voters.len()) };
+    let promoted: Nodes = learners.intersection(back).copied().take(room).collect();
+    if promoted.is_empty() {
+        return None;
+    }
+    change("the other nodes have yet to become voters", &voters | &promoted, &learners - &promoted)
+}

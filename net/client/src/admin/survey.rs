@@ -1,0 +1,80 @@
+//! [`Survey`]: the nodes that answer before a recovery, and those that do not.
+//!
+//! A node that was away does not know the nodes that joined meanwhile, and one of those may have the newest log. So every
+//! sign of a node that was not asked holds a recovery up.
+
+use super::{Nodes, RecoveryError};
+use crate::{NodeStatus, PartitionView};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The answers of all nodes, at about one time.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Survey {
+    /// The whole status of each node that answers.
+    pub answered: Vec<NodeStatus>,
+    /// Nodes that do not answer at the addresses that the others know.
+    pub silent: Nodes,
+    /// Addresses that were given and do not answer, of which no node knows whose they are.
+    pub nameless: Vec<String>,
+    /// Each partition as the newest copy of the partition map has it.
+    pub map: BTreeMap<u64, PartitionView>,
+}
+
+impl Survey {
+    /// Takes from one node's copy of the partition map what is newer than the copies before.
+    pub fn add_map(&mut self, views: impl IntoIterator<Item = PartitionView>) {
+        let age = |view: &PartitionView| (view.members.at, view.order.as_ref().map(|order| order.number));
+        for view in views {
+            if self.map.get(&view.partition.get()).is_none_or(|known| age(known) < age(&view)) {
+                self.map.insert(view.partition.get(), view);
+            }
+        }
+    }
+
+    /// The partition of the consistent core.
+    pub(super) fn core(&self) -> Option<u64> {
+        self.answered.iter().find_map(|node| node.core_partition)
+    }
+
+    /// Every partition of the cluster, also those of which no replica answers.
+    pub(super) fn partitions(&self) -> BTreeSet<u64> {
+        let count = self.answered.iter().map(|node| node.cluster_partitions).max().unwrap_or(0);
+        let held = self.answered.iter().flat_map(|node| &node.partitions).map(|p| p.partition);
+        (0..count).chain(held).chain(self.core()).collect()
+    }
+
+    /// Those of these nodes that may have replicas which they have not shown. One that serves has shown all.
+    pub(super) fn unheard(&self, nodes: &Nodes) -> Nodes {
+        let serves = |node: &&NodeStatus| {
+            node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.barred)
+        };
+        nodes - &self.answered.iter().filter(serves).map(|node| node.node).collect()
+    }
+
+    /// Fails if there is a sign of a node that no answer names.
+    pub(super) fn check_complete(&self) -> Result<(), RecoveryError> {
+        let is_known =
+            |id: &u64| self.silent.contains(id) || self.answered.iter().any(|node| node.node == *id);
+        for node in &self.answered {
+            if let Some(other) = node.connected.iter().find(|id| !is_known(id)) {
+                let why = format!(
+                    "node {other} is connected to node {}, which does not know its address. It may have newer replicas",
+                    node.node
+                );
+                return Err(RecoveryError::new(why, format!("add the address of node {other} to --cluster")));
+            }
+        }
+        if self.nameless.is_empty() {
+            return Ok(());
+        }
+        let why = format!(
+            "nobody answers at {}, and the other nodes do not know who should. A node that joined while they were away may have newer replicas",
+            self.nameless.join(", ")
+        );
+        Err(RecoveryError::new(
+            why,
+            "start that node. If it never comes back, leave its address out of --cluster",
+        ))
+    }
+}

@@ -1,0 +1,273 @@
+use super::*;
+use crate::{DamageStatus, Generation, PartitionStatus, Request};
+use tidelog_types::filled;
+
+fn node(node: u64, role: &str, last: (u64, u64), high_water: u64, damaged: u64) -> NodeStatus {
+    let (last_generation, last) = last;
+    let (role, voters) = (role.into(), vec![1, 2, 3, 4, 5]);
+    let generation = last_generation;
+    let damage = (damaged > 0).then(|| filled!(DamageStatus { index: high_water, generation }));
+    let replica = filled!(PartitionStatus {
+        role,
+        generation,
+        promised: generation,
+        last_generation,
+        last,
+        high_water,
+        damaged,
+        damage,
+        voters
+    });
+    filled!(NodeStatus { node, partitions: vec![replica] })
+}
+
+fn plan_among(nodes: &[NodeStatus]) -> RecoveryPlan {
+    RecoveryPlan::new(Survey { answered: nodes.to_vec(), ..Survey::default() }, None).unwrap()
+}
+
+fn found_among(nodes: &[NodeStatus]) -> PartitionPlan {
+    plan_among(nodes).partitions.remove(0)
+}
+
+/// A replica of these voters that has had no leader for long. Its entries are committed up to 90.
+fn survivor(id: u64, voters: &[u64], last: u64) -> NodeStatus {
+    let mut survivor = node(id, "follower", (2, last), 90, 0);
+    (survivor.partitions[0].voters, survivor.partitions[0].leaderless) = (voters.to_vec(), true);
+    survivor
+}
+
+/// The same with a damaged entry 91 at the end.
+fn torn(id: u64, voters: &[u64]) -> NodeStatus {
+    let mut torn = survivor(id, voters, 91);
+    torn.partitions[0].damage =
+        Some(filled!(DamageStatus { index: 91, generation: 2, generation_before: Some(2) }));
+    torn
+}
+
+fn losing(lost: impl Into<Nodes>) -> Consent {
+    Consent { lost: lost.into(), plan: None }
+}
+
+/// Lets the nodes make the promises that a recovery asks for. Returns its request to go on.
+fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
+    for _ in 0..3 {
+        for asked in recovery.next(nodes).unwrap().unwrap().requests {
+            let Request::PrepareRecovery { generation, chosen, .. } = asked.request else {
+                return asked.request;
+            };
+            let node = nodes.iter_mut().find(|node| asked.target == Target::Node(NodeId(node.node))).unwrap();
+            let p = &mut node.partitions[0];
+            (p.generation, p.promised, p.awaits_recovery) =
+                (generation.0, generation.0, chosen.0 != node.node);
+        }
+    }
+    panic!("no node is told to go on");
+}
+
+/// The plan said that a majority answered, and that nothing had to be done.
+#[test]
+fn a_barred_replica_is_no_voter_that_is_left() {
+    let mut nodes = [1, 2, 3].map(|id| node(id, "follower", (2, 90 + id), 90, 0));
+    assert_eq!(found_among(&nodes).outcome, Prospect::Waits);
+    nodes[2].partitions[0].barred = true;
+    let found = found_among(&nodes);
+    assert_eq!(
+        (found.outcome, found.node, found.missing),
+        (Prospect::Recoverable, Some(2), [3, 4, 5].into())
+    );
+}
+
+/// A learner that was asleep while the others went on stayed behind for ever, and with it the grants of the consistent core.
+#[test]
+fn silent_learners_are_asked_for() {
+    let mut left = node(5, "follower", (2, 90), 90, 0);
+    left.partitions[0].learners = vec![6, 7];
+    let found = found_among(&[left]);
+    assert_eq!(found.outcome, Prospect::Recoverable);
+    assert_eq!(found.silent, Nodes::from([1, 2, 3, 4, 6, 7]));
+}
+
+/// The target of a move had no replica yet. It was taken for silent, and could not be named as lost either.
+#[test]
+fn a_member_that_answers_without_a_replica_is_not_waited_for() {
+    let left = node(1, "follower", (2, 90), 90, 0);
+    let open = filled!(NodeStatus { node: 2, shards: 1, scrub: vec![Default::default()] });
+    let opening = filled!(NodeStatus { node: 3, shards: 2, scrub: vec![Default::default()] });
+    assert_eq!(found_among(&[left, open, opening]).silent, Nodes::from([3, 4, 5]));
+}
+
+/// An interrupted recovery was given again for another node. The first one came back, and the plan said that all was well.
+#[test]
+fn two_nodes_that_each_went_on_alone_are_named() {
+    let alone = |id| {
+        let mut alone = node(id, "leader", (Generation::ERA + id, 91), 91, 0);
+        alone.partitions[0].generation = Generation::ERA + id;
+        alone.partitions[0].voters = vec![id];
+        alone
+    };
+    let found = found_among(&[alone(1), alone(2)]);
+    assert_eq!((found.node, found.also_led_by), (Some(2), Some(1)));
+    // The lost majority runs again, and has learned the generation through a node that had not got the recovery's entry.
+    let mut old = alone(3);
+    old.partitions[0].voters = vec![1, 2, 3, 4, 5];
+    assert_eq!(found_among(&[alone(2), old.clone()]).also_led_by, Some(2));
+    // The two depose each other in turn.
+    let mut deposed = alone(2);
+    deposed.partitions[0].role = "follower".into();
+    assert_eq!(found_among(&[deposed, old]).also_led_by, Some(2));
+}
+
+/// The newest log is the one of the highest generation, not the longest one; a damaged one cannot go on.
+#[test]
+fn the_newest_whole_log_goes_on() {
+    let look = |nodes: &[NodeStatus]| {
+        let found = found_among(nodes);
+        (found.outcome, found.node, found.kept_to, found.committed_to)
+    };
+    let (long, newer) = (node(1, "follower", (2, 90), 70, 0), node(2, "candidate", (3, 80), 75, 0));
+    let damaged = node(3, "follower", (3, 95), 95, 1);
+    assert_eq!(look(&[long.clone(), newer.clone()]), (Prospect::Recoverable, Some(2), 80, 75));
+    assert_eq!(look(&[newer.clone(), damaged.clone()]), (Prospect::Recoverable, Some(2), 80, 95));
+    assert_eq!(look(std::slice::from_ref(&damaged)).0, Prospect::Damaged);
+    assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, Prospect::Waits);
+    assert_eq!(look(&[long, node(2, "leader", (3, 80), 75, 0)]).0, Prospect::Works);
+    // One that goes on alone leads once its disk has that.
+    let mut alone = node(1, "leader", (70_000, 91), 90, 0);
+    alone.partitions[0].voters = vec![1];
+    alone.partitions[0].configuration = 91;
+    assert_eq!(look(std::slice::from_ref(&alone)).0, Prospect::Waits);
+    alone.partitions[0].high_water = 91;
+    assert_eq!(look(&[alone]).0, Prospect::Works);
+    assert_eq!(look(&[filled!(NodeStatus { node: 1, cluster_partitions: 1 })]).0, Prospect::Gone);
+    // Those that were given up as lost run again, and have a leader of their own.
+    let again = [node(1, "leader", (70_000, 91), 91, 0), node(2, "leader", (3, 91), 91, 0)];
+    let mut again = again.to_vec();
+    // They have held an election since.
+    (again[0].partitions[0].generation, again[1].partitions[0].generation) = (1 + Generation::ERA, 2);
+    let found = found_among(&again);
+    assert_eq!((found.node, found.also_led_by), (Some(1), Some(2)));
+    assert_eq!(found_among(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
+}
+
+/// The node that was to go on may be one that does not answer, and may have gone on.
+#[test]
+fn a_replica_that_waits_in_vain_is_released_only_when_all_nodes_are_heard() {
+    let mut nodes = [1, 2, 3, 5].map(|id| node(id, "follower", (2, 90), 90, 0));
+    let waits = &mut nodes[3].partitions[0];
+    (waits.awaits_recovery, waits.generation) = (true, 2 + 2 * Generation::ERA);
+    let found = found_among(&nodes);
+    assert_eq!((&found.stranded, &found.silent), (&Nodes::from([5]), &Nodes::from([4])));
+    // Node 4 has gone on, and was restarted a moment ago.
+    let mut all = nodes.to_vec();
+    all.push(node(4, "follower", (2 + 3 * Generation::ERA, 91), 90, 0));
+    assert_eq!(found_among(&all).stranded, Nodes::new());
+}
+
+/// The plan said that all was well while only one of two logs had a leader.
+#[test]
+fn a_replica_that_contradicts_its_leader_is_named() {
+    let mut nodes = [node(1, "leader", (2, 90), 90, 0), node(2, "follower", (2, 90), 90, 0)];
+    assert!(found_among(&nodes).is_well());
+    nodes[1].partitions[0].contradicted = true;
+    let found = found_among(&nodes);
+    assert_eq!((found.is_well(), found.contradicted), (false, Nodes::from([2])));
+}
+
+/// The plan said that the partition works, and named the leader of the lost majority.
+#[test]
+fn the_lost_majority_does_not_stand_for_a_recovered_log_without_a_leader() {
+    let mut left = node(1, "follower", (2 + 3 * Generation::ERA, 95), 95, 0);
+    left.partitions[0].voters = vec![1, 2];
+    let found = found_among(&[left, node(3, "follower", (3, 99), 99, 0), node(5, "leader", (3, 99), 99, 0)]);
+    assert_eq!((found.outcome, found.node, found.also_led_by), (Prospect::Recoverable, Some(1), Some(5)));
+}
+
+/// The plan said that a majority answered, and that the partition needed no recovery.
+#[test]
+fn an_entry_that_nobody_has_or_can_deny_is_named() {
+    let mut nodes = [torn(1, &[1, 2, 3]), survivor(2, &[1, 2, 3], 90)];
+    let found = found_among(&nodes);
+    assert_eq!((found.outcome, found.node, found.kept_to), (Prospect::Undecidable, Some(2), 90));
+    assert_eq!(found.damaged, Some(DamagedEntry { node: 1, index: 91, generation: 2 }));
+    assert!(
+        plan_among(&nodes)
+            .accept(&Consent::default())
+            .unwrap_err()
+            .why
+            .contains("the members 3 do not answer")
+    );
+    let mut recovery = plan_among(&nodes).accept(&losing([3])).unwrap();
+    assert!(
+        matches!(prepare(&mut recovery, &mut nodes), Request::Recover { kept, .. } if kept == [NodeId(1)])
+    );
+}
+
+#[test]
+fn no_entry_is_given_up_while_the_partition_can_help_itself() {
+    let voters = [1, 2, 3];
+    let outcome = |others: &[NodeStatus]| found_among(&[&[torn(1, &voters)], others].concat()).outcome;
+    assert_eq!(
+        outcome(&[survivor(2, &voters, 90), survivor(3, &voters, 90)]),
+        Prospect::Waits,
+        "two elect one"
+    );
+    assert_eq!(
+        outcome(&[torn(2, &voters), survivor(3, &voters, 91)]),
+        Prospect::Waits,
+        "node 3 has the entry"
+    );
+    assert_eq!(outcome(&[torn(2, &voters), survivor(3, &voters, 90)]), Prospect::Undecidable);
+    let mut other = torn(2, &voters);
+    other.partitions[0].leaderless = false;
+    assert_eq!(outcome(&[other.clone()]), Prospect::Waits, "it is too early to say");
+    other.partitions[0].leaderless = true;
+    other.partitions[0].damage.as_mut().unwrap().index = 85;
+    assert_eq!(outcome(&[other]), Prospect::Waits, "each has what the other one lacks");
+}
+
+#[test]
+fn an_entry_is_dropped_only_by_the_plan_that_was_shown() {
+    let nodes = [1, 2, 3].map(|id| torn(id, &[1, 2, 3]));
+    let plan = plan_among(&nodes);
+    assert!(plan.accept(&Consent::default()).unwrap_err().advice.contains("--plan"));
+    let shown = Consent { lost: Nodes::new(), plan: Some(plan.id.clone()) };
+    assert_eq!(plan.accept(&shown).unwrap().partitions(), [0]);
+    let mut later = nodes.clone();
+    later.iter_mut().for_each(|node| node.partitions[0].damage.as_mut().unwrap().index = 90);
+    assert!(plan_among(&later).accept(&shown).unwrap_err().why.contains("has changed"));
+    assert!(plan.accept(&shown).unwrap().next(&later).unwrap_err().why.contains("has changed"));
+}
+
+#[test]
+fn nothing_is_asked_before_every_survivor_has_been_without_a_leader_for_long() {
+    let voters = [1, 2, 3, 4, 5];
+    let mut nodes = [survivor(1, &voters, 95), survivor(2, &voters, 90)];
+    nodes[1].partitions[0].leaderless = false;
+    let mut recovery = plan_among(&nodes).accept(&losing([3, 4, 5])).unwrap();
+    assert!(recovery.next(&nodes).unwrap().unwrap().requests.is_empty());
+    assert!(recovery.next(&nodes[..1]).unwrap().unwrap().requests.is_empty());
+    nodes[1].partitions[0].leaderless = true;
+    assert!(matches!(prepare(&mut recovery, &mut nodes), Request::Recover { .. }));
+}
+
+/// A core of five voters and 64 learners loses three voters.
+#[test]
+fn no_more_replicas_are_kept_than_a_configuration_has_learners() {
+    let voters = [101, 102, 103, 104, 105];
+    let mut nodes: Vec<_> = (1..=64).chain([101, 102]).map(|id| survivor(id, &voters, 90)).collect();
+    let mut recovery = plan_among(&nodes).accept(&losing([103, 104, 105])).unwrap();
+    let Request::Recover { kept, .. } = prepare(&mut recovery, &mut nodes) else { panic!() };
+    assert!(kept.len() == 64 && kept.contains(&NodeId(101)), "{kept:?}");
+}
+
+#[test]
+fn a_node_that_was_not_asked_holds_a_recovery_up() {
+    let mut left = survivor(1, &[1, 2, 3], 90);
+    let nameless =
+        Survey { answered: vec![left.clone()], nameless: vec!["10.0.0.4:7101".into()], ..Survey::default() };
+    let refused = RecoveryPlan::new(nameless, None).unwrap().accept(&losing([2, 3])).unwrap_err();
+    assert!(refused.why.contains("nobody answers at 10.0.0.4:7101"), "{refused}");
+    left.connected = vec![4];
+    let refused = plan_among(&[left]).accept(&losing([2, 3])).unwrap_err();
+    assert!(refused.why.contains("node 4 is connected to node 1"), "{refused}");
+}

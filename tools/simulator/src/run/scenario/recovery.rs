@@ -1,0 +1,327 @@
+//! Partitions that cannot go on by themselves, and the recovery planner that an operator uses for them.
+
+use super::*;
+use crate::platter::{self, Item, kind};
+use tidelog_net::client::admin::{
+    Admin, Consent, Nodes, PartitionPlan, Prospect, RecoveryError, RecoveryPlan,
+};
+use tidelog_net::client::{Generation, Index, PartitionStatus, Sequence, SessionKey, SessionRef};
+
+fn of_nodes(count: u64) -> impl Fn(&mut Profile) {
+    move |profile| profile.nodes = (1..=count).collect()
+}
+
+fn five_replicas(profile: &mut Profile) {
+    (profile.nodes, profile.replication) = ((1..=5).collect(), 5);
+}
+
+fn running(s: &Scenario) -> Vec<u64> {
+    s.nodes().into_iter().filter(|node| s.world.is_up(*node)).collect()
+}
+
+fn replica(s: &Scenario, node: u64, partition: PartitionId) -> Option<PartitionStatus> {
+    s.status(node).partitions.into_iter().find(|p| p.partition == partition.0)
+}
+
+fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
+    replica(s, s.leader(partition), partition).expect("it leads").voters
+}
+
+/// The plan for all partitions. Leaders that were left alone have stepped down by then.
+fn plan(s: &Scenario) -> RecoveryPlan {
+    s.pass(secs(2));
+    let admin = Admin::new(s.client_with(s.options(&running(s))).handle);
+    let mut survey = s.wait(admin.survey(running(s))).unwrap();
+    survey.silent.extend(s.nodes().into_iter().filter(|node| !s.world.is_up(*node)));
+    RecoveryPlan::new(survey, None).unwrap()
+}
+
+fn first_partition(s: &Scenario) -> PartitionPlan {
+    plan(s).partitions.remove(0)
+}
+
+/// Does what `tidelog recover apply --lost` does.
+fn apply(s: &Scenario, lost: impl Into<Nodes>) -> Result<(), RecoveryError> {
+    let mut recovery = plan(s).accept(&Consent { lost: lost.into(), plan: None })?;
+    let operator = s.client_with(s.options(&running(s)));
+    let (admin, limit) = (Admin::new(operator.handle), s.now() + PATIENCE);
+    while let Some(step) = recovery.next(&s.wait(admin.statuses(recovery.nodes())).unwrap())? {
+        let waits_for = s.wait(admin.perform(step)).unwrap();
+        assert!(s.now() < limit, "{waits_for}");
+        s.pass(ms(100));
+    }
+    Ok(())
+}
+
+/// Acknowledged records are about to be lost on purpose. The checkers judge each node by itself from now on.
+fn give_up_records(s: &Scenario) {
+    s.run.borrow_mut().checkers.alone(0);
+}
+
+fn append(s: &Scenario) -> Index {
+    s.leader(P0);
+    s.wait(s.client_with(s.options(&running(s))).append(P0)).unwrap().index
+}
+
+fn until_committed(s: &Scenario, nodes: &[u64], partition: PartitionId, index: u64) {
+    let knows = |node: &u64| replica(s, *node, partition).is_some_and(|p| p.high_water >= index);
+    s.until(PATIENCE, "the nodes know that the entry is committed", || nodes.iter().all(knows));
+}
+
+/// Gives the first partition these members, by way of learners.
+fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64]) {
+    let (client, limit) = (s.client_with(s.options(&running(s))), s.now() + PATIENCE);
+    loop {
+        let now = replica(s, s.leader(P0), P0).expect("it leads");
+        if (&now.voters[..], &now.learners[..]) == (voters, learners)
+            && now.high_water >= now.configuration
+            && now.outgoing.is_empty()
+        {
+            return;
+        }
+        let ids = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
+        let new: Vec<u64> = voters.iter().copied().filter(|node| !now.voters.contains(node)).collect();
+        let (voters, learners) = if new.iter().all(|node| now.learners.contains(node)) {
+            (voters, learners)
+        } else {
+            (&now.voters[..], &new[..])
+        };
+        let answer = s.wait(client.request(
+            ClientRequest::change_members(P0, Index(now.configuration), ids(voters), ids(learners)).forced(),
+        ));
+        assert!(s.now() < limit, "{answer:?}");
+        s.pass(ms(100));
+    }
+}
+
+/// Nodes 1 to 3 have the first partition, and every node has the whole log of the core. Nothing moves by itself.
+fn with_a_record_on_three(s: &Scenario) -> Index {
+    s.wait(s.client().core().set_balancing(false)).unwrap();
+    reconfigure(s, &[1, 2, 3], &[]);
+    until_mapped(s);
+    let index = append(s);
+    until_committed(s, &[1, 2, 3], P0, index.0);
+    index
+}
+
+/// Waits until the map of each node that runs has the members of the first partition.
+fn until_mapped(s: &Scenario) {
+    s.pass(secs(5));
+    let core = s.client_with(s.options(&running(s))).core();
+    for node in running(s) {
+        let members = s.wait(core.partitions_known_by(NodeId(node))).unwrap().remove(0).members;
+        assert_eq!(members.voters.iter().map(|node| node.0).collect::<Vec<_>>(), voters(s, P0));
+    }
+}
+
+/// The leader of the first partition loses power while it writes a record that no other node gets. Returns its index.
+fn tear_a_write(s: &Scenario, leader: u64) -> u64 {
+    let client = s.client_with(s.options(&[leader]));
+    let index = s.wait(client.append(P0)).unwrap().index.0 + 1;
+    until_committed(s, &s.nodes(), P0, index - 1);
+    s.pass(ms(20));
+    s.others(leader).into_iter().for_each(|node| s.kill(node));
+    drop(client.append(P0));
+    let batch = || Some(s.run.borrow().checkers.log(leader, 0)?.entry(index)?.batch);
+    s.until(secs(1), "the leader writes the record", || batch().is_some());
+    s.kill(client.id());
+    s.crash(leader);
+    let batch = batch().expect("it is written");
+    let (path, base) = crate::rot::file(&s.world, (leader, 0), batch).unwrap();
+    let items = platter::items_at(&s.world.durable_contents(leader, &path).unwrap());
+    let records = items.into_iter().find_map(|(_, item)| match item {
+        Item::Batch(found) if found.lsn == batch => Some(found.records),
+        _ => None,
+    });
+    let before: u64 = records
+        .unwrap()
+        .iter()
+        .take_while(|record| record.kind != kind::DATA)
+        .map(|record| record.bytes)
+        .sum();
+    assert!(s.world.flip(leader, path, batch - base + 128 + before + 64));
+    s.run.borrow_mut().atlas.note((leader, 0), batch);
+    index
+}
+
+/// The partition had no leader for ever, and the plan said that it needed no recovery.
+#[test]
+fn a_torn_write_beside_a_lost_node_is_named_and_dropped() {
+    scenario(|s| {
+        s.make_leader(1, P0);
+        let torn = tear_a_write(s, 1);
+        s.wipe(3);
+        [1, 2].into_iter().for_each(|node| s.start(node));
+        s.throughout(secs(8), "nobody can tell whether it was committed", || s.leading(P0).is_none());
+        let found = first_partition(s);
+        assert_eq!((found.outcome, found.kept_to), (Prospect::Undecidable, torn - 1));
+        assert_eq!(found.damaged.map(|entry| (entry.node, entry.index)), Some((1, torn)));
+        assert!(apply(s, []).unwrap_err().why.contains("the members 3 do not answer"));
+        apply(s, [3]).unwrap();
+        append(s);
+        assert_eq!(voters(s, P0), [1, 2]);
+        assert_eq!(replica(s, 1, P0).unwrap().damaged, 0);
+    });
+}
+
+/// The consistent core has lost two of its three voters. A voter and a learner are left.
+#[test]
+fn the_core_goes_on_with_the_nodes_that_are_left() {
+    scenario_with(of_nodes(4), |s| {
+        with_a_record_on_three(s);
+        let seats = voters(s, CORE);
+        let lost = Nodes::from([seats[0], seats[1]]);
+        lost.iter().for_each(|node| s.wipe(*node));
+        let core = plan(s).partitions.pop().unwrap();
+        assert_eq!((core.outcome, core.node), (Prospect::Recoverable, Some(seats[2])), "{core:?}");
+        apply(s, lost.clone()).unwrap();
+        let now = replica(s, s.leader(CORE), CORE).unwrap();
+        assert_eq!(now.voters.len() + now.learners.len(), 2, "{now:?}");
+        let core = s.client_with(s.options(&running(s))).core();
+        assert!(s.wait(core.put("a", "1")).unwrap() > 1 << 48, "versions are of a later era");
+        assert!(plan(s).partitions.iter().all(PartitionPlan::is_well));
+    });
+}
+
+/// A node came back with a replica that had been removed meanwhile, and whose other voters were gone. It went on alone,
+/// though the true voters were only down. All records since its removal were lost.
+#[test]
+fn a_replica_that_was_removed_while_it_was_away_does_not_go_on_alone() {
+    scenario_with(of_nodes(7), |s| {
+        with_a_record_on_three(s);
+        s.kill(1);
+        reconfigure(s, &[4, 5, 6], &[]);
+        let after = append(s);
+        until_mapped(s);
+        (2..=6).for_each(|node| s.kill(node));
+        s.start(1);
+        let found = first_partition(s);
+        assert_eq!(found.missing, Nodes::from([4, 5, 6]));
+        assert!(found.committed_to > found.kept_to, "entries would surely be lost: {found:?}");
+        assert!(
+            apply(s, [2, 3]).unwrap_err().why.contains("partition 0: the members 4,5,6 do not answer either")
+        );
+        (4..=6).for_each(|node| s.start(node));
+        assert!(append(s) > after);
+    });
+}
+
+/// Node 1 was away when node 4 took its replica. It went on alone, or it never learned that node 4 had.
+#[test]
+fn a_survivor_that_the_chosen_replica_does_not_know_begins_anew() {
+    scenario_with(of_nodes(4), |s| {
+        with_a_record_on_three(s);
+        s.kill(1);
+        reconfigure(s, &[2, 3, 4], &[]);
+        let after = append(s);
+        until_mapped(s);
+        [2, 3].into_iter().for_each(|node| s.kill(node));
+        s.start(1);
+        assert_eq!(first_partition(s).node, Some(4));
+        apply(s, [2, 3]).unwrap();
+        assert_eq!(voters(s, P0), [1, 4]);
+        until_committed(s, &[1], P0, after.0);
+    });
+}
+
+/// The other survivor's log was deleted and copied anew. If the chosen node was lost meanwhile, all records were. And a recovery
+/// that was interrupted left it without a vote.
+#[test]
+fn the_other_survivor_keeps_its_log() {
+    scenario_with(five_replicas, |s| {
+        s.wait(s.client().core().set_balancing(false)).unwrap();
+        let before = append(s);
+        until_committed(s, &s.nodes(), P0, before.0);
+        s.pass(secs(2));
+        (3..=5).for_each(|node| s.kill(node));
+        let mut recovery = plan(s).accept(&Consent { lost: [3, 4, 5].into(), plan: None }).unwrap();
+        let admin = Admin::new(s.client_with(s.options(&[1, 2])).handle);
+        while s.leading(P0).is_none() {
+            let step = recovery.next(&s.wait(admin.statuses([1, 2])).unwrap()).unwrap();
+            s.wait(admin.perform(step.expect("the partition has no leader"))).unwrap();
+            s.pass(ms(200));
+            assert!(s.now() < PATIENCE);
+        }
+        let other = 3 - s.leader(P0);
+        assert_eq!(first_partition(s).unpromoted, Nodes::from([other]));
+        apply(s, [3, 4, 5]).unwrap();
+        assert_eq!(voters(s, P0), [1, 2]);
+        let added = s.run.borrow().cluster.replica(other, P0).map(|replica| replica.member().added.index);
+        assert_eq!(added, Some(Index::ZERO), "it is the replica that the partition was formed with");
+        for node in [1, 2] {
+            s.kill(node);
+            s.start(node);
+        }
+        assert!(append(s) > before);
+    });
+}
+
+/// A survivor without the recovery's entry followed the lost majority, and carried generations from one log to the other.
+#[test]
+fn a_survivor_waits_for_the_recovery_until_it_is_released() {
+    scenario(|s| {
+        with_a_record_on_three(s);
+        [2, 3].into_iter().for_each(|node| s.kill(node));
+        let own = || replica(s, 1, P0).expect("it has one");
+        s.until(PATIENCE, "it has had no leader for long", || own().leaderless);
+        let promise = Generation(own().generation).plus_eras(2);
+        let prepare = ClientRequest::prepare_recovery(P0, NodeId(1), promise, NodeId(4));
+        s.wait(s.client_with(s.options(&[1])).request(prepare)).unwrap();
+        s.kill(1);
+        s.start_all();
+        s.pass(secs(8));
+        let after = s.wait(s.client_with(s.options(&[2, 3])).append(P0)).unwrap();
+        assert!(after.position.generation < promise, "the others have not learned the promise");
+        assert!(own().awaits_recovery && own().last < after.index.0, "{:?}", own());
+        assert_eq!(first_partition(s).stranded, Nodes::from([1]));
+        apply(s, []).unwrap();
+        until_committed(s, &[1], P0, after.index.0);
+    });
+}
+
+/// A new session got the id of a lost one. Two clients were told the same index for their records.
+#[test]
+fn a_lost_session_is_not_taken_for_a_later_one() {
+    scenario(|s| {
+        with_a_record_on_three(s);
+        give_up_records(s);
+        s.kill(1);
+        s.leader(P0);
+        let client = s.client().handle;
+        let open = |key| s.wait(client.open_session(P0, SessionKey(key))).unwrap();
+        // Behind the entries that the recovery will write.
+        (0..10).for_each(|_| _ = s.wait(client.append(P0, "lost")).unwrap());
+        let lost = open(0);
+        [2, 3].into_iter().for_each(|node| s.kill(node));
+        s.start(1);
+        apply(s, [2, 3]).unwrap();
+
+        let later = (1..).map(open).find(|later| later.in_log() >= lost).unwrap();
+        assert_eq!(later.in_log(), lost, "it was opened at the same index");
+        let append =
+            |session| s.wait(client.append_once(P0, SessionRef { session, sequence: Sequence(1) }, "same"));
+        let first = append(later).unwrap();
+        assert_eq!(append(later).unwrap().position, first.position);
+        assert_eq!(append(lost), Err(ClientError::Refused(RequestError::SessionExpired)));
+    });
+}
+
+/// The core had no majority when the members changed, so no map knew the new voter. A removed replica went on alone.
+#[test]
+fn a_silent_node_that_no_map_names_holds_up_a_recovery() {
+    scenario_with(of_nodes(6), |s| {
+        with_a_record_on_three(s);
+        (3..=5).for_each(|node| s.kill(node));
+        s.pass(secs(2));
+        reconfigure(s, &[1, 2, 6], &[]);
+        assert_eq!(s.leading(CORE), None);
+        let after = append(s);
+        [1, 2, 6].into_iter().for_each(|node| s.kill(node));
+        (3..=5).for_each(|node| s.start(node));
+        s.leader(CORE);
+        assert_eq!(first_partition(s).silent, Nodes::from([1, 2, 6]));
+        assert!(apply(s, [1, 2]).unwrap_err().why.contains("the nodes 6 do not answer either"));
+        s.start_all();
+        assert!(append(s) > after);
+    });
+}
