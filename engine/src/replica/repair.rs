@@ -192,6 +192,13 @@ impl LocalReplica {
 
     /// Asks a peer for the damage whose turn it is, if nobody is being asked.
     pub(crate) fn seek_repair(&mut self, cx: &mut Context<'_>) {
+        if self.is_damaged()
+            && (self.is_alone() || self.hopeless().is_some())
+            && let Some(first) = self.replica.cut_torn_write(cx.clock, &mut cx.shared.effects)
+        {
+            tracing::warn!(partition = %self.id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is cut before it");
+            self.settle(cx, Source::None);
+        }
         let (now, damaged) = (cx.clock.now, self.replica.damaged_entries());
         if damaged != self.repairs.known {
             if damaged == 0 {

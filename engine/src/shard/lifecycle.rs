@@ -183,7 +183,7 @@ impl Shard {
         for id in recovering.partitions() {
             let Some(voters) = founding.voters(id) else { continue };
             let founder = directory == Incarnation(0) && voters.contains(&self.options.node);
-            let restored = recovering.take(id).map_err(|e| {
+            let mut restored = recovering.take(id).map_err(|e| {
                 let why =
                     format!("the checkpoint of partition {id} cannot be used: {e}. Nothing was changed");
                 Error::recovery(RecoveryReason::Damaged, why)
@@ -201,6 +201,9 @@ impl Shard {
             }
             if !founder && restored.added() == Position::ZERO {
                 continue; // there was never a replica here
+            }
+            if let Some(report) = &self.report {
+                restored.interrupted(|index| crate::shard::recovery::is_suspect(report, id, index));
             }
             let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
             let header = Header { partition: id, covered: restored.snapshot(), cluster };

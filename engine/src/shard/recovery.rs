@@ -223,6 +223,13 @@ pub(crate) fn replica_config(
     }
 }
 
+/// Whether an entry is in a write that an opening has found interrupted.
+pub(crate) fn is_suspect(report: &RecoveryReport, partition: PartitionId, index: Index) -> bool {
+    let suspect = report.findings.iter().filter(|finding| finding.verdict == tidelog_wal::Verdict::Suspect);
+    let mut spans = suspect.flat_map(|finding| &finding.spans).filter(|span| span.is_of_entries());
+    spans.any(|span| span.partition == partition && (span.a..=span.last()).contains(&index))
+}
+
 /// Where an opening found damage to a partition, in words.
 pub(crate) fn place(report: &RecoveryReport, partition: PartitionId) -> String {
     let of = |finding: &&tidelog_wal::Finding| finding.spans.iter().any(|s| s.partition == partition);

@@ -62,6 +62,24 @@ impl Replica {
         matches!(&self.state, State::Candidate { deciding: Some(_), .. })
     }
 
+    /// The only voter cuts a write that the end of its last life interrupted. No other voter can have the entries, and the caller
+    /// knows that no learner has. Returns the first entry that is cut.
+    ///
+    /// The write may have been complete, and damaged later. So a new era begins.
+    pub fn cut_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
+        let first =
+            self.damage.torn.filter(|first| *first > self.high_water && self.damage.is_wanted(*first))?;
+        let now = self.configuration();
+        let is_only_voter = self.membership.is_voting() && now.voters().len() == 1 && !now.is_joint();
+        if !is_only_voter || self.configurations.is_uncertain() || self.configured_at().index >= first {
+            return None;
+        }
+        self.promise(clock, self.generation.plus_eras(1), None, effects);
+        self.cut(clock, first.prev(), effects);
+        self.election_deadline = clock.now;
+        Some(first)
+    }
+
     /// Whether this replica can say that `entry` is not in its log: neither with its bytes, nor damaged, nor
     /// removed from the log's beginning.
     pub fn denies(&self, entry: Position) -> bool {

@@ -45,11 +45,18 @@ pub(crate) struct Damage {
     repairs: VecDeque<Repair>,
     /// Since when a leader has damage above its mark: it can feed nobody behind it.
     since: Option<Monotonic>,
+    /// A suspect entry of the write that the end of the last life interrupted. Nothing behind it was ever proven durable.
+    pub(crate) torn: Option<Index>,
 }
 
 impl Unused for Damage {
-    const UNUSED: &Damage =
-        &Damage { all: IndexSet::EMPTY, suspect: IndexSet::EMPTY, repairs: VecDeque::new(), since: None };
+    const UNUSED: &Damage = &Damage {
+        all: IndexSet::EMPTY,
+        suspect: IndexSet::EMPTY,
+        repairs: VecDeque::new(),
+        since: None,
+        torn: None,
+    };
 }
 
 impl Damage {
@@ -102,6 +109,7 @@ impl Damage {
     pub(crate) fn cut(&mut self, keep: Index) {
         self.all.cut(keep);
         self.suspect.cut(keep);
+        self.torn = self.torn.filter(|torn| *torn <= keep);
         self.repairs.retain(|repair| repair.first <= keep);
         for repair in &mut self.repairs {
             repair.last = repair.last.min(keep);

@@ -311,6 +311,13 @@ impl Restored {
         }
     }
 
+    /// Says which entries were in a write that this opening of the log has found interrupted. Other suspect entries are of earlier
+    /// openings, and later writes may rest on them.
+    pub fn interrupted(&mut self, was_written: impl Fn(Index) -> bool) {
+        self.damage.torn =
+            self.damage.suspect_from(self.high_water.next()).filter(|first| was_written(*first));
+    }
+
     /// The entry at `index`, which was said to be damaged, is a configuration: nobody can tell which.
     pub fn lost_configuration(&mut self, index: Index) {
         if self.fault.is_none() && self.damage.contains(index) {
