@@ -1,20 +1,70 @@
 //! The waits of a replica that have no time limit, as the status names them. `docs/operations.md` lists them.
 
+use super::LocalReplica;
 use crate::request::{PartitionStatus, WaitStatus};
-use tidelog_consensus::Replica;
+use core::time::Duration;
 use tidelog_types::{Monotonic, filled};
 
-/// The wait of a replica, once it has lasted longer than an election explains.
-pub(crate) fn of(replica: &Replica, status: &PartitionStatus, now: Monotonic) -> Option<WaitStatus> {
-    let partition = status.partition;
-    replica.is_long_leaderless(now).then(|| {
+/// A leader that commits nothing for so long has more than a slow disk.
+const COMMIT_WAIT: Duration = Duration::from_secs(10);
+const PLAN: &str = "tidelog recover plan";
+
+/// The wait of a replica, once it has lasted longer than an election or a write explains.
+pub(crate) fn of(local: &LocalReplica, status: &PartitionStatus, now: Monotonic) -> Option<WaitStatus> {
+    let (partition, node) = (status.partition, local.replica.member().node);
+    let wait = |kind: &str, waited: Duration, waits_for: String, command: String| {
         filled!(WaitStatus {
-            kind: "leader".into(),
+            kind: kind.into(),
             partition: Some(partition),
             subject: format!("partition {partition}"),
-            waits_for: format!("a leader, which a majority of the voters {:?} must elect", status.voters),
-            waited_ms: u64::try_from(replica.leaderless_for(now).as_millis()).unwrap_or(u64::MAX),
-            command: "tidelog recover plan".into(),
+            waits_for,
+            waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
+            command,
         })
-    })
+    };
+    if !status.leaderless {
+        let (_, since) = local.uncommitted.filter(|(_, since)| now.since(*since) >= COMMIT_WAIT)?;
+        let behind = status.followers.iter().filter(|follower| follower.confirmed <= status.high_water);
+        let behind: Vec<u64> = behind.map(|follower| follower.node).collect();
+        let entry = status.high_water + 1;
+        let waits_for = format!(
+            "a majority to write entry {entry}. Mend the disks of the nodes {behind:?}, or stop these nodes"
+        );
+        return Some(wait("commit", now.since(since), waits_for, PLAN.into()));
+    }
+    let (kind, waits_for, command) = match &status.damage {
+        _ if status.barred => (
+            "replacement",
+            "a new data directory of this node".into(),
+            format!("tidelog member replace {node}"),
+        ),
+        _ if status.awaits_recovery => {
+            ("recovery", "the recovery that it was prepared for".into(), PLAN.into())
+        }
+        _ if !status.dismissed_by.is_empty() => (
+            "removal",
+            format!(
+                "a confirmation that this replica was removed, as the nodes {:?} say",
+                status.dismissed_by
+            ),
+            format!("tidelog partition forget {partition} {node}"),
+        ),
+        Some(damage) if damage.generation_before.is_none() && local.is_alone() => (
+            "backup",
+            format!(
+                "the bytes of the committed entry {}, which only a backup of the data directory has",
+                damage.index
+            ),
+            "tidelog node adopt DIR --lift-bar".into(),
+        ),
+        Some(damage) => {
+            ("entry", format!("a replica that has the damaged entry {}", damage.index), PLAN.into())
+        }
+        None => (
+            "leader",
+            format!("a leader, which a majority of the voters {:?} must elect", status.voters),
+            PLAN.into(),
+        ),
+    };
+    Some(wait(kind, local.replica.leaderless_for(now), waits_for, command))
 }

@@ -37,6 +37,8 @@ pub(super) struct Room {
     /// Programs were told that space is low.
     low: bool,
     pub(super) waiting: Option<Waiting>,
+    /// Since when the open log has been full, as seen with each answer.
+    full: Option<Monotonic>,
     /// The last doubt: until when, and how long it was.
     doubt: Option<(Monotonic, Duration)>,
 }
@@ -60,6 +62,11 @@ impl Room {
     /// Why the log is not open, if space is the reason.
     pub(super) fn lacking(&self) -> Option<&str> {
         self.waiting.as_ref().map(|waiting| waiting.why.as_str())
+    }
+
+    /// For how long the log has taken no records for lack of space.
+    pub(super) fn full_for(&self, now: Monotonic) -> Option<Duration> {
+        self.waiting.as_ref().map(|waiting| waiting.since).or(self.full).map(|since| now.since(since))
     }
 
     /// When there is something to do.
@@ -169,6 +176,8 @@ impl Shard {
         if let Some(life) = &mut self.life {
             life.wal.note_space(*space);
         }
+        let is_full = self.life.as_ref().is_some_and(|life| life.wal.is_full());
+        self.room.full = is_full.then(|| self.room.full.unwrap_or(self.clock.now));
         if first {
             let need = Need::of(&self.options);
             match need.lacks(*space, self.log_bytes()) {

@@ -128,14 +128,30 @@ impl Shard {
     fn waits(&self, status: &NodeStatus) -> Vec<WaitStatus> {
         let mut waits = Vec::from_iter(self.steady.wait());
         waits.extend(self.waits_of_moves());
+        let full = self
+            .room
+            .full_for(self.clock.now)
+            .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let stalled = Some(status.stalled_ms).filter(|ms| *ms > 0);
+        for (kind, waited_ms, event) in
+            [("space", full, "free disk space"), ("disk", stalled, "a write to end")]
+        {
+            waits.extend(waited_ms.map(|waited_ms| {
+                filled!(WaitStatus {
+                    kind: kind.into(),
+                    subject: format!("the log of shard {}", self.options.shard),
+                    waits_for: event.into(),
+                    waited_ms,
+                    command: format!("tidelog member remove {}", status.node),
+                })
+            }));
+        }
         for replica in &status.partitions {
             let local = self
                 .life
                 .as_ref()
                 .and_then(|life| life.replicas.partitions.get(PartitionId(replica.partition)));
-            waits.extend(
-                local.and_then(|local| crate::replica::waits::of(local.replica(), replica, self.clock.now)),
-            );
+            waits.extend(local.and_then(|local| crate::replica::waits::of(local, replica, self.clock.now)));
         }
         waits
     }

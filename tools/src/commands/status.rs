@@ -31,6 +31,8 @@ or if a node that was given up in a recovery leads a partition again.";
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that has answered has for each further piece: it is there, and busy if that takes long.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most waits of one kind that the text shows for a node.
+const WAITS_SHOWN: usize = 10;
 /// How often nodes that were named meanwhile are looked for.
 const LOOK: Duration = Duration::from_millis(20);
 
@@ -385,8 +387,16 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
             out.line(format!("    {note}"))?;
         }
     }
+    let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
     for wait in &s.waits {
-        out.line(format!("  {}", wait_text(wait)))?;
+        let count = kinds.entry(&wait.kind).or_default();
+        *count += 1;
+        if *count <= WAITS_SHOWN {
+            out.line(format!("  {}", wait_text(wait)))?;
+        }
+    }
+    for (kind, count) in kinds.into_iter().filter(|(_, count)| *count > WAITS_SHOWN) {
+        out.line(format!("  WAIT: {} more of the kind `{kind}`: see --output json", count - WAITS_SHOWN))?;
     }
     if let Some(error) = &line.error {
         out.line(format!("  further partitions are not shown: {error}"))?;

@@ -23,6 +23,11 @@ fn replica(s: &Scenario, node: u64, partition: PartitionId) -> Option<PartitionS
     s.status(node).partitions.into_iter().find(|p| p.partition == partition.0)
 }
 
+/// The wait of a node's replica of the first partition.
+fn wait(s: &Scenario, node: u64) -> tidelog::WaitStatus {
+    s.status(node).waits.into_iter().find(|wait| wait.partition == Some(P0.0)).expect("it waits")
+}
+
 fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
     replica(s, s.leader(partition), partition).expect("it leads").voters
 }
@@ -158,11 +163,14 @@ fn a_torn_write_beside_a_lost_node_is_named_and_dropped() {
         let found = first_partition(s);
         assert_eq!((found.outcome, found.kept_to), (Prospect::Undecidable, torn - 1));
         assert_eq!(found.damaged.map(|entry| (entry.node, entry.index)), Some((1, torn)));
+        assert_eq!([1, 2].map(|node| wait(s, node).kind), ["entry", "leader"]);
+        assert!(wait(s, 1).waited_ms >= 8_000 && wait(s, 1).command == "tidelog recover plan");
         assert!(apply(s, []).unwrap_err().why.contains("the members 3 do not answer"));
         apply(s, [3]).unwrap();
         append(s);
         assert_eq!(voters(s, P0), [1, 2]);
         assert_eq!(replica(s, 1, P0).unwrap().damaged, 0);
+        assert!(s.status(1).waits.iter().all(|wait| wait.partition != Some(P0.0)));
     });
 }
 
@@ -298,6 +306,7 @@ fn a_survivor_waits_for_the_recovery_until_it_is_released() {
         let after = s.wait(s.client_with(s.options(&[2, 3])).append(P0)).unwrap();
         assert!(after.position.generation < promise, "the others have not learned the promise");
         assert!(own().awaits_recovery && own().last < after.index.0, "{:?}", own());
+        assert_eq!(wait(s, 1).kind, "recovery");
         assert_eq!(first_partition(s).stranded, Nodes::from([1]));
         apply(s, []).unwrap();
         until_committed(s, &[1], P0, after.index.0);
