@@ -18,7 +18,7 @@ impl Replay for Nothing {
     fn promise(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn damaged(&mut self, _: PartitionId, lost: Lost) {
-        panic!("nothing was damaged: {lost:?}");
+        assert!(lost.suspect, "nothing was damaged: {lost:?}");
     }
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
@@ -552,6 +552,26 @@ fn a_repair_leaves_the_tail_of_a_voter_among_several() {
     tear(dir.path());
     let (code, plan) = repair(dir.path(), &["--apply"]);
     assert_eq!((code, &plan["outcome"]), (0, &"sound".into()), "{plan}");
+}
+
+/// After a start, no bad batch shows a suspect entry any more. `verify` said "damaged" without a reason, and `repair` "no damage".
+#[test]
+fn verify_and_repair_name_an_entry_that_an_earlier_start_found_suspect() {
+    let dir = tempfile::tempdir().expect("a directory");
+    drop(three_batches(dir.path()));
+    let (file, offset, _) = batches(&dump(dir.path(), &[])).pop().expect("a batch");
+    overwrite(&file, offset + 4096, &[0; 512]);
+    let mut log = Writing::new(dir.path());
+    log.wal.close(log.io.as_mut());
+    with_identity(dir.path(), 3);
+    let ((verified, verdict), (repaired, plan)) = (verify(dir.path()), repair(dir.path(), &[]));
+    assert_eq!((verified, repaired), (1, 1), "{verdict} {plan}");
+    for said in [&verdict["notes"][0], &plan["left"][0]["what"]] {
+        assert!(
+            said.as_str().is_some_and(|said| said.contains("partition 0 from entry 3 on")),
+            "{verdict} {plan}"
+        );
+    }
 }
 
 #[test]

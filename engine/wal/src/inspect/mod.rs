@@ -111,6 +111,8 @@ pub struct Report {
     pub lost: u64,
     /// The same of the end that nothing proves: they may never have been whole.
     pub suspect: u64,
+    /// The first entry of each partition that is damaged or suspect, as an opening would find it.
+    pub first_lost: BTreeMap<PartitionId, Index>,
     /// Why the log would not be opened, if it would not. What `partitions` says is then as far as
     /// an opening would have come.
     pub stopped: Option<OpenError>,
@@ -398,6 +400,9 @@ impl Walk<'_> {
             false => 0,
         };
         self.report.suspect = tail;
+        let first = |runs: &Vec<(Index, Index, bool)>| runs.iter().map(|run| run.0).min();
+        self.report.first_lost =
+            damaged.runs.iter().filter_map(|(id, runs)| Some((*id, first(runs)?))).collect();
         self.report.lost = before + damaged.count(false) + damaged.count(true) - tail;
         // Damage to what a later record made worthless is not damage any more: damaged entries that were cut,
         // written again, or are not wanted; a promise that another one followed. Cuts and marks are known

@@ -42,6 +42,16 @@ impl Looked {
         self.error.iter().chain(&self.report.stopped).filter(|error| !matches!(error, OpenError::Damaged(_)))
     }
 
+    /// Entries that an earlier start found damaged or suspect, and that have not come back, in words. No bad batch shows them any more.
+    pub(super) fn earlier_losses(&self) -> Option<String> {
+        let Report { lost, first_lost, findings, .. } = &self.report;
+        let first: Vec<_> =
+            first_lost.iter().map(|(id, index)| format!("partition {id} from entry {index} on")).collect();
+        (*lost > 0 && !findings.iter().any(is_damage)).then(|| {
+            format!("entries without their bytes since an earlier start: {lost} ({})", first.join(", "))
+        })
+    }
+
     /// The places of what is damaged.
     fn places(&self) -> BTreeSet<(PathBuf, u64)> {
         let place = |finding: &Finding| (finding.file.clone(), finding.offset);

@@ -123,7 +123,7 @@ struct Recovery {
     touched: Vec<PathBuf>,
 }
 
-const FROM_PEERS: &str = "start this node while the other replicas run: it fetches the damaged entries from them. Until then it neither confirms nor serves these entries";
+const FROM_PEERS: &str = "start this node while the other replicas run: it fetches the damaged entries from them. Until then it neither confirms nor serves these entries. If nobody has them and the partition has no leader, `tidelog recover plan` says how it can go on";
 const ONLY_COPY: &str = "this is the only copy, and the entries may have been acknowledged, so nothing is removed. Copy the directory to another disk. The kernel's log says whether the disk failed; if so, try to read it again. A backup can be restored, but lacks later records";
 const UNKNOWN: &str = "the lost bytes may have contained a vote, so this node must not vote again from this directory. Keep the directory. The other nodes go on without this one";
 const IDENTITY: &str = "restore the identity file from a backup of this directory. Without it the node does not start, and nothing can be repaired";
@@ -170,6 +170,9 @@ impl Plan {
                 _ => UNKNOWN,
             };
             plan.leave(&finding.verdict.to_string(), finding.to_string(), next);
+        }
+        if let Some(what) = looked.earlier_losses() {
+            plan.leave("damaged", what, if alone { ONLY_COPY } else { FROM_PEERS });
         }
         for error in looked.refusals() {
             plan.leave("unknown", error.to_string(), if alone { ONLY_COPY } else { UNKNOWN });

@@ -148,8 +148,10 @@ impl Verdict {
     fn of(dir: &Path, looked: Looked, headers_bad: Vec<BadCopy>, identity: Option<String>) -> Verdict {
         let damaged = looked.is_damaged() || identity.is_some();
         let stopped = looked.refusals().next().map(ToString::to_string);
+        let earlier = looked.earlier_losses();
         let Looked { report, error: _, footers_bad } = looked;
-        let notes = notes(&report.findings, damaged, footers_bad > 0 || !headers_bad.is_empty());
+        let covered = footers_bad > 0 || !headers_bad.is_empty();
+        let notes = earlier.into_iter().chain(notes(&report.findings, damaged, covered)).collect();
         Verdict {
             dir: dir.display().to_string(),
             outcome: if damaged { "damaged" } else { "ok" },
@@ -240,7 +242,7 @@ fn notes(findings: &[Finding], damaged: bool, covered: bool) -> Vec<String> {
     );
     say(
         has(WalVerdict::Suspect),
-        "suspect: this write was interrupted by a crash, or was complete and is damaged; one disk cannot tell. The next start of a single replica copies it to `quarantine/` and removes it; with other replicas, the entries are fetched from them",
+        "suspect: this write was interrupted by a crash, or was complete and is damaged; one disk cannot tell. The next start of a single replica copies it to `quarantine/` and removes it; with other replicas, the entries are fetched from them. If nobody has them, `tidelog recover plan` names the entry",
     );
     say(
         has(WalVerdict::Superseded),
