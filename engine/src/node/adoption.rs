@@ -1,8 +1,8 @@
 //! Adopting a data directory that was moved: its identity file records the new place.
 //!
-//! A copy does not show whether the original still exists, so only an operator can decide this. Nothing but
-//! the recorded place changes, and only on request. Whether the directory is as new as the original was is
-//! not checked.
+//! A copy does not show whether the original still exists, so only an operator can decide this. The directory
+//! changes only on request. Whether it is as new as the original was cannot be checked. So it is marked, and the next
+//! opening of each log begins a new era.
 
 use crate::error::Error;
 use crate::node::data_dir::is_same_place;
@@ -62,6 +62,7 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
             if lift {
                 log.log_epoch = log.log_epoch.min(1);
             }
+            log.adopted = true;
             log.store_of(&mut fg, dir, shard, true)?;
         }
         identity.barred = identity.barred.filter(|_| !lift);
@@ -69,6 +70,7 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
             // Any log will do that is there: people say that it is the newest one.
             identity.log_epoch = identity.log_epoch.min(1);
         }
+        identity.adopted = true;
         identity.store(&mut fg, dir)?;
     }
     drop(fg.finish());

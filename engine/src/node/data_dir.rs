@@ -422,6 +422,7 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
         place: None,
         barred: None,
         joined: options.joins,
+        adopted: false,
         feature_level: FIRST,
     };
     // The last file is that of shard 0: with it, the directory is one.

@@ -62,6 +62,8 @@ pub struct Identity {
     /// It was made to join a cluster that exists. It takes part in no formation, and has no replica that a
     /// partition was formed with, whatever its node's id is.
     pub joined: bool,
+    /// An operator has adopted it, and the log of this file's shard has not been opened since. That log may have lost its end.
+    pub adopted: bool,
     /// The [feature level](crate::internal::feature_level) that the node uses.
     pub feature_level: u32,
 }
@@ -188,7 +190,8 @@ impl Identity {
             put(88, &born_ns.unwrap_or(0).to_le_bytes());
         }
         let openings = self.listed(members.len());
-        put(100, &[u8::from(self.joined), u8::try_from(self.feature_level).unwrap_or(u8::MAX)]);
+        let marks = u8::from(self.joined) | (u8::from(self.adopted) << 1);
+        put(100, &[marks, u8::try_from(self.feature_level).unwrap_or(u8::MAX)]);
         put(102, &(openings.len() as u16).to_le_bytes());
         match self.barred {
             Some(Barred::Lacks { partition, confirmed }) => {
@@ -289,7 +292,8 @@ impl Identity {
             openings,
             place,
             barred,
-            joined: page[100] != 0,
+            joined: page[100] & 1 != 0,
+            adopted: page[100] & 2 != 0,
             feature_level: u32::from(page[101]),
         };
         if identity.node.get() == 0 || identity.incarnation.get() == 0 {
@@ -356,6 +360,7 @@ pub(super) mod tests {
             place: Some(Place { inode: 9, born_ns: Some(10) }),
             barred: None,
             joined: false,
+            adopted: false,
             feature_level: 2,
         }
     }
@@ -375,6 +380,8 @@ pub(super) mod tests {
         }
         let joined = Identity { joined: true, ..sample() };
         assert_eq!(Identity::decode(&joined.encode()), Ok(joined));
+        let adopted = Identity { adopted: true, ..sample() };
+        assert_eq!(Identity::decode(&adopted.encode()), Ok(adopted));
     }
 
     #[test]

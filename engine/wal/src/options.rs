@@ -59,6 +59,9 @@ pub struct Options {
     pub scrub_every: Duration,
     /// Whether this node's partitions have no other voter: a verdict then has no peers to ask.
     pub single_voter: bool,
+    /// Whether this log may be an older copy of itself. The opening then raises the generation of every partition by four
+    /// [eras](tidelog_types::Generation::ERA): one more than a recovery that the copy does not know of.
+    pub restored: bool,
     /// An epoch that the log is known to have begun; 0: there may be none yet. A log without that epoch has
     /// lost it, or an older copy of it was put in its place: it is refused.
     pub epoch_min: u64,
@@ -85,6 +88,7 @@ impl Options {
             scrub_rate: 0,
             scrub_every: Duration::from_secs(24 * 3600),
             single_voter: false,
+            restored: false,
             epoch_min: 0,
         }
     }

@@ -313,6 +313,19 @@ impl Opening<'_, '_> {
                 judged.adopted.insert(span.partition);
             }
         }
+        // A log that may have lost acknowledged entries begins a new era, in the same durable step.
+        let (lost_ends, eras) = match self.options.restored {
+            true => (wal.partitions_with_entries(), 4),
+            false => (std::mem::take(&mut judged.shortened), 1),
+        };
+        for partition in lost_ends {
+            let (generation, vote) = wal.promised(partition);
+            let (generation, vote) =
+                (generation.plus_eras(eras), vote.filter(|vote| *vote == NodeId::NOBODY));
+            wal.raise_promise(partition, generation, vote);
+            self.replay.promise(partition, generation, vote);
+            judged.adopted.insert(partition);
+        }
         // What rests on an invalid batch's spans does so no longer.
         for partition in std::mem::take(&mut judged.adopted) {
             for record in wal.state_records(partition) {

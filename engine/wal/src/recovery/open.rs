@@ -93,6 +93,8 @@ pub(crate) struct Judged {
     pub(crate) window: Vec<Held>,
     /// Promises of a suspect batch that was cut.
     pub(crate) promises: Vec<Span>,
+    /// Partitions of which that batch had entries.
+    pub(crate) shortened: BTreeSet<PartitionId>,
     /// Partitions whose promise or marks are known from the spans of an invalid batch only.
     pub(crate) adopted: BTreeSet<PartitionId>,
     /// Segments at the end in which nothing was ever written.
@@ -540,6 +542,8 @@ impl Opening<'_, '_> {
                                 judged
                                     .promises
                                     .extend(finding.spans.iter().filter(|s| s.kind == RecordKind::Promise));
+                                let entries = finding.spans.iter().filter(|s| s.is_of_entries());
+                                judged.shortened.extend(entries.map(|s| s.partition));
                                 self.report.findings.push(finding);
                             }
                         }

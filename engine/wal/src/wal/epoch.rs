@@ -72,6 +72,16 @@ impl Wal {
         self.core.partitions.get(partition).is_some()
     }
 
+    /// The partitions that have had an entry here.
+    pub(crate) fn partitions_with_entries(&self) -> std::collections::BTreeSet<PartitionId> {
+        self.core
+            .partitions
+            .iter()
+            .filter(|(_, log)| log.last.index > Index::ZERO)
+            .map(|(id, _)| id)
+            .collect()
+    }
+
     fn place_again(&self, shapes: &[Shape]) -> Option<Plan> {
         self.core.growing.plan(shapes.iter().copied(), shapes.len(), Class::Control)
     }

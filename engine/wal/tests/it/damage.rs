@@ -498,8 +498,13 @@ fn a_suspect_tail_of_a_single_voter_is_set_aside_cut_and_reported() {
     assert_eq!((finding.verdict, finding.offset), (Verdict::Suspect, offset));
     let copy = finding.quarantined.as_ref().expect("set aside");
     assert_eq!(rig.world.read_raw(NODE, copy).unwrap()[..8192], torn);
-    assert_eq!(report.adopted, 1);
+    assert_eq!(report.adopted, 2);
     assert_eq!(rig.now[&1].promise, (9, 2), "its promise is kept");
+    assert_eq!(
+        rig.now[&0].promise.0 / tidelog_types::Generation::ERA,
+        1,
+        "the entry may have been acknowledged"
+    );
     assert_eq!(rig.now[&0].entries.len(), 1, "its entry is cut");
     rig.entry(0, &[3; 10]).unwrap();
     rig.drain();

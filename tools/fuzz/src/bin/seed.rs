@@ -54,6 +54,7 @@ fn main() {
         place: None,
         barred: None,
         joined: false,
+        adopted: false,
         feature_level: 2,
         openings: vec![Opening { epoch: 1, name: 9, taken: 0 }],
     };

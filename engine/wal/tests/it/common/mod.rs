@@ -293,6 +293,11 @@ impl Rig {
                         if partition == p && (*generation, *vote) == told.promise)
                 })
             };
+            // A single voter that cuts suspect entries begins a new era.
+            let is_cut = |a: &Act| matches!(a, Act::Entry { partition, .. } if partition == p);
+            let new_era = self.options.single_voter
+                && self.acts[at..].iter().any(is_cut)
+                && told.promise == (model.promise.0 + Generation::ERA, 0);
             let (kept, given) = (model.kept(), told.kept());
             let entries = kept.entries.len() == given.entries.len()
                 && kept.entries.iter().zip(&given.entries).zip(1..).all(|((model, told), at)| {
@@ -303,7 +308,7 @@ impl Rig {
                 && based
                 && model.added == told.added
                 && model.low == told.low
-                && (model.promise == told.promise || later())
+                && (model.promise == told.promise || later() || new_era)
         })
     }
 

@@ -359,3 +359,42 @@ fn a_silent_node_that_no_map_names_holds_up_a_recovery() {
         assert!(append(s) > after);
     });
 }
+
+/// All nodes were restored from a backup. Tokens and versions were given twice, and a watch skipped changes without a word.
+#[test]
+fn a_restored_cluster_begins_a_new_era() {
+    scenario(|s| {
+        let core = s.client().core();
+        s.wait(core.put("a", "old")).unwrap();
+        s.nodes().into_iter().for_each(|node| s.stop(node));
+        let backups = s.nodes().into_iter().map(|node| (node, s.world.disk_image(node))).collect::<Vec<_>>();
+        s.start_all();
+        s.leader(CORE);
+        let lost = (0..5).map(|_| s.wait(core.put("a", "lost")).unwrap()).max().unwrap();
+        let token = s.wait(core.lease("disk", secs(60))).unwrap().unwrap().token();
+        let mut watch = core.watch("", lost + 1);
+        s.nodes().into_iter().for_each(|node| s.stop(node));
+
+        for (node, backup) in &backups {
+            s.world.put_back(*node, backup);
+            let dir = std::path::Path::new("/data/node");
+            tidelog::internal::adoption::adopt(&mut s.world.node(*node), dir, true, true).unwrap();
+            s.world.kill(*node);
+            // The checkers cannot follow a disk that goes back.
+            s.run.borrow_mut().checkers.alone(*node);
+        }
+        s.start_all();
+        let generation = s.generation(CORE);
+        assert!(s.wait(core.put("b", "new")).unwrap() > lost);
+        assert!(s.wait(core.lease("disk", secs(60))).unwrap().unwrap().token() > token);
+        let told = s.wait(watch.next());
+        assert!(matches!(told, Err(tidelog_net::client::WatchError::Compacted { .. })), "{told:?}");
+        s.kill_all();
+        s.start_all();
+        assert_eq!(
+            s.generation(CORE) / Generation::ERA,
+            generation / Generation::ERA,
+            "only the first start raises it"
+        );
+    });
+}
