@@ -57,10 +57,10 @@ pub enum TailError<E> {
         /// The first index that can be read.
         first: Index,
     },
-    /// The log was replaced by another one after its majority was lost: some records that this tail has given are
+    /// The log has lost its end, in a recovery or a restore: some records that this tail has given are
     /// not in it, and some that are in it were not given. Asked again, the tail goes on at `next`.
     #[error(
-        "the log has other records than this tail has given: it was replaced after a majority was lost. The tail goes on at index {next}"
+        "the log has other records than this tail has given: it has lost its end in a recovery or a restore. The tail goes on at index {next}"
     )]
     Replaced {
         /// The next index.
@@ -140,6 +140,8 @@ struct Cursor {
     /// The node has no more: it is to wait for the next record.
     waits: bool,
     catching: Catching,
+    /// A node has told a lower commit index than `high_water`. It is behind, or the log has lost its end.
+    doubts: bool,
     read: VecDeque<Record>,
 }
 
@@ -162,6 +164,7 @@ impl Cursor {
             high_water: Index::ZERO,
             waits: false,
             catching: Catching::Unconfirmed,
+            doubts: false,
             read: VecDeque::new(),
         }
     }
@@ -180,7 +183,7 @@ impl Cursor {
 
     /// Whether its next request only confirms the end of the log.
     fn confirms(&self) -> bool {
-        self.search.is_none() && self.waits && self.catching == Catching::Unconfirmed
+        self.search.is_none() && self.waits && (self.catching == Catching::Unconfirmed || self.doubts)
     }
 
     fn request(&self) -> Request {
@@ -198,22 +201,44 @@ impl Cursor {
         Request::Read { partition: self.partition, from, to: None, bytes_max, level, patience }
     }
 
-    /// The question for the end of the log has ended, with this refusal if it had one.
-    fn confirm(&mut self, refusal: Option<&RequestError>) {
-        self.catching = Catching::Postponed;
-        if let Some(RequestError::Ahead { high_water, .. }) = refusal {
-            self.ends_at(*high_water);
+    /// The question for the end of the log has ended, with this refusal if it had one. False if the log ends before entries that
+    /// were committed: the tail goes on at that end.
+    fn confirm(&mut self, refusal: Option<&RequestError>) -> bool {
+        self.doubts = false;
+        let Some(&RequestError::Ahead { high_water, .. }) = refusal else {
+            if self.catching == Catching::Unconfirmed {
+                self.catching = Catching::Postponed;
+            }
+            return true;
+        };
+        let is_whole = high_water >= self.high_water;
+        if !is_whole {
+            (self.high_water, self.last) = (high_water, Position::ZERO);
+            self.next = self.next.min(high_water.next());
         }
+        if !is_whole || self.catching == Catching::Unconfirmed {
+            self.ends_at(high_water);
+        }
+        is_whole
+    }
+
+    /// A node has told its commit index.
+    fn note_mark(&mut self, high_water: Index) {
+        self.doubts = high_water < self.high_water;
+        self.high_water = self.high_water.max(high_water);
     }
 
     /// A linearizable read has told the last committed index.
     fn ends_at(&mut self, high_water: Index) {
-        (self.high_water, self.catching) = (self.high_water.max(high_water), Catching::Confirmed);
+        self.high_water = self.high_water.max(high_water);
+        if self.catching != Catching::Told {
+            self.catching = Catching::Confirmed;
+        }
     }
 
     /// An answer with records. False if they do not follow those before; then they are to be read again.
     fn take(&mut self, answer: &Records) -> Result<bool, String> {
-        self.high_water = self.high_water.max(answer.high_water);
+        self.note_mark(answer.high_water);
         if let Some(Search::Time { at, low, high }) = self.search {
             let first = answer.records.first().and_then(|piece| records(piece).next());
             let Some(first) = first else { return Err("the node gave no record that it has".into()) };
@@ -267,7 +292,7 @@ impl Cursor {
                 self.search = Some(Search::Bounds(at))
             }
             (RequestError::Ahead { high_water, .. }, None) => {
-                self.high_water = self.high_water.max(*high_water);
+                self.note_mark(*high_water);
                 self.waits = true;
             }
             (RequestError::Truncated { first }, Some(Search::Time { at, high, .. })) => {
@@ -330,8 +355,10 @@ impl<A: Ask> Tail<A> {
             *asked = None;
             // Records flow without a leader, too. So a failure of this question is none of the tail.
             if cursor.confirms() {
-                cursor.confirm(answer.as_ref().err().and_then(AsRefusal::as_refusal));
-                continue;
+                if cursor.confirm(answer.as_ref().err().and_then(AsRefusal::as_refusal)) {
+                    continue;
+                }
+                return Poll::Ready(Err(TailError::Replaced { next: cursor.next }));
             }
             if cursor.catching == Catching::Postponed {
                 cursor.catching = Catching::Unconfirmed;
@@ -463,6 +490,17 @@ mod tests {
         let mut tail = Tail::new(log, PartitionId(0), From::First, 1);
         assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
         assert_eq!(tail.ask.asked, [(1, false), END, (10, true), END, (10, true), END]);
+    }
+
+    /// After a recovery, a tail that was ahead of the new log said nothing until that log had passed it.
+    #[test]
+    fn a_tail_that_is_ahead_of_a_shorter_log_is_told() {
+        let mut tail = Tail::new(Log { last: 9, ..Log::default() }, PartitionId(0), From::First, 1);
+        assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
+        tail.ask.last = 4;
+        assert_eq!(next(&mut tail), Err(TailError::Replaced { next: Index(5) }));
+        assert_eq!(tail.ask.asked[2..], [(10, true), END]);
+        assert_eq!(tail.position(), Index(5));
     }
 
     /// An answer with one record without a payload.

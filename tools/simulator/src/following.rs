@@ -75,6 +75,14 @@ impl Following {
                 })?;
                 self.next = Some(first.0);
             }
+            Err(TailError::Replaced { next }) => {
+                return broken(
+                    14,
+                    format!(
+                        "a tail of partition {partition} was sent to {next} of another log, and no record is lost"
+                    ),
+                );
+            }
             Err(_) => {}
         }
         Ok(false)
