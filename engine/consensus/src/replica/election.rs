@@ -68,6 +68,7 @@ impl Replica {
 
     /// Too many others ask for votes now: it does so after `wait`.
     pub fn postpone_campaign(&mut self, now: Monotonic, wait: Duration) {
+        self.leaderless_since = self.leaderless_since.min(now);
         self.election_deadline = now.after(wait);
     }
 
