@@ -349,15 +349,6 @@ const ELECTION: Duration = Duration::from_secs(3);
 /// Time that a single request may take; then the leader is looked for again.
 const REQUEST: Duration = Duration::from_secs(5);
 
-/// What to do when somebody else changes the members meanwhile.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Others {
-    /// The change is relative to what there is.
-    GoOn,
-    /// The wanted members rest on those of this configuration.
-    Stop { expect: u64, force: bool },
-}
-
 /// Fails if there is no such partition. Without an answer that says so there may be one.
 fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
     let read = ClientRequest::read(PartitionId(partition), Index(1).., Level::Linearizable).within(REQUEST);
@@ -367,12 +358,14 @@ fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
     }
 }
 
-/// Asks for one step after the other until each partition has the members wanted.
+/// Asks for one step after the other until each partition has the members wanted. These rest on the configuration `expect`,
+/// so it stops when somebody else changes the members.
 fn reach(
     cluster: &Cluster<'_>,
     how: &HowArgs,
     partitions: &[u64],
-    others: Others,
+    expect: u64,
+    force: bool,
     wanted: impl Fn(&View) -> Members,
 ) -> Result<Exit, Failure> {
     let until = clock::now().after(how.timeout);
@@ -389,16 +382,13 @@ fn reach(
                 None => {}
                 Some(view) => {
                     let now = Members { voters: view.voters.clone(), learners: view.learners.clone() };
-                    let why = match others {
-                        Others::Stop { expect, .. } if own.is_empty() => {
-                            let is_other = view.configuration != expect
-                                && (now != wanted(view) || !view.outgoing.is_empty());
-                            is_other.then(|| format!("the configuration is not {expect}."))
-                        }
-                        Others::Stop { .. } if !own.contains(&now) => {
-                            Some("somebody else has changed the members meanwhile:".to_owned())
-                        }
-                        _ => None,
+                    let why = if own.is_empty() {
+                        let is_other = view.configuration != expect
+                            && (now != wanted(view) || !view.outgoing.is_empty());
+                        is_other.then(|| format!("the configuration is not {expect}."))
+                    } else {
+                        (!own.contains(&now))
+                            .then(|| "somebody else has changed the members meanwhile:".to_owned())
                     };
                     if let Some(why) = why {
                         return Err(Failure::failed(format!("{why} {}", view.text())).advise(format!(
@@ -431,7 +421,6 @@ fn reach(
                 }
                 (Some(view), Some(Some(next))) => {
                     own.push(next.clone()); // also if no answer says so
-                    let force = matches!(others, Others::Stop { force: true, .. });
                     match ask(&cluster.client, &view, &next, force) {
                         Ok(_) => continue,
                         Err(Refused::Later(reason)) => why = reason,

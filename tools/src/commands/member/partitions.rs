@@ -1,7 +1,7 @@
 //! `tidelog partition`: where partitions are, where they move, and all members of one at once.
 
 use super::forecast::{self, DryRunArgs};
-use super::{Cluster, ClusterArgs, HowArgs, LOOK, Members, Nodes, Others, REQUEST, names, reach};
+use super::{Cluster, ClusterArgs, HowArgs, LOOK, Members, Nodes, REQUEST, names, reach};
 use crate::commands::status::nodes_of;
 use crate::failure::{Exit, Failure};
 use crate::logging;
@@ -548,13 +548,7 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
         learners: args.learners.iter().copied().collect(),
     };
     let cluster = Cluster::connect(&args.how.cluster)?;
-    reach(
-        &cluster,
-        &args.how,
-        &[args.partition],
-        Others::Stop { expect: args.expect, force: args.force },
-        |_| wanted.clone(),
-    )
+    reach(&cluster, &args.how, &[args.partition], args.expect, args.force, |_| wanted.clone())
 }
 
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
