@@ -43,8 +43,7 @@ pub struct NodeStatus {
     /// The highest one that its program speaks.
     #[serde(default)]
     pub feature_level_spoken: u32,
-    /// The partition that is the cluster's consistent core; none: the cluster has none, or the node has an earlier
-    /// version.
+    /// The id of the consistent core. It is the same in every cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub core_partition: Option<u64>,
     /// The version of the node's copy of the partition map; none: it has none.

@@ -204,7 +204,7 @@ fn plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failu
                 took_ms: None,
                 error: None,
             })?,
-            Output::Text => out.line(format!("partition {partition}: {text}"))?,
+            Output::Text => out.line(format!("partition {}: {text}", PartitionId(partition)))?,
         }
     }
     out.flush()?;
@@ -238,7 +238,7 @@ impl Line {
 
     /// For people.
     fn text(&self) -> String {
-        let (partition, took) = (self.partition, self.took_ms.unwrap_or(0));
+        let (partition, took) = (PartitionId(self.partition), self.took_ms.unwrap_or(0));
         match (self.leader, self.generation) {
             (Some(leader), Some(generation)) => {
                 format!("partition {partition}: node {leader} leads, in generation {generation} ({took} ms)")

@@ -22,7 +22,7 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog_io::Io;
-use tidelog_types::Index;
+use tidelog_types::{Index, PartitionId};
 use tidelog_wal::inspect::{Eyes, Item, walk};
 
 pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
@@ -276,8 +276,12 @@ impl Answer {
             }
         }
         for p in &self.partitions {
-            let mut line =
-                format!("  partition {}: {}, {} entries the same", p.partition, p.outcome, p.same_entries);
+            let mut line = format!(
+                "  partition {}: {}, {} entries the same",
+                PartitionId(p.partition),
+                p.outcome,
+                p.same_entries
+            );
             if let Some(d) = &p.first_differing {
                 line += &format!(
                     "; they part at index {}: generation {} in a, {} in b, known to be committed in {}",

@@ -14,7 +14,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use std::path::Path;
 use tidelog::config::unit::size_text;
-use tidelog_types::{RecordHeader, RecordKind};
+use tidelog_types::{PartitionId, RecordHeader, RecordKind};
 use tidelog_wal::format::{FLAG_DONE, FLAG_OPEN, FLAG_SEAL};
 use tidelog_wal::inspect::{Eyes, Item, walk};
 
@@ -347,7 +347,7 @@ impl std::fmt::Display for Line {
                 preview,
                 ..
             } => {
-                write!(f, "    {kind} at {offset}: partition {partition}, ")?;
+                write!(f, "    {kind} at {offset}: partition {}, ", PartitionId(*partition))?;
                 match control {
                     Some(control) => control.fmt(f)?,
                     None => write!(f, "index {index}, generation {generation}")?,

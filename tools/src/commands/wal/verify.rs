@@ -205,7 +205,9 @@ impl Verdict {
             let vote = p.vote.map_or(String::new(), |node| format!(", {}", super::vote(node)));
             lines.push(format!(
                 "  partition {}: {entries}, promised generation {}{vote}, high-water hint {}",
-                p.partition, p.promised, p.high_water
+                tidelog_types::PartitionId(p.partition),
+                p.promised,
+                p.high_water
             ));
         }
         for path in &self.left_over {
