@@ -3,7 +3,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, STEADY, Shape};
-use crate::command::{PROGRAM, Said, run, tidelog};
+use crate::command::{PROGRAM, Said, run, tidelog, tidelog_with};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -193,13 +193,18 @@ fn a_directory_of_another_cluster_with_the_same_name() {
     for node in [1, 2] {
         cluster.node(node).wait_logged(&because);
     }
-    let more = cluster.append_all("there\n", &[]);
+    let mixed = cluster.append("nowhere\n", &[]);
+    assert!(mixed.code == 1 && mixed.stdout.contains("belong to different clusters"), "{mixed:?}");
+    let right = format!("{},{}", cluster.address(1), cluster.address(2));
+    let more = tidelog_with(&["append", "--cluster", &right, "--output", "json"], "there\n".into());
+    assert_eq!(more.code, 0, "{more:?}");
+    let more = more.json()[0]["index"].as_u64().expect("an index");
     let strange = cluster.partition(3, 0).expect("it answers for itself");
     assert_ne!(strange["role"], "leader");
     cluster.take(3).kill();
     cluster.place(3).edit(&foreign, &own);
     cluster.start_node(3);
-    cluster.wait_high_water(3, 0, more[0].max(index));
+    cluster.wait_high_water(3, 0, more.max(index));
 }
 
 /// An emptied node of a formed cluster is not the voter that it was: it joins nothing, and everyone says why.
