@@ -3,6 +3,7 @@
 use crate::common;
 use crate::common::{NODE, Naming, Rig, seeds, tiny, whole};
 use std::time::Duration;
+use tidelog_io::IoErrorKind;
 use tidelog_sim::{DiskFault, DiskFaults, Moment, Random, Rate};
 use tidelog_wal::{OpenError, Options};
 
@@ -311,7 +312,10 @@ fn lives(seed: u64, options: Options, partitions: u64, payload_max: u64, faults:
         let mut tries = 0;
         while let Err(e) = rig.open() {
             assert!(!rig.alive() || faulty.is_some(), "seed {seed}: a healthy disk opens: {e}");
-            assert!(matches!(e, OpenError::Io(_) | OpenError::Damaged(_)), "seed {seed}: {e}");
+            // A short write into a new segment is taken for a full disk.
+            let short =
+                matches!(&e, OpenError::NoSpace { error, .. } if error.kind == IoErrorKind::ShortWrite);
+            assert!(short || matches!(e, OpenError::Io(_) | OpenError::Damaged(_)), "seed {seed}: {e}");
             rig.world.set_disk_faults(NODE, DiskFaults::NONE);
             tries += 1;
             assert!(tries < 3);
@@ -369,9 +373,10 @@ fn random_lives_with_batches_in_flight() {
     }
 }
 
+/// Seed 140 has a short write while an opening makes a segment.
 #[test]
 fn random_lives_with_disk_errors() {
-    for seed in seeds(120) {
+    for seed in seeds(120).chain([140]) {
         let faults = DiskFaults {
             write_error: Rate::per_million(5_000),
             short_write: Rate::per_million(5_000),
