@@ -141,6 +141,8 @@ pub(crate) struct Channel {
     pub(crate) greeted: bool,
     /// The peer's hello named this process, so it is not a copy of an older hello.
     pub(crate) present: bool,
+    /// This node's log was opened after its first hello on this connection. A refusal may answer that earlier hello.
+    pub(crate) outdated: bool,
     /// The time of this node's last hello.
     pub(crate) hello_at: Monotonic,
     /// Both nodes are formed and accept each other: messages may flow.
@@ -267,6 +269,7 @@ mod tests {
             process: 1,
             greeted: true,
             present: true,
+            outdated: false,
             hello_at: Monotonic(0),
             established: true,
             lanes: Lanes::new(1, 1),

@@ -26,6 +26,7 @@ impl NetTransport {
             process: 0,
             greeted: false,
             present: false,
+            outdated: false,
             hello_at: Monotonic(0),
             established: false,
             lanes: Lanes::new(limits.peer_bytes_max, limits.peer_messages_max),
@@ -115,12 +116,15 @@ impl NetTransport {
         let (at, remote, seeks) = (channel.at(), conn.remote, channel.seeks);
         let node = at.map(|(node, _)| node);
         let dialled = channel.expected.is_some();
+        // The peer may have heard of the newer opening over another connection, and compared the earlier hello with it.
+        // The next connection carries the present hello.
+        let is_stale = channel.outdated && refusal.code == Some(RefusalCode::Older);
         if seeks {
             let why = format!("it refuses this node: {}", refusal.reason);
             return self.sought(io, key, Err(NotFound { again: true, why }), events);
         }
         self.close(io, key, events);
-        if refusal.code == Some(RefusalCode::Duplicate) {
+        if is_stale || refusal.code == Some(RefusalCode::Duplicate) {
             return;
         }
         let (now, random) = (io.clock().now, io.random());

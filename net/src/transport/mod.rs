@@ -401,6 +401,13 @@ impl Transport for NetTransport {
 
     fn introduce(&mut self, io: &mut dyn Io, hello: Hello) {
         if self.hello.as_ref().is_some_and(|own| *own != hello) {
+            if self.hello.as_ref().is_some_and(|own| own.openings != hello.openings) {
+                for key in self.conns.keys() {
+                    if let Some(Role::Peer(channel)) = self.conns.get_mut(key).map(|conn| &mut conn.role) {
+                        channel.outdated = true;
+                    }
+                }
+            }
             self.note_own_ports(&hello);
             self.hello = Some(hello);
             self.judge_again(io, true);

@@ -71,6 +71,8 @@ impl NetTransport {
                 match judge_all(own, &self.book, &self.openings, theirs) {
                     Ok(_) if !channel.present => {}
                     Ok(verdict) => self.judged(key, node, &verdict, &mut events),
+                    // The peer bars itself for good on this verdict, so only a new hello can lead to it.
+                    Err(HelloRefused::Older { .. }) => self.close(io, key, &mut events),
                     Err(refused) => {
                         let reason = refused.to_string();
                         self.refuse(io, key, node, code_of(&refused), &reason, &mut events);

@@ -229,3 +229,35 @@ fn a_search_tells_a_stranger_nothing() {
     let told = told(&cluster, n);
     assert!(told.len() == 1 && told[0].introduces && told[0].hello.formed.is_none(), "{told:?}");
 }
+
+/// A node that had just joined was refused as an older state of itself: its hello from before it opened its log arrived
+/// behind a newer one.
+#[test]
+fn a_refusal_of_an_earlier_hello_bars_nobody() {
+    let mut cluster = Cluster::new(1);
+    let stranger = Stranger::on(&cluster.world, 1);
+    cluster.strangers.insert(1, stranger);
+    let refuse = |cluster: &mut Cluster, id, n| {
+        let mut bytes = Vec::new();
+        tidelog_net::internal::wire::put_refusal(&mut bytes, RefusalCode::Older, 0, "older");
+        cluster.stranger_mut(id).say(n, &bytes);
+        assert!(cluster.run_until(SECOND, |c| c.ended(id, n)));
+    };
+    let (address, other) = (cluster.address(1), cluster.address(3));
+    let first = cluster.stranger_mut(1).listen(address);
+    cluster.start(hello(2));
+    assert!(
+        cluster.run_until(SECOND, |c| c.strangers[&1].conns.get(&first).is_some_and(|c| !c.1.is_empty()))
+    );
+    cluster.node(2).own.openings = vec![tidelog::internal::openings::Opening { epoch: 1, name: 7, taken: 0 }];
+    cluster.form(2, &formed(&[1, 2, 3]));
+    refuse(&mut cluster, 1, first);
+    assert_eq!(cluster.nodes[&2].verdicts, []);
+
+    // The same answer to the present hello counts.
+    cluster.strangers.insert(3, Stranger::on(&cluster.world, 3));
+    let n = cluster.stranger_mut(3).listen(other);
+    assert!(cluster.run_until(10 * SECOND, |c| c.strangers[&3].conns.contains_key(&n)));
+    refuse(&mut cluster, 3, n);
+    assert_eq!(cluster.nodes[&2].verdicts, [tidelog::internal::transport::Expelled::Older]);
+}

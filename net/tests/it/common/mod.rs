@@ -79,6 +79,8 @@ pub(crate) struct Node {
     pub(crate) remembered: PeerOpenings,
     /// Peers whose processes have ended, as it has seen.
     pub(crate) ended: Vec<u64>,
+    /// Refusals that would bar its data directory.
+    pub(crate) verdicts: Vec<tidelog::internal::transport::Expelled>,
     address: SocketAddr,
 }
 
@@ -99,6 +101,11 @@ pub(crate) struct Stranger {
 }
 
 impl Stranger {
+    /// On the machine `id`, without connections.
+    pub(crate) fn on(world: &World, id: u64) -> Stranger {
+        Stranger { io: world.node(id), conns: BTreeMap::new(), reads: true, dialled: 0 }
+    }
+
     fn turn(&mut self) {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
@@ -283,6 +290,7 @@ impl Cluster {
             gone: 0,
             remembered: Default::default(),
             ended: vec![],
+            verdicts: vec![],
             address,
         };
         self.nodes.insert(id, node);
@@ -307,8 +315,7 @@ impl Cluster {
 
     /// A stranger with so many connections to the first node, already made.
     pub(crate) fn stranger(&mut self, id: u64, connections: u64) {
-        let io = self.world.node(id);
-        self.strangers.insert(id, Stranger { io, conns: BTreeMap::new(), reads: true, dialled: 0 });
+        self.strangers.insert(id, Stranger::on(&self.world, id));
         let address = self.address(1);
         for _ in 0..connections {
             self.stranger_mut(id).dial(address);
@@ -454,7 +461,7 @@ impl Node {
                     assert!(!self.up.contains(&peer.node.0), "no process ends while its channel is up");
                     self.ended.push(peer.node.0);
                 }
-                Event::Refused { .. } => {}
+                Event::Refused { verdict, .. } => self.verdicts.extend(verdict),
                 Event::ClientGone { connection } => {
                     self.unanswered.retain(|c| c.connection != connection);
                     self.gone += 1;
