@@ -13,10 +13,11 @@ use crate::usage::Meter;
 use core::time::Duration;
 use std::fs;
 use std::io::BufWriter;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use tidelog::config::{self, Config};
 use tidelog_io::{BackEnd, SyncMode};
+use tidelog_types::Address;
 
 /// Between two tries of that first record.
 const READY_PAUSE: Duration = Duration::from_millis(20);
@@ -39,7 +40,7 @@ pub enum Subject {
     /// A running cluster.
     Cluster {
         /// Nodes of it.
-        addresses: Vec<SocketAddr>,
+        addresses: Vec<Address>,
         /// Connections to a node; none: one for each writer of a closed loop, 4 for an open one.
         connections: Option<u32>,
         /// Its processes on this host, whose processor time is to be counted.
@@ -289,11 +290,13 @@ enum Running {
 
 /// Fails soon if nobody listens at any of the addresses: a cluster that is being
 /// started has a moment to begin.
-fn someone_listens(addresses: &[SocketAddr]) -> Result<(), BenchError> {
+fn someone_listens(addresses: &[Address]) -> Result<(), BenchError> {
     let limit = clock::now().after(LISTENS_WITHIN);
-    while !addresses.iter().any(|address| TcpStream::connect_timeout(address, LISTENS_WITHIN / 5).is_ok()) {
+    let sockets = |address: &Address| address.to_string().to_socket_addrs().unwrap_or_default();
+    let listens = |socket| TcpStream::connect_timeout(&socket, LISTENS_WITHIN / 5).is_ok();
+    while !addresses.iter().flat_map(sockets).any(listens) {
         if clock::now() >= limit {
-            let addresses: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
+            let addresses: Vec<String> = addresses.iter().map(Address::to_string).collect();
             let addresses = addresses.join(", ");
             return Err(BenchError::Target(format!(
                 "nobody listens at {addresses}: start the cluster, or correct the addresses"

@@ -1,14 +1,13 @@
 //! [`OnCluster`]: a partition of a running cluster that is measured.
 
-use std::net::SocketAddr;
 use tidelog_net::Target;
-use tidelog_types::PartitionId;
+use tidelog_types::{Address, PartitionId};
 
 /// A partition of a running cluster, and for how long it is measured.
 #[derive(Clone, Debug)]
 pub struct OnCluster {
     /// Addresses of the cluster's nodes.
-    pub addresses: Vec<SocketAddr>,
+    pub addresses: Vec<Address>,
     /// The node that is asked.
     pub target: Target,
     /// The partition.

@@ -66,7 +66,7 @@ pub struct ReadReport {
 pub fn read(options: &ReadOptions) -> Result<ReadReport, BenchError> {
     let failed = |what: &str, why: String| BenchError::Options(format!("{what}: {why}"));
     let in_flight = options.readers as usize;
-    let settings = ClientOptions::new(options.on.addresses.clone()).in_flight_max(in_flight + 1);
+    let settings = ClientOptions::at(options.on.addresses.clone()).in_flight_max(in_flight + 1);
     let client = Client::connect(settings).map_err(|e| failed("the client", e.to_string()))?;
     let partition = options.on.partition;
     let record = client.append(partition, vec![7; PAYLOAD_BYTES]).wait();
@@ -81,7 +81,9 @@ pub fn read(options: &ReadOptions) -> Result<ReadReport, BenchError> {
         }
     };
     let request = || {
-        ClientRequest::read(partition, at.index..=at.index, level).at_most(ANSWER_BYTES).at(options.on.target)
+        ClientRequest::read(partition, at.index..=at.index, level)
+            .at_most(ANSWER_BYTES)
+            .at(options.on.target.clone())
     };
     let meter = Meter::new(None, options.on.servers.clone());
     let mut queue = client.request_queue();

@@ -58,7 +58,7 @@ pub struct TailReport {
 pub fn tails(options: &TailOptions) -> Result<TailReport, BenchError> {
     let failed = |what: &str, why: String| BenchError::Options(format!("{what}: {why}"));
     let in_flight = options.tails as usize + 1024;
-    let settings = ClientOptions::new(options.on.addresses.clone()).in_flight_max(in_flight);
+    let settings = ClientOptions::at(options.on.addresses.clone()).in_flight_max(in_flight);
     let client = Client::connect(settings).map_err(|e| failed("the client", e.to_string()))?;
     let partition = options.on.partition;
     let first = client.append(partition, vec![0; PAYLOAD_BYTES]).wait();
@@ -67,7 +67,7 @@ pub fn tails(options: &TailOptions) -> Result<TailReport, BenchError> {
         let patience = Patience { time: WAIT, until: Until::FirstRecord };
         let (to, bytes_max, level) = (None, ANSWER_BYTES, Level::Local);
         let read = Request::Read { partition, from, to, bytes_max, level, patience };
-        ClientRequest::new(read).at(options.on.target).within(2 * WAIT)
+        ClientRequest::new(read).at(options.on.target.clone()).within(2 * WAIT)
     };
     let mut queue = client.request_queue();
     for tail in 0..options.tails {

@@ -69,8 +69,8 @@ pub use tidelog_protocol::{
     SnapshotProgress, Token, TransferReason, UnavailableReason, WaitStatus,
 };
 pub use tidelog_types::{
-    AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, ResourceId,
-    Sequence, SessionId, SessionKey, SessionRef,
+    Address, AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs,
+    ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 
 pub(crate) use tidelog_protocol as request;

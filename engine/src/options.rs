@@ -5,11 +5,11 @@ use crate::error::Error;
 use crate::keep::Keep;
 use crate::node::router;
 use crate::shard::beats::Leases;
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_consensus::{FENCES_MAX, Retention};
-use tidelog_types::{NodeId, PartitionId, ShardId};
+use tidelog_types::{Address, NodeId, PartitionId, ShardId};
 
 /// Settings of one node's shard. [`crate::config::Config`] is where they come from.
 #[derive(Clone, Debug)]
@@ -31,8 +31,13 @@ pub struct Options {
     pub place_checked: bool,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// The founding nodes and where their shard 0 listens. Sorted by id, this node among them.
-    pub nodes: Vec<(NodeId, SocketAddr)>,
+    /// The nodes of the configuration and the addresses of their shard 0, sorted by id. This node is among them, with
+    /// the address that it advertises.
+    pub nodes: Vec<(NodeId, Address)>,
+    /// Addresses of further nodes, whose ids are not known.
+    pub seeds: Vec<Address>,
+    /// The node's zone; empty: it shares none.
+    pub zone: String,
     /// A new data directory waits until a running cluster admits the node, and takes part in no formation.
     pub joins: bool,
     /// Partitions of the cluster.
@@ -171,6 +176,9 @@ impl From<&Config> for Options {
     fn from(config: &Config) -> Options {
         let (wal, replication, retention) = (&config.wal, &config.replication, &config.retention);
         let some = |time: Duration| (!time.is_zero()).then_some(time);
+        let listed = config.cluster.nodes.iter().filter_map(|it| Some((it.id, it.address(ShardId(0))?)));
+        let own = config.advertised().map(|address| (config.node.id, address));
+        let nodes: BTreeMap<NodeId, Address> = listed.chain(own).collect();
         Options {
             node: config.node.id,
             shard: ShardId(0),
@@ -180,12 +188,9 @@ impl From<&Config> for Options {
             creates: config.node.create,
             place_checked: config.node.place == PlaceCheck::Checked,
             cluster_name: config.cluster.name.clone(),
-            nodes: config
-                .cluster
-                .nodes
-                .iter()
-                .filter_map(|founder| Some((founder.id, founder.address(ShardId(0))?)))
-                .collect(),
+            nodes: nodes.into_iter().collect(),
+            seeds: config.seeds.clone(),
+            zone: config.node.zone.clone(),
             joins: config.joins,
             partitions: config.cluster.partitions,
             replication: config.cluster.replication,

@@ -3,7 +3,7 @@
 //! The network crate implements it. A node that is alone uses [`NoTransport`].
 
 use crate::config::Config;
-use crate::node::address_book::{AddressBook, NEWCOMERS_MAX};
+use crate::node::address_book::{AddressBook, NEWCOMERS_MAX, Stated, Statement};
 use crate::node::formation::Hello;
 use crate::node::openings::PeerOpenings;
 pub use crate::node::router::{PeerShard, owner, share_partition};
@@ -12,7 +12,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog_consensus::{Disk, Message, Repair};
 use tidelog_io::{Completion, Io};
-use tidelog_types::{Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, WallMs};
+use tidelog_types::{
+    Address, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, WallMs,
+};
 
 use crate::request::{Request, Response};
 
@@ -151,6 +153,26 @@ pub struct ClientRef {
     pub request: u64,
 }
 
+/// A node that was found at the address that it states.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Introduced {
+    /// Its data directory; none if the node belongs to a cluster already, and does not wait.
+    pub waits: Option<Incarnation>,
+    /// Its statement.
+    pub statement: Statement,
+}
+
+/// News for the node's [`AddressBook`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Learned {
+    /// A connected node has made this statement, and was reached at that address.
+    Statement(Stated),
+    /// A peer or a seed has named these addresses.
+    Leads(Vec<(NodeId, Address)>),
+    /// A peer holds a statement of this node with this number.
+    Held(u64),
+}
+
 /// Why no node was found that can be admitted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NotFound {
@@ -179,17 +201,18 @@ pub enum Event {
         hello: Hello,
         /// This node connected to the peer's configured address, and the hello came over this connection.
         dialled: bool,
-        /// The peer says that a partition has this node's data directory as a newcomer.
+        /// The peer says that the consistent core has admitted this node's data directory.
         admitted: bool,
     },
     /// The answer to [`Transport::seek`].
     Sought {
         /// The node.
         node: NodeId,
-        /// Its data directory; none if the node belongs to a cluster already; or why it was
-        /// not found.
-        found: Result<Option<Incarnation>, NotFound>,
+        /// Its introduction, or why it was not found.
+        found: Result<Introduced, NotFound>,
     },
+    /// Something is new about the addresses of nodes.
+    Learned(Learned),
     /// The channel to a peer is established: identities agreed.
     Up(PeerShard),
     /// The channel to a peer is gone, or silent for its time-out; or the connection over which
@@ -269,7 +292,7 @@ pub trait Transport {
     /// The nodes of the cluster are these from now on. Connections of directories that were replaced end.
     fn follow(&mut self, io: &mut dyn Io, book: &AddressBook);
     /// Connects to an address, where a node waits to be admitted, and finds out its data directory.
-    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: SocketAddr);
+    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address);
     /// A completion of this transport's.
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>);
     /// Time passed.
@@ -307,7 +330,7 @@ impl Transport for NoTransport {
     fn barred(&mut self, _: &mut dyn Io) {}
     fn accuse(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
     fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: SocketAddr) {}
+    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
     fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<Event>) {}
     fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<Event>) {}
     fn deadline(&self) -> Option<Monotonic> {

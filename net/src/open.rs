@@ -68,14 +68,15 @@ pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Err
         ..defaults
     };
     let channel_timeout = config.replication.channel_timeout;
-    let own = config.own().cloned();
+    let own = config.clone();
     Engine::start(
         config,
         Box::new(move |options| {
             let net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
-            let listen = own.as_ref().and_then(|own| own.address(options.shard)).unwrap_or(net.listen);
+            let listen = own.listen_address(options.shard).unwrap_or_else(|| net.listen.clone());
             Ok(Box::new(NetTransport::new(NetOptions {
                 listen,
+                seeds: options.seeds.clone(),
                 channel_timeout,
                 election_timeout: options.election_timeout,
                 limits: limits.clone().of_shard(options.shards),

@@ -1,9 +1,8 @@
 //! The settings of a node's network.
 
 use core::time::Duration;
-use std::net::SocketAddr;
 use tidelog::internal::Options;
-use tidelog_types::NodeId;
+use tidelog_types::{Address, NodeId};
 
 /// Bounds of one shard's network.
 #[derive(Clone, Debug)]
@@ -88,10 +87,12 @@ impl Default for Limits {
 pub struct NetOptions {
     /// This node.
     pub node: NodeId,
-    /// All nodes of the cluster with their addresses, this node included.
-    pub nodes: Vec<(NodeId, SocketAddr)>,
+    /// The nodes of the configuration with their addresses, this node included.
+    pub nodes: Vec<(NodeId, Address)>,
+    /// Addresses of further nodes, whose ids are not known.
+    pub seeds: Vec<Address>,
     /// The address on which this node listens. Port 0: any free port.
-    pub listen: SocketAddr,
+    pub listen: Address,
     /// A channel that sent nothing for this time sends a sign of life.
     pub heartbeat: Duration,
     /// A channel that received nothing for this time is down. The default is ten heartbeats. If the peer's
@@ -109,12 +110,14 @@ impl NetOptions {
     ///
     /// # Panics
     /// If `node` is not one of `nodes`. The configuration was checked for that.
-    pub fn new(node: NodeId, nodes: Vec<(NodeId, SocketAddr)>, heartbeat: Duration) -> NetOptions {
-        let listen = nodes.iter().find(|(n, _)| *n == node).map(|(_, address)| *address);
+    pub fn new(node: NodeId, nodes: Vec<(NodeId, impl Into<Address>)>, heartbeat: Duration) -> NetOptions {
+        let nodes: Vec<(NodeId, Address)> = nodes.into_iter().map(|(node, at)| (node, at.into())).collect();
+        let listen = nodes.iter().find(|(n, _)| *n == node).map(|(_, address)| address.clone());
         NetOptions {
             node,
             listen: listen.expect("the configuration lists the node itself"),
             nodes,
+            seeds: Vec::new(),
             heartbeat,
             channel_timeout: heartbeat * CHANNEL_TIMEOUT_HEARTBEATS,
             election_timeout: heartbeat * CHANNEL_TIMEOUT_HEARTBEATS,

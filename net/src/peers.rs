@@ -2,17 +2,20 @@
 //! another node that may hold a partition in common with this one.
 
 use crate::lanes::Lanes;
+use crate::transport::Search;
 use crate::wire::WireError;
 use core::time::Duration;
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::formation::Hello;
 use tidelog::internal::transport::{Ends, PeerShard};
 use tidelog_connection::{Key, jittered};
-use tidelog_types::{Monotonic, NodeId, Position, ShardId};
+use tidelog_types::{Address, Monotonic, NodeId, Position, ShardId};
 
-/// Most connects to one peer in flight. One that gets no answer must not delay the next one.
-const DIALS_MAX: u32 = 4;
+/// Most connects in flight to the first address of a peer. One that gets no answer must not delay the next one. Each
+/// of its other addresses has one.
+const DIALS_MAX: usize = 4;
+/// Most connects in flight to a peer, whose addresses may change meanwhile.
+const ALL_DIALS_MAX: usize = 3 * DIALS_MAX;
 /// Most connects at once after a channel broke. The kernel may still accept connections for a process that has
 /// just ended.
 pub(crate) const CHECKS_MAX: u32 = 8;
@@ -27,8 +30,11 @@ pub(crate) type At = (NodeId, ShardId);
 /// A shard of another node.
 #[derive(Debug)]
 pub(crate) struct Peer {
-    /// None: it has connected to this node, and is known by nothing else.
-    pub(crate) address: Option<SocketAddr>,
+    /// The addresses that are tried in turn, the likeliest first. Empty: it has connected to this node, and is known by
+    /// nothing else.
+    pub(crate) addresses: Vec<Address>,
+    /// The place of the address that is tried next.
+    pub(crate) turn: usize,
     /// This process's number for the peer.
     pub(crate) process: u64,
     /// The connection that the peer's hello came over and that stays.
@@ -40,8 +46,8 @@ pub(crate) struct Peer {
     /// Connects that may still be made without a pause, to see whether that process has ended. Its channel broke a
     /// moment ago.
     pub(crate) checks: u32,
-    /// Connects in flight.
-    pub(crate) dials: u32,
+    /// Connects in flight, by their numbers.
+    pub(crate) dials: BTreeMap<u64, Address>,
     dial_at: Monotonic,
     failures: u32,
     /// Additional wait of one of the two nodes, so that mostly only the other one connects.
@@ -50,24 +56,18 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    pub(crate) fn new(
-        own: NodeId,
-        node: NodeId,
-        address: Option<SocketAddr>,
-        heartbeat: Duration,
-        now: Monotonic,
-        process: u64,
-    ) -> Peer {
+    pub(crate) fn new(own: NodeId, node: NodeId, heartbeat: Duration, now: Monotonic, process: u64) -> Peer {
         let handicap = if own > node { 2 * heartbeat } else { Duration::ZERO };
         Peer {
-            address,
+            addresses: Vec::new(),
+            turn: 0,
             // 0 means that the number is not known yet.
             process: process.max(1),
             channel: None,
             greeting: None,
             last: None,
             checks: 0,
-            dials: 0,
+            dials: BTreeMap::new(),
             dial_at: now.after(handicap),
             failures: 0,
             handicap,
@@ -80,20 +80,45 @@ impl Peer {
         self.can_dial() && now >= self.dial_at
     }
 
-    /// Whether its address is known, and few enough connects are under way.
+    /// Whether an address of it is known, and few enough connects are under way.
     pub(crate) fn can_dial(&self) -> bool {
-        self.address.is_some() && self.greeting.is_none() && self.dials < DIALS_MAX
+        self.greeting.is_none() && self.dials.len() < ALL_DIALS_MAX && self.next_place().is_some()
+    }
+
+    fn next_place(&self) -> Option<usize> {
+        let mut places = (0..self.addresses.len()).map(|step| (self.turn + step) % self.addresses.len());
+        places.find(|place| {
+            let under_way = self.dials.values().filter(|to| **to == self.addresses[*place]).count();
+            under_way < if *place == 0 { DIALS_MAX } else { 1 }
+        })
+    }
+
+    /// The peer is looked for at these addresses from now on, and at a new one soon.
+    pub(crate) fn look_at(&mut self, addresses: Vec<Address>, now: Monotonic, random: u64) {
+        if let Some(new) = addresses.iter().position(|address| !self.addresses.contains(address)) {
+            self.turn = new;
+            // The first address of a peer is dialled at once.
+            if !self.addresses.is_empty() {
+                self.dial_soon(now, random);
+            }
+        }
+        self.addresses = addresses;
     }
 
     /// Whether nothing is left of a node that is not known by its address.
     pub(crate) fn is_gone(&self) -> bool {
-        self.address.is_none() && self.channel.is_none() && self.greeting.is_none() && self.dials == 0
+        self.addresses.is_empty()
+            && self.channel.is_none()
+            && self.greeting.is_none()
+            && self.dials.is_empty()
     }
 
-    /// A connect has begun. Another one follows if it takes longer than `patience`.
-    pub(crate) fn dialled(&mut self, now: Monotonic, patience: Duration) {
-        self.dials += 1;
-        self.dial_at = now.after(patience);
+    /// Returns the address for a connect that begins. Another one follows if it takes longer than `patience`.
+    pub(crate) fn dial(&mut self, attempt: u64, now: Monotonic, patience: Duration) -> Option<Address> {
+        let place = self.next_place()?;
+        (self.turn, self.dial_at) = (place + 1, now.after(patience));
+        self.dials.insert(attempt, self.addresses[place].clone());
+        Some(self.addresses[place].clone())
     }
 
     /// An established channel has ended, or the peer connected and this node has to
@@ -131,8 +156,12 @@ pub(crate) struct Channel {
     pub(crate) to_shard: ShardId,
     /// The number that the connecting node gave it.
     pub(crate) attempt: u64,
-    /// It was made only to find out who waits at an address.
-    pub(crate) seeks: bool,
+    /// The address that this node connected to.
+    pub(crate) address: Option<Address>,
+    /// It was made only to find out who listens at that address.
+    pub(crate) search: Option<Search>,
+    /// The number of this node's statement that the peer holds.
+    pub(crate) holds: u64,
     /// The peer's last hello.
     pub(crate) hello: Option<Hello>,
     /// This process's number for the peer; 0 while the peer is not known.
@@ -264,7 +293,9 @@ mod tests {
             expected: dialled.then_some(NodeId(peer)),
             to_shard: ShardId(0),
             attempt,
-            seeks: false,
+            address: None,
+            search: None,
+            holds: 0,
             hello: Some(hello(peer, process, true)),
             process: 1,
             greeted: true,
@@ -328,21 +359,28 @@ mod tests {
         assert!(by_3.replaces(&unformed(true, 30, 3), formed, NOW, ET), "node 1 sees it in the same way");
     }
 
+    /// Connects to an address that drops packets last for minutes.
+    #[test]
+    fn a_silent_address_does_not_keep_a_new_one_waiting() {
+        let (now, at) = (Monotonic(0), |port: u16| format!("db:{port}").parse::<Address>().unwrap());
+        let mut peer = Peer::new(NodeId(1), NodeId(2), Duration::from_millis(50), now, 9);
+        peer.look_at(vec![at(1), at(2)], now, 0);
+        let ports: Vec<u16> = (0..9).map_while(|attempt| Some(peer.dial(attempt, now, ET)?.port())).collect();
+        assert_eq!(ports, [1, 2, 1, 1, 1]);
+        peer.look_at(vec![at(1), at(2), at(3)], now, 0);
+        assert!(peer.wants_dial(now.after(Duration::from_millis(50))));
+        assert_eq!(peer.dial(9, now, ET), Some(at(3)));
+    }
+
     #[test]
     fn back_off_is_bounded_and_jittered() {
         let now = Monotonic(0);
-        let mut peer = Peer::new(
-            NodeId(1),
-            NodeId(2),
-            Some(SocketAddr::from(([127, 0, 0, 1], 1))),
-            Duration::from_millis(50),
-            now,
-            9,
-        );
+        let mut peer = Peer::new(NodeId(1), NodeId(2), Duration::from_millis(50), now, 9);
+        peer.look_at(vec!["db:1".parse().unwrap()], now, 0);
         assert!(peer.wants_dial(now));
         for i in 0..20 {
-            peer.dialled(now, Duration::from_secs(1));
-            peer.dials -= 1;
+            peer.dial(i, now, Duration::from_secs(1));
+            peer.dials.clear();
             peer.failed(now, u64::wrapping_mul(i, 0x9E37_79B9_7F4A_7C15));
             assert!(!peer.wants_dial(now.after(Duration::from_millis(20))));
             assert!(peer.wants_dial(now.after(BACK_OFF_MAX)));

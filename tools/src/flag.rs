@@ -1,8 +1,8 @@
 //! Parsing the values of flags: durations, sizes, addresses, partitions, ranges of seeds.
 
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Range;
 use std::time::Duration;
+use tidelog::Address;
 use tidelog::config::unit;
 use tidelog_types::PartitionId;
 
@@ -17,13 +17,8 @@ pub(crate) fn bytes(text: &str) -> Result<u64, String> {
 }
 
 /// The address of a node: `IP:port` or `host:port`.
-pub(crate) fn address(text: &str) -> Result<SocketAddr, String> {
-    if let Ok(address) = text.parse() {
-        return Ok(address);
-    }
-    let wrong = |why: String| format!("{why}; write IP:port or host:port, as in 127.0.0.1:7101");
-    let mut found = text.to_socket_addrs().map_err(|e| wrong(e.to_string()))?;
-    found.next().ok_or_else(|| wrong("the name has no address".into()))
+pub(crate) fn address(text: &str) -> Result<Address, String> {
+    text.parse::<Address>().map_err(|e| e.to_string())
 }
 
 /// A partition for an operator: its number, or `core`.

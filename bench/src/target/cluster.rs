@@ -6,10 +6,9 @@ use crate::error::BenchError;
 use crate::load::{Done, Outcome, Target};
 use bytes::Bytes;
 use core::time::Duration;
-use std::net::SocketAddr;
 use tidelog_io::{BackEnd, Completion, Io, IoOptions, TokenClass, Wait, open_back_end};
 use tidelog_net::{ClientCore, ClientError, ClientOptions, ClientRequest};
-use tidelog_types::filled;
+use tidelog_types::{Address, filled};
 
 /// Most connections to one node.
 const CONNECTIONS_MAX: u32 = 4096;
@@ -18,7 +17,7 @@ const CONNECTIONS_MAX: u32 = 4096;
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
     /// Nodes of it.
-    pub addresses: Vec<SocketAddr>,
+    pub addresses: Vec<Address>,
     /// Connections to a node. As many as writers: one record in flight on each; fewer: they are pipelined.
     pub connections: u32,
     /// Partitions written to.
@@ -69,7 +68,7 @@ impl ClusterTarget {
         let io = open_back_end(options.back_end, &io_options)?;
         let in_flight = options.in_flight_max as usize;
         let core = ClientCore::new(
-            ClientOptions::new(options.addresses.clone())
+            ClientOptions::at(options.addresses.clone())
                 .connections_per_node(options.connections)
                 .timeout(options.timeout)
                 .in_flight_max(in_flight)

@@ -49,7 +49,7 @@ impl Transport for Desk {
     fn barred(&mut self, _: &mut dyn tidelog_io::Io) {}
     fn accuse(&mut self, _: &mut dyn tidelog_io::Io, _: NodeId, _: PartitionId, _: &str) {}
     fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: SocketAddr) {}
+    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::Address) {}
     fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<Event>) {}
     fn tick(&mut self, _: &mut dyn Io, events: &mut Vec<Event>) {
         let requests = &mut self.0.borrow_mut().requests;

@@ -92,7 +92,7 @@ fn a_baseline() {
 fn a_node_over_the_network_one_connection_a_writer_and_pipelined() {
     let (data, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let node = tidelog_net::open(tidelog::config::Config::single(data.path())).unwrap();
-    let addresses = vec![node.ready().address.unwrap()];
+    let addresses = vec![node.ready().address.unwrap().into()];
     for (connections, used) in [(None, 8), (Some(2), 2)] {
         let subject = Subject::Cluster { addresses: addresses.clone(), connections, servers: Vec::new() };
         let report = measure(&mut options(subject, &dir));
@@ -106,7 +106,7 @@ fn a_node_over_the_network_one_connection_a_writer_and_pipelined() {
 fn a_cluster_that_is_not_there_is_an_error() {
     let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let subject = Subject::Cluster { addresses: vec![nobody], connections: None, servers: Vec::new() };
+    let subject = Subject::Cluster { addresses: vec![nobody.into()], connections: None, servers: Vec::new() };
     let mut options = options(subject, &dir);
     options.ready = Duration::from_millis(300);
     options.timeout = Duration::from_millis(100);

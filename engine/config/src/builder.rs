@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::net::SocketAddr;
 use std::path::Path;
+use tidelog_types::Address;
 
 /// Puts a configuration together. [`Config::builder`] makes one.
 ///
@@ -30,7 +31,7 @@ use std::path::Path;
 #[must_use = "build() makes the configuration"]
 pub struct ConfigBuilder {
     profiles: Vec<String>,
-    founders: Vec<(u64, Vec<SocketAddr>)>,
+    founders: Vec<(u64, Vec<Address>)>,
     /// Values by section and name.
     keys: BTreeMap<(String, String), String>,
 }
@@ -55,9 +56,13 @@ impl ConfigBuilder {
         self.founder_at(id, [address])
     }
 
-    /// Adds a founding node with an address for each shard.
-    pub fn founder_at(mut self, id: u64, addresses: impl IntoIterator<Item = SocketAddr>) -> ConfigBuilder {
-        self.founders.push((id, addresses.into_iter().collect()));
+    /// Adds a founding node with one address, or with one for each shard. They may have host names.
+    pub fn founder_at(
+        mut self,
+        id: u64,
+        addresses: impl IntoIterator<Item = impl Into<Address>>,
+    ) -> ConfigBuilder {
+        self.founders.push((id, addresses.into_iter().map(Into::into).collect()));
         self
     }
 
@@ -164,9 +169,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_no_founder_is_refused() {
-        let error = Config::builder("x").node(9, "d").founder(1, "127.0.0.1:1".parse().unwrap());
-        let told = error.build().unwrap_err().to_string();
-        assert!(told.contains('9'), "{told}");
+    fn a_node_that_is_no_founder_and_has_no_address_is_warned() {
+        let joins = Config::builder("x").node(9, "d").founder(1, "127.0.0.1:1".parse().unwrap());
+        let told = joins.build().unwrap().warnings[0].to_string();
+        assert!(told.contains('9') && told.contains("node.listen"), "{told}");
+        assert!(joins.set("node.advertise", "db9:1").build().unwrap().warnings.is_empty());
     }
 }

@@ -4,10 +4,10 @@
 use super::error::{At, Complaint, ConfigError};
 use super::profile::{self, Profile, ProfileKind};
 use super::relation::RELATIONS;
-use super::{Config, Environment, Founder, Origin, keys, table};
+use super::{Config, Environment, Origin, keys, table};
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::ops::Range;
+use tidelog_types::Address;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -18,7 +18,7 @@ const VALUE_CHARS_MAX: usize = 60;
 pub(super) fn read(
     text: &str,
     origin: &str,
-    listen: Option<SocketAddr>,
+    listen: Option<Address>,
     environment: &Environment,
 ) -> Result<Config, ConfigError> {
     let (root, errors) = DeTable::parse_recoverable(text);
@@ -52,12 +52,7 @@ pub(super) fn read(
     }
     reading.missing(&config, root.get_ref());
     config.derive_rest();
-    if let Some(listen) = listen.filter(|_| !reading.wrong.contains("node.id")) {
-        let (id, nodes) = (config.node.id, &mut config.cluster.nodes);
-        nodes.retain(|node| node.id != id);
-        nodes.push(Founder { id, addresses: vec![listen] });
-        nodes.sort_by_key(|node| node.id);
-    }
+    config.node.listen = listen.or(config.node.listen);
     reading.relations(&mut config);
     if reading.complaints.is_empty() { Ok(config) } else { Err(reading.refusal()) }
 }

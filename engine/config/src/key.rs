@@ -2,11 +2,11 @@
 
 use super::unit;
 use super::{BackEnd, Config, Founder, PlaceCheck, Switch, SyncMethod};
-use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_types::NodeId;
+use tidelog_types::limits::ZONE_BYTES_MAX;
+use tidelog_types::{Address, NodeId};
 use toml::Spanned;
 use toml::de::DeValue;
 
@@ -78,6 +78,8 @@ pub(super) enum Kind {
     Shards(Field<u32>),
     Cores(Field<Vec<u16>>),
     Name(Field<String>),
+    Address(Field<Option<Address>>),
+    Zone(Field<String>),
     Path(Field<PathBuf>),
     BackEnd(Field<BackEnd>),
     Sync(Field<SyncMethod>),
@@ -93,6 +95,10 @@ const AUTO: u32 = 0;
 pub const SHARDS_MAX: u32 = 64;
 /// In place of a list of cores.
 const ANY: &str = "any";
+/// In place of an address that follows from other keys.
+const DERIVED: &str = "auto";
+/// In place of a zone.
+const NO_ZONE: &str = "none";
 /// The highest number of a core: a set of the system has no others.
 const CORE_MAX: u16 = 1023;
 
@@ -126,6 +132,8 @@ impl Key {
             Kind::Shards(_) => "a whole number, or \"auto\"",
             Kind::Cores(_) => "a list of cores such as \"0-3,8\", or \"any\"",
             Kind::Name(_) => "a name: letters, digits, '-', '_' and '.'",
+            Kind::Address(_) => "IP:port or host:port, or \"auto\"",
+            Kind::Zone(_) => "a name, or \"none\"",
             Kind::Path(_) => "a path",
             Kind::Flag(_) => "true or false",
             Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => "a word",
@@ -148,6 +156,8 @@ impl Key {
             Kind::Shards(_) => format!("1 to {SHARDS_MAX}, or \"auto\""),
             Kind::Cores(_) => format!("numbers up to {CORE_MAX}, each once"),
             Kind::Name(_) => format!("1 to {NAME_BYTES_MAX} characters"),
+            Kind::Address(_) => format!("at most {} characters", Address::TEXT_BYTES_MAX),
+            Kind::Zone(_) => format!("1 to {ZONE_BYTES_MAX} bytes, without control characters"),
             Kind::Path(_) => "not empty".into(),
             Kind::BackEnd(_) => words(&BACK_ENDS),
             Kind::Sync(_) => words(&SYNCS),
@@ -187,6 +197,13 @@ impl Key {
             },
             Kind::Cores(field) => quoted(&core_list((field.get)(config))),
             Kind::Name(field) => quoted((field.get)(config)),
+            Kind::Address(field) => {
+                quoted(&(field.get)(config).as_ref().map_or(DERIVED.into(), Address::to_string))
+            }
+            Kind::Zone(field) => match (field.get)(config).as_str() {
+                "" => quoted(NO_ZONE),
+                zone => quoted(zone),
+            },
             Kind::Path(field) => quoted(&(field.get)(config).to_string_lossy()),
             Kind::BackEnd(field) => quoted(word(&BACK_ENDS, (field.get)(config))),
             Kind::Sync(field) => quoted(word(&SYNCS, (field.get)(config))),
@@ -288,6 +305,14 @@ impl Key {
                 }
                 *(field.set)(config) = text.into();
             }
+            Kind::Address(field) if text == DERIVED => *(field.set)(config) = None,
+            Kind::Address(field) => *(field.set)(config) = Some(address(text)?),
+            Kind::Zone(field) => {
+                if text.is_empty() || text.len() > ZONE_BYTES_MAX || text.chars().any(char::is_control) {
+                    return Err(format!("must be {}; {}", self.unit(), self.bounds()));
+                }
+                *(field.set)(config) = if text == NO_ZONE { String::new() } else { text.into() };
+            }
             Kind::Path(field) => {
                 if text.is_empty() || text.contains('\0') {
                     return Err("must be a path that is not empty and has no NUL in it".into());
@@ -376,9 +401,9 @@ fn founders(value: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Vec<
             if twice || found.iter().any(|f| f.addresses.contains(address)) {
                 complain(item.span(), format!("address {address} is there twice"));
             }
-            if list.len() > 1 && (address.port() == 0 || address.ip().is_unspecified()) {
+            if list.len() > 1 && (address.port() == 0 || address.is_wildcard()) {
                 let problem =
-                    format!("{address} cannot be dialled by the other nodes: it needs an IP and a port");
+                    format!("{address} cannot be dialled by the other nodes: it needs a host and a port");
                 complain(item.span(), problem);
             }
         }
@@ -407,7 +432,7 @@ fn founder(item: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Founde
             ("id", _) => Err("id must be a whole number, 1 or more".into()),
             ("address", DeValue::String(text)) => address(text).map(|a| addresses = Some(vec![a])),
             ("addresses", DeValue::Array(list)) if !list.is_empty() => {
-                let list: Result<Vec<SocketAddr>, String> = list
+                let list: Result<Vec<Address>, String> = list
                     .iter()
                     .map(|a| match a.get_ref() {
                         DeValue::String(text) => address(text),
@@ -445,10 +470,8 @@ fn founder(item: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Founde
     }
 }
 
-fn address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| {
-        format!("{text:?} is not an address: write IP:port, as in \"10.0.0.1:7101\" or \"[::1]:7101\" (host names are not looked up)")
-    })
+fn address(text: &str) -> Result<Address, String> {
+    text.parse().map_err(|error| format!("{text:?} is not an address: {error}"))
 }
 
 fn quoted(text: &str) -> String {

@@ -42,10 +42,10 @@ pub use table::keys;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Read;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tidelog_types::{NodeId, ShardId};
+use tidelog_types::{Address, NodeId, ShardId};
 
 /// Largest configuration that is read.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
@@ -77,6 +77,9 @@ pub struct Config {
     /// The node is new or was emptied, and joins a running cluster: `tidelog serve --join`. No key of the
     /// text sets this, because it is true of one start only.
     pub joins: bool,
+    /// Addresses of running nodes of the cluster, whose ids are not known: those of `tidelog serve --join`. The node
+    /// asks there for the others while some of them are not connected.
+    pub seeds: Vec<Address>,
     /// The origin of each key's value.
     pub origins: BTreeMap<&'static str, Origin>,
     /// Complaints about values that are allowed but doubtful.
@@ -98,6 +101,12 @@ pub struct NodeSection {
     pub shards: u32,
     /// The cores on which its shards run, in their order; none: the system chooses.
     pub cores: Vec<u16>,
+    /// The address on which its shard 0 listens; none: see [`Config::listen_address`].
+    pub listen: Option<Address>,
+    /// The address that it states to peers and clients; none: see [`Config::advertised`].
+    pub advertise: Option<Address>,
+    /// Its zone; empty: it shares none.
+    pub zone: String,
     /// Whether a data directory that was copied or restored is refused.
     pub place: PlaceCheck,
 }
@@ -134,25 +143,25 @@ pub struct Founder {
     /// Its id.
     pub id: NodeId,
     /// Its addresses: one address, where shard s listens on port + s, or one for each shard.
-    pub addresses: Vec<SocketAddr>,
+    pub addresses: Vec<Address>,
 }
 
 impl Founder {
     /// The node `id` at these addresses: one address, or one for each shard.
-    pub fn new(id: NodeId, addresses: Vec<SocketAddr>) -> Founder {
-        Founder { id, addresses }
+    pub fn new(id: NodeId, addresses: Vec<impl Into<Address>>) -> Founder {
+        Founder { id, addresses: addresses.into_iter().map(Into::into).collect() }
     }
 
     /// The address of one of its shards; none if there is no such port or address. Port 0 stands for any free
     /// port.
-    pub fn address(&self, shard: ShardId) -> Option<SocketAddr> {
+    pub fn address(&self, shard: ShardId) -> Option<Address> {
         match self.addresses.as_slice() {
-            [base] if base.port() == 0 => Some(*base),
+            [base] if base.port() == 0 => Some(base.clone()),
             [base] => {
                 let port = u16::try_from(shard.get()).ok().and_then(|s| base.port().checked_add(s))?;
-                Some(SocketAddr::new(base.ip(), port))
+                Some(base.with_port(port))
             }
-            many => many.get(usize::try_from(shard.get()).ok()?).copied(),
+            many => many.get(usize::try_from(shard.get()).ok()?).cloned(),
         }
     }
 }
@@ -365,12 +374,11 @@ impl Config {
         document::read(&Config::text(path)?, &path.display().to_string(), None, &Environment::of_process())
     }
 
-    /// The same for a node that listens at `listen`. Its entry in `cluster.nodes` may have another address,
-    /// or be missing: a node that joins a running cluster can use the list of the founders as it is.
+    /// The same with this value for `node.listen`, whatever the file says.
     ///
     /// # Errors
     /// As [`Config::load`].
-    pub fn load_at(path: impl AsRef<Path>, listen: SocketAddr) -> Result<Config, ConfigError> {
+    pub fn load_at(path: impl AsRef<Path>, listen: Address) -> Result<Config, ConfigError> {
         let path = path.as_ref();
         document::read(
             &Config::text(path)?,
@@ -432,8 +440,8 @@ impl Config {
         config.node.data_dir = dir.into();
         config.node.create = true;
         config.cluster.name = "dev".into();
-        let listen = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0));
-        config.cluster.nodes = vec![Founder { id: NodeId(1), addresses: vec![listen] }];
+        let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        config.cluster.nodes = vec![Founder::new(NodeId(1), vec![listen])];
         config.cluster.partitions = 1;
         config.derive_rest();
         config
@@ -494,6 +502,24 @@ impl Config {
         self.cluster.nodes.iter().find(|n| n.id == self.node.id)
     }
 
+    /// The address at which peers and clients reach this node: `node.advertise`; otherwise `node.listen`, unless
+    /// that is a wildcard; otherwise the node's entry in `cluster.nodes`. None: the configuration names none of them.
+    pub fn advertised(&self) -> Option<Address> {
+        let listen = || self.node.listen.clone().filter(|listen| !listen.is_wildcard());
+        self.node.advertise.clone().or_else(listen).or_else(|| self.own()?.address(ShardId(0)))
+    }
+
+    /// The address on which a shard listens: by `node.listen`; otherwise by the node's entry in `cluster.nodes`;
+    /// otherwise by `node.advertise`. None: the configuration names none of them, or has no port for the shard.
+    pub fn listen_address(&self, shard: ShardId) -> Option<Address> {
+        let from = |base: &Address| Founder::new(self.node.id, vec![base.clone()]).address(shard);
+        match (&self.node.listen, self.own()) {
+            (Some(listen), _) => from(listen),
+            (None, Some(own)) => own.address(shard),
+            (None, None) => from(self.node.advertise.as_ref()?),
+        }
+    }
+
     /// The origin of a key's value.
     pub fn origin(&self, key: &str) -> &Origin {
         self.origins.get(key).unwrap_or(&Origin::Default)
@@ -514,6 +540,9 @@ impl Config {
                 create: false,
                 shards: 0,
                 cores: Vec::new(),
+                listen: None,
+                advertise: None,
+                zone: String::new(),
                 place: PlaceCheck::Checked,
             },
             cluster: ClusterSection { name: String::new(), nodes: Vec::new(), partitions: 0, replication: 0 },
@@ -567,6 +596,7 @@ impl Config {
             },
             scrub: ScrubSection { rate: 0, every: Duration::ZERO },
             joins: false,
+            seeds: Vec::new(),
             origins: BTreeMap::new(),
             warnings: Vec::new(),
         };

@@ -28,12 +28,36 @@ const LEASE_HEARTBEAT_MAX: Duration = Duration::from_millis(100);
 
 pub(super) static RELATIONS: &[Relation] = &[
     Relation {
-        rule: "node.id is the id of one of cluster.nodes",
-        keys: &["node.id", "cluster.nodes"],
-        warning: false,
+        rule: "a node that is not among cluster.nodes has node.listen or node.advertise (a warning)",
+        keys: &["node.id", "cluster.nodes", "node.listen", "node.advertise"],
+        warning: true,
         check: |c| {
             let ids: Vec<String> = c.cluster.nodes.iter().map(|n| n.id.to_string()).collect();
-            c.own().is_none().then(|| format!("is not among cluster.nodes (ids {})", ids.join(", ")))
+            (c.own().is_none() && c.listen_address(ShardId(0)).is_none()).then(|| {
+                format!(
+                    "is not among cluster.nodes (ids {}), so the node can only join a running cluster. It needs an address: set node.listen, or give --listen",
+                    ids.join(", ")
+                )
+            })
+        },
+    },
+    Relation {
+        rule: "a node that listens on a wildcard has node.advertise, or an entry in cluster.nodes",
+        keys: &["node.listen", "node.advertise", "node.id", "cluster.nodes"],
+        warning: false,
+        check: |c| {
+            (c.node.listen.is_some() && c.advertised().is_none())
+                .then(|| "is a wildcard, which others cannot dial: set node.advertise".into())
+        },
+    },
+    Relation {
+        rule: "node.advertise can be dialled",
+        keys: &["node.advertise"],
+        warning: false,
+        check: |c| {
+            let address = c.node.advertise.as_ref()?;
+            (address.is_wildcard() || address.port() == 0)
+                .then(|| "cannot be dialled by other nodes: it needs a host and a port".into())
         },
     },
     Relation {
@@ -65,14 +89,15 @@ pub(super) static RELATIONS: &[Relation] = &[
         },
     },
     Relation {
-        rule: "the addresses of a node have one IP",
+        rule: "the addresses of a node have one host",
         keys: &["cluster.nodes"],
         warning: false,
         check: |c| {
-            let differ =
-                |node: &&super::Founder| node.addresses.iter().any(|a| a.ip() != node.addresses[0].ip());
+            let differ = |node: &&super::Founder| {
+                node.addresses.iter().any(|a| a.with_port(0) != node.addresses[0].with_port(0))
+            };
             let node = c.cluster.nodes.iter().find(differ)?;
-            Some(format!("lists addresses with different IPs for node {}: its shards share one", node.id))
+            Some(format!("lists addresses with different hosts for node {}: its shards share one", node.id))
         },
     },
     Relation {
@@ -80,28 +105,28 @@ pub(super) static RELATIONS: &[Relation] = &[
         keys: &["cluster.nodes", "node.shards", "node.id"],
         warning: false,
         check: |c| {
-            let own = c.own()?;
-            if own.addresses.first()?.port() == 0 {
+            let own = c.node.id;
+            if c.listen_address(ShardId(0))?.port() == 0 {
                 return None; // each shard gets a free port
             }
             (1..c.node.shards).map(ShardId).find_map(|shard| {
-                let Some(address) = own.address(shard) else {
-                    return Some(format!("leaves no port for shard {shard} of node {}", own.id));
+                let Some(address) = c.listen_address(shard) else {
+                    return Some(format!("leaves no port for shard {shard} of node {own}"));
                 };
-                let other = c.cluster.nodes.iter().find(|n| n.id != own.id && n.addresses.contains(&address))?;
+                let other = c.cluster.nodes.iter().find(|n| n.id != own && n.addresses.contains(&address))?;
                 Some(format!(
                     "gives node {} the address {address}, on which shard {shard} of node {} listens: leave {} ports for each node",
-                    other.id, own.id, c.node.shards
+                    other.id, own, c.node.shards
                 ))
             })
         },
     },
     Relation {
         rule: "cluster.replication is at most the number of cluster.nodes",
-        keys: &["cluster.replication", "cluster.nodes"],
+        keys: &["cluster.replication", "cluster.nodes", "node.id"],
         warning: false,
         check: |c| {
-            let nodes = c.cluster.nodes.len();
+            let nodes = c.cluster.nodes.len() + usize::from(c.own().is_none());
             (c.cluster.replication > nodes).then(|| format!("needs as many cluster.nodes, there are {nodes}"))
         },
     },

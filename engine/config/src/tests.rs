@@ -103,6 +103,11 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
             Kind::Shards(_) => vec!["0".into(), "65".into(), "-1".into()],
             Kind::Cores(_) => vec!["\"1024\"".into(), "\"0,0\"".into()],
             Kind::Name(_) => vec!["\"\"".into(), format!("\"{}\"", "n".repeat(65)), "\"a b\"".into()],
+            Kind::Zone(_) => vec!["\"\"".into(), format!("\"{}\"", "z".repeat(65))],
+            Kind::Address(_) => {
+                assert!(complaint(key, "\"db\"").problem.contains("host:port"));
+                vec![]
+            }
             Kind::Path(_) => {
                 assert!(complaint(key, "\"\"").problem.contains("not empty"));
                 vec![]
@@ -206,7 +211,7 @@ fn founders_are_judged_one_by_one() {
         ("{ id = 1 }".into(), "address is missing"),
         ("{ address = \"127.0.0.1:7101\" }".into(), "id is missing"),
         ("{ id = 0, address = \"127.0.0.1:7101\" }".into(), "1 or more"),
-        ("{ id = 1, address = \"node1:7101\" }".into(), "host names are not looked up"),
+        ("{ id = 1, address = \"node1\" }".into(), "IP:port or host:port"),
         ("{ id = 1, address = 7101 }".into(), "must be a text"),
         ("{ id = 1, addresses = [] }".into(), "must be a list of texts"),
         ("{ id = 1, port = 7101, address = \"127.0.0.1:7101\" }".into(), "unknown key \"port\""),
@@ -236,7 +241,13 @@ fn founders_are_judged_one_by_one() {
 #[test]
 fn relations_are_judged() {
     for (from, to, rest, key, expected) in [
-        ("id = 1\ndata_dir", "id = 9\ndata_dir", "", "node.id", "(ids 1, 2, 3)"),
+        (
+            "id = 1\ndata_dir",
+            "id = 9\nlisten = \"0.0.0.0:9\"\ndata_dir",
+            "",
+            "node.listen",
+            "set node.advertise",
+        ),
         ("", "", "replication = 5\n", "cluster.replication", "there are 3"),
         (
             "",
@@ -401,7 +412,7 @@ fn numbers_in_every_way_that_toml_has() {
 
 #[test]
 fn shards_have_addresses() {
-    let address = |text: &str| text.parse::<SocketAddr>().ok();
+    let address = |text: &str| text.parse::<Address>().ok();
     let base = Founder { id: NodeId(1), addresses: vec![address("10.0.0.1:65535").unwrap()] };
     assert_eq!(base.address(ShardId(0)), address("10.0.0.1:65535"));
     assert_eq!(base.address(ShardId(1)), None);
@@ -544,11 +555,31 @@ fn a_node_can_listen_elsewhere_than_its_file_says() {
     let path = dir.join("node.toml");
     let text = "[node]\nid = 4\ndata_dir = \"d\"\n[cluster]\nname = \"c\"\npartitions = 1\nnodes = [\n{ id = 1, address = \"127.0.0.1:1\" },\n{ id = 9, address = \"127.0.0.1:9\" }]\n";
     std::fs::write(&path, text).unwrap();
-    assert!(Config::load(&path).unwrap_err().to_string().contains("is not among cluster.nodes"));
-    let listen = "127.0.0.1:4".parse().unwrap();
-    let config = Config::load_at(&path, listen).unwrap();
-    assert_eq!(config.cluster.nodes.iter().map(|node| node.id.0).collect::<Vec<_>>(), [1, 4, 9]);
-    assert_eq!(config.own().unwrap().addresses, [listen]);
+    assert!(Config::load(&path).unwrap().warnings[0].to_string().contains("is not among cluster.nodes"));
+    let listen: Address = "127.0.0.1:4".parse().unwrap();
+    let config = Config::load_at(&path, listen.clone()).unwrap();
+    assert_eq!(config.advertised(), Some(listen));
+    assert!(config.warnings.iter().all(|warning| warning.key != "node.id"), "{:?}", config.warnings);
     assert_eq!(config.cluster.replication, 2, "it follows from the nodes in the file");
     std::fs::remove_dir_all(&dir).unwrap();
+}
+
+/// Nodes that listened on 0.0.0.0 told that to their clients.
+#[test]
+fn a_wildcard_is_listened_on_and_never_advertised() {
+    let addresses = |id: u64, keys: &str| {
+        let text = format!(
+            "[node]\nid = {id}\ndata_dir = \"d\"\n{keys}\n[cluster]\nname = \"c\"\npartitions = 1\nnodes = [{{ id = 1, address = \"db1:10\" }}]\n"
+        );
+        let config = Config::parse(&text, "node.toml").map_err(|error| error.to_string())?;
+        let (listen, advertised) = (config.listen_address(ShardId(1)).unwrap(), config.advertised().unwrap());
+        Ok::<_, String>(format!("{listen} {advertised}"))
+    };
+    assert_eq!(addresses(1, "").unwrap(), "db1:11 db1:10");
+    assert_eq!(addresses(1, "listen = '0.0.0.0:10'").unwrap(), "0.0.0.0:11 db1:10");
+    assert_eq!(addresses(1, "listen = '10.0.0.1:20'").unwrap(), "10.0.0.1:21 10.0.0.1:20");
+    assert_eq!(addresses(2, "advertise = 'db2:20'").unwrap(), "db2:21 db2:20");
+    assert_eq!(addresses(2, "listen = '[::]:5'\nadvertise = 'db2:20'").unwrap(), "[::]:6 db2:20");
+    assert!(addresses(2, "listen = '0.0.0.0:10'").unwrap_err().contains("set node.advertise"));
+    assert!(addresses(1, "advertise = '0.0.0.0:10'").unwrap_err().contains("cannot be dialled"));
 }

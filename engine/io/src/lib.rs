@@ -40,6 +40,7 @@ mod options;
 mod parking;
 mod prefetch;
 mod preflight;
+mod resolver;
 pub mod signals;
 mod space;
 mod sys;

@@ -4,7 +4,7 @@ use crate::{AlignedBuf, Space};
 use bytes::Bytes;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use tidelog_types::Monotonic;
+use tidelog_types::{Address, Monotonic};
 
 /// The submitter's name for an operation: who it belongs to, and a number of theirs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -45,6 +45,10 @@ impl Token {
     /// Of the memory of other nodes, which has one operation under way at a time.
     pub const fn peers() -> Token {
         Token { class: TokenClass::Peers, value: 0 }
+    }
+    /// Of the file with the addresses of other nodes, which is written in the same way.
+    pub const fn addresses() -> Token {
+        Token { class: TokenClass::Peers, value: 2 }
     }
     /// Of the file with a shard's time, which is written in the same way.
     pub const fn time() -> Token {
@@ -179,8 +183,8 @@ pub enum Op {
     },
     /// Listens. Output: `Listening`.
     Listen {
-        /// Port 0: any free one.
-        address: SocketAddr,
+        /// Port 0: any free one. A host name stands for its lowest IP address.
+        address: Address,
     },
     /// Waits for one connection. Output: `Connected`.
     Accept {
@@ -189,8 +193,8 @@ pub enum Op {
     },
     /// Connects. Output: `Connected`.
     Connect {
-        /// Where to.
-        address: SocketAddr,
+        /// Where to. A host name is resolved for each connect, and the caller's thread does not wait for that.
+        address: Address,
     },
     /// Sends all pieces, in order. Output: `Done` when all of it is with the kernel; an error if any was not.
     Send {

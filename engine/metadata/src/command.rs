@@ -5,8 +5,8 @@
 use crate::groups::Assignment;
 use crate::map::Members;
 use crate::plan::Planned;
+use crate::register::Stated;
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
 use tidelog_types::{Incarnation, NodeId, PartitionId, ResourceId};
 
 /// Most items of a command's list that are carried out. A longer [`Command::Keep`] is refused. Of the nodes' own commands the
@@ -24,13 +24,8 @@ pub enum Command {
     Left(NodeId),
     /// A node that was admitted is a member of the core. Only the core's leader sends it.
     Joined(NodeId),
-    /// A node is in this zone.
-    SetZone {
-        /// The node.
-        node: NodeId,
-        /// The zone; empty: none.
-        zone: String,
-    },
+    /// Nodes have made these statements about themselves. Only the core's leader sends it.
+    Record(Vec<Stated>),
     /// A node is to hold and lead nothing, or may hold and lead again.
     Drain {
         /// The node.
@@ -124,12 +119,10 @@ pub enum Command {
     Tick,
     /// A node is to be a member of the cluster, in place of any data directory that it had. Only the core's leader sends it.
     Admit {
-        /// The node.
-        node: NodeId,
-        /// Its data directory; none: the one that the cluster was formed with.
-        directory: Option<Incarnation>,
-        /// The address at which it was found.
-        address: SocketAddr,
+        /// The node, its data directory and its statement.
+        stated: Stated,
+        /// The directory that the sender's register has for the node. If it has another one by now, nothing changes.
+        replaces: Option<Incarnation>,
     },
     /// Leaders of partitions ask for consent to the last steps of the orders with these numbers. Only nodes send it.
     Confirm(Vec<(PartitionId, u64)>),
@@ -145,6 +138,7 @@ impl Command {
                     | Command::Left(_)
                     | Command::Joined(_)
                     | Command::Admit { .. }
+                    | Command::Record(_)
                     | Command::Expire(_)
                     | Command::Assign(_)
                     | Command::Tick

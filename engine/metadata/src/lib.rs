@@ -6,6 +6,7 @@
 //! | Module | Content |
 //! |---|---|
 //! | `map` | the partition map: which nodes hold a partition, and which are to hold it |
+//! | `register` | the admitted data directory of each node, and the address that it has stated |
 //! | `order` | what the leader of a partition does to carry out a change of the map |
 //! | `plan` | the next changes: nodes that leave, missing replicas, zones, loads |
 //! | `stalls` | changes that wait for an operator |
@@ -34,6 +35,7 @@ mod order;
 mod pages;
 mod plan;
 mod query;
+mod register;
 mod seats;
 mod stalls;
 mod strays;
@@ -47,12 +49,13 @@ pub use leases::{
     ATTACHED_BYTES_MAX, ATTACHED_MAX, Claim, Granted, LEASE_TIME_MS, LEASES_MAX, NAME_BYTES_MAX,
     RESOURCES_MAX, check_name, resource_id, task_id,
 };
-pub use map::{Held, Map, Members, NodeMarks, ZONE_BYTES_MAX, directory_tag};
+pub use map::{Held, Map, Members, NodeMarks, directory_tag};
 pub use order::{Order, Reason};
 pub use plan::{MOVES_PER_NODE, Planned, Site, plan};
 pub use query::{
     ANSWER_BYTES_MAX, Answer, GroupView, KeyView, LeaseView, NodeProgress, NodeView, PartitionView, Query,
 };
+pub use register::{Register, Registered, Stated, Statement};
 pub use seats::{Presence, Seats, first_voters, seats, voters_of};
 pub use stalls::{Stall, stalls};
 pub use strays::Strays;

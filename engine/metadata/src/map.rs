@@ -11,15 +11,13 @@ use crate::forecast::Forecast;
 use crate::order::{Order, Reason};
 use crate::plan::Planned;
 use crate::query::{NodeView, PartitionView};
+use crate::register::{Register, Registered, Stated, Statement};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
-use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
+use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, PartitionId, Position};
 
-/// Most bytes of a zone's name.
-pub const ZONE_BYTES_MAX: usize = 64;
 /// Most nodes that have marks. A cluster has fewer; who names nodes that do not exist cannot fill the state.
 const MARKED_MAX: usize = 1024;
 
@@ -102,7 +100,7 @@ pub struct Held {
     pub reported: bool,
 }
 
-/// What operators have said about a node.
+/// The zone that a node has stated, and the orders of operators about it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeMarks {
     /// Nodes of one zone are likely to fail together: a rack, a building. Empty: the node shares no zone.
@@ -126,8 +124,7 @@ pub struct Map {
     orders: BTreeMap<PartitionId, Order>,
     /// Nodes of which operators have said something.
     nodes: BTreeMap<NodeId, NodeMarks>,
-    /// The data directories that operators have admitted since the formation, and the addresses of their nodes.
-    admitted: BTreeMap<NodeId, (Incarnation, SocketAddr)>,
+    register: Register,
     /// Nodes that were admitted, and are no members of the core yet.
     joining: BTreeSet<NodeId>,
     /// Nodes that have left the cluster.
@@ -150,7 +147,7 @@ impl Map {
             partitions: placement.into_iter().map(formed).map(Arc::new).collect(),
             orders: BTreeMap::new(),
             nodes: BTreeMap::new(),
-            admitted: BTreeMap::new(),
+            register: Register::default(),
             joining: BTreeSet::new(),
             gone: BTreeSet::new(),
             frozen: false,
@@ -247,12 +244,26 @@ impl Map {
 
     /// The data directory that was admitted for a node; none: the cluster was formed with it.
     pub fn directory(&self, node: NodeId) -> Option<Incarnation> {
-        self.admitted.get(&node).map(|(directory, _)| *directory)
+        self.register.directory(node)
     }
 
-    /// The address at which a node was admitted.
-    pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
-        self.admitted.get(&node).map(|(_, address)| *address)
+    /// The data directories and addresses of the nodes.
+    pub fn register(&self) -> &Register {
+        &self.register
+    }
+
+    /// The statement of a node, as it is recorded.
+    pub fn statement(&self, node: NodeId) -> Option<Statement> {
+        let Registered { number, address, .. } = self.register.get(node)?;
+        let zone = self.marks(node).map(|marks| marks.zone.clone()).unwrap_or_default();
+        Some(Statement { number: *number, address: address.clone(), zone })
+    }
+
+    /// The statement that [`Command::Record`] would keep; none if it would change nothing.
+    pub fn news(&self, &Stated { node, incarnation, joined, ref statement }: &Stated) -> Option<Statement> {
+        statement
+            .after(self.statement(node).as_ref())
+            .filter(|_| self.register.takes(node, incarnation, joined))
     }
 
     /// Nodes that were admitted, and are no members of the core yet.
@@ -328,7 +339,7 @@ impl Map {
             }
             Command::Left(node) => self.leave(node),
             Command::Joined(node) => self.joining.remove(&node),
-            Command::Admit { node, directory, address } => match self.admit(node, directory, address) {
+            Command::Admit { stated, replaces } => match self.admit(stated, replaces) {
                 Ok(()) => true,
                 Err(refused) => return refused,
             },
@@ -340,14 +351,14 @@ impl Map {
                 }
                 changed
             }
-            Command::SetZone { node, zone } => {
-                if zone.len() > ZONE_BYTES_MAX {
-                    return Outcome::Refused(format!("a zone's name has at most {ZONE_BYTES_MAX} bytes"));
+            Command::Record(all) => {
+                let mut changed = false;
+                for stated in all.into_iter().take(crate::command::ITEMS_MAX) {
+                    if let Some(statement) = self.news(&stated) {
+                        changed |= self.record(Stated { statement, ..stated }).is_ok();
+                    }
                 }
-                match self.mark(node, |marks| marks.zone = zone) {
-                    Ok(changed) => changed,
-                    Err(refused) => return refused,
-                }
+                changed
             }
             Command::Drain { node, drained } => {
                 // Whoever lets a node work again does not want it to leave either.
@@ -519,20 +530,40 @@ impl Map {
         Ok(before != after)
     }
 
+    /// The node has this data directory and this statement from now on.
+    fn record(&mut self, Stated { node, incarnation, joined, statement }: Stated) -> Result<(), Outcome> {
+        let Statement { number, address, zone } = statement;
+        if zone.len() > ZONE_BYTES_MAX {
+            return Err(Outcome::Refused(format!("a zone's name has at most {ZONE_BYTES_MAX} bytes")));
+        }
+        if !self.register.has_room_for(node) {
+            return Err(Outcome::Refused("the register of nodes is full".into()));
+        }
+        self.mark(node, |marks| marks.zone = zone)?;
+        self.register.put(node, Registered { incarnation, joined, left: false, number, address });
+        Ok(())
+    }
+
     /// A node is to be a member of the cluster on this data directory. It stays, if it was about to leave.
-    fn admit(
-        &mut self,
-        node: NodeId,
-        directory: Option<Incarnation>,
-        address: SocketAddr,
-    ) -> Result<(), Outcome> {
-        if self.admitted.len().max(self.joining.len()) >= MARKED_MAX && !self.admitted.contains_key(&node) {
+    fn admit(&mut self, stated: Stated, replaces: Option<Incarnation>) -> Result<(), Outcome> {
+        let Stated { node, incarnation, joined, .. } = stated;
+        let before = self.register.get(node).map(|it| it.incarnation);
+        let is_same = before == Some(incarnation);
+        // A command that was delayed must not expel a directory that was admitted since.
+        if !is_same && before != replaces || self.register.is_replaced(node, incarnation, joined) {
             return Err(Outcome::Refused(format!(
-                "{MARKED_MAX} nodes were admitted, and there can be no more"
+                "another data directory of node {node} was admitted meanwhile"
             )));
         }
+        if incarnation == Incarnation(0) || self.joining.len() >= MARKED_MAX {
+            return Err(Outcome::Refused(format!(
+                "node {node} names no data directory, or too many nodes are joining"
+            )));
+        }
+        let held = self.statement(node).filter(|_| is_same);
+        let statement = stated.statement.after(held.as_ref()).or(held).unwrap_or(stated.statement);
+        self.record(Stated { node, incarnation, joined, statement })?;
         self.mark(node, |marks| (marks.leaves, marks.forced) = (false, false))?;
-        self.admitted.extend(directory.map(|directory| (node, (directory, address))));
         self.joining.insert(node);
         self.gone.remove(&node);
         Ok(())
@@ -547,7 +578,7 @@ impl Map {
         }
         self.nodes.remove(&node);
         self.full.remove(&node);
-        self.admitted.remove(&node);
+        self.register.leave(node);
         self.gone.insert(node);
         true
     }
@@ -718,7 +749,7 @@ mod tests {
         }
         map.apply(Command::Left(NodeId(3)));
         assert!(map.is_gone(NodeId(3)) && map.marks(NodeId(3)).is_none());
-        map.apply(Command::Admit { node: NodeId(3), directory: None, address: ([10, 0, 0, 3], 7101).into() });
+        map.apply(crate::register::tests::admission(&map, NodeId(3), None));
         assert!(!map.is_gone(NodeId(3)) && map.joining().eq([NodeId(3)]));
     }
 

@@ -129,6 +129,7 @@ fn choose(
 mod tests {
     use super::*;
     use crate::Command;
+    use crate::register::tests::set_zone;
 
     fn nodes(ids: &[u64]) -> Vec<NodeId> {
         ids.iter().map(|id| NodeId(*id)).collect()
@@ -171,7 +172,7 @@ mod tests {
     fn voters_are_spread_over_the_zones() {
         let mut map = map();
         for (node, zone) in [(1, "a"), (2, "a"), (3, "a"), (4, "b"), (5, "b"), (6, "c"), (7, "c")] {
-            map.apply(Command::SetZone { node: NodeId(node), zone: zone.into() });
+            set_zone(&mut map, NodeId(node), zone);
         }
         let founders = [1, 2, 3, 4, 5, 6, 7];
         let now = settle(&map, of(&[1, 2, 3, 4, 5], &[6, 7]), &founders, &[]);
@@ -202,7 +203,7 @@ mod tests {
             let zone = |node: u64| layout / 3u64.pow(u32::try_from(node).unwrap() - 1) % 3;
             let (mut map, all) = (map(), Vec::from_iter(1..=u64::from(count)));
             for node in &all {
-                map.apply(Command::SetZone { node: NodeId(*node), zone: zone(*node).to_string() });
+                set_zone(&mut map, NodeId(*node), &zone(*node).to_string());
             }
             let voters = settle(&map, of(&[1, 2, 3], &[]), &all, &[]).voters;
             let left = |lost| voters.iter().filter(|node| zone(node.0) != lost).count();

@@ -36,7 +36,7 @@ impl Log {
 #[test]
 fn a_saved_state_comes_back() {
     let mut changed = Log::new();
-    let zone = Command::SetZone { node: NodeId(2), zone: "rack 7".into() };
+    let zone = register::tests::in_zone(changed.0.map(), NodeId(2), "rack 7");
     assert!(matches!(changed.apply(&zone), Outcome::Done { version: 1 }));
     for number in 0..300u64 {
         let put = Command::Put {
@@ -449,11 +449,18 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
             node().prop_map(Command::Left),
             node().prop_map(Command::Joined),
             (node(), any::<bool>()).prop_map(|(node, force)| Command::Remove { node, force }),
-            (node(), prop::option::of(extreme())).prop_map(|(node, directory)| Command::Admit {
-                node,
-                directory: directory.map(tidelog_types::Incarnation),
-                address: ([10, 0, 0, 1], 7101).into()
-            }),
+            (node(), [extreme(), extreme(), extreme()], any::<[bool; 2]>()).prop_map(
+                |(node, numbers, [joined, admits])| {
+                    let [incarnation, replaces, _] = numbers.map(tidelog_types::Incarnation);
+                    let statement =
+                        Statement { number: numbers[2], address: "db:1".parse().unwrap(), zone: "a".into() };
+                    let stated = Stated { node, incarnation, joined, statement };
+                    match admits {
+                        true => Command::Admit { stated, replaces: Some(replaces).filter(|it| it.0 != 0) },
+                        false => Command::Record(vec![stated]),
+                    }
+                }
+            ),
             (partition(), extreme()).prop_map(|order| Command::Confirm(vec![order]))
         ],
         (node(), any::<bool>()).prop_map(|(node, drained)| Command::Drain { node, drained }),

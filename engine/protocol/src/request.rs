@@ -4,9 +4,9 @@ use crate::Token;
 use bytes::Bytes;
 use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
-use std::net::SocketAddr;
 use tidelog_types::{
-    AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, SessionKey, SessionRef,
+    Address, AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, SessionKey,
+    SessionRef,
 };
 
 /// How fresh a read must be.
@@ -175,7 +175,7 @@ pub enum Request {
         /// The node's id.
         node: NodeId,
         /// The address at which it waits, or runs.
-        address: SocketAddr,
+        address: Address,
         /// The node may be a member whose data directory is lost: the new one takes its place.
         replace: bool,
     },

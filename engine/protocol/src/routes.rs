@@ -1,7 +1,6 @@
 //! Routes: the nodes of a cluster and the leaders of many partitions, in one answer.
 
-use std::net::{IpAddr, SocketAddr};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::{Address, NodeId, PartitionId};
 
 /// A shard's knowledge of where partitions are served. All of it is a hint: a node that is named wrongly redirects.
 ///
@@ -9,18 +8,18 @@ use tidelog_types::{NodeId, PartitionId};
 /// ```
 /// use tidelog_protocol::{Host, Routes, Way};
 /// use tidelog_types::{NodeId, PartitionId};
-/// let host = Host { node: NodeId(2), ip: [127, 0, 0, 1].into(), ports: vec![7201, 7202] };
+/// let host = Host { node: NodeId(2), address: "db2:7201".parse()?, ports: vec![7202] };
 /// let ways = vec![Way::Unknown, Way::Leader(0)];
 /// let routes = Routes { map_version: 7, hosts: vec![host], first: PartitionId(0), ways };
 /// let known: Vec<_> = routes.known().collect();
-/// assert_eq!(known, [(PartitionId(1), Way::Leader(0), "127.0.0.1:7202".parse()?)]);
-/// # Ok::<(), std::net::AddrParseError>(())
+/// assert_eq!(known, [(PartitionId(1), Way::Leader(0), "db2:7202".parse()?)]);
+/// # Ok::<(), tidelog_types::InvalidAddress>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Routes {
     /// The version of the node's copy of the partition map; 0: it has none.
     pub map_version: u64,
-    /// The nodes, at most [`Self::HOSTS_MAX`].
+    /// The nodes, at most [`Self::HOSTS_MAX`] with [`Self::HOST_BYTES_MAX`] together.
     pub hosts: Vec<Host>,
     /// The partition that the first way leads to.
     pub first: PartitionId,
@@ -33,9 +32,10 @@ pub struct Routes {
 pub struct Host {
     /// The node.
     pub node: NodeId,
-    /// Its address.
-    pub ip: IpAddr,
-    /// One to [`Self::PORTS_MAX`] ports. Partition p is served at the one with the place p modulo their number.
+    /// The address of its shard 0.
+    pub address: Address,
+    /// The ports of its other shards, at most [`Self::PORTS_MAX`]. Partition p is served by shard p modulo the
+    /// number of all shards.
     pub ports: Vec<u16>,
 }
 
@@ -51,28 +51,36 @@ pub enum Way {
 }
 
 impl Host {
-    /// Most ports of a node.
-    pub const PORTS_MAX: usize = 64;
+    /// Most further ports of a node.
+    pub const PORTS_MAX: usize = 63;
+
+    /// Its bytes in an answer.
+    pub fn bytes(&self) -> usize {
+        8 + 2 + self.address.to_string().len() + 1 + 2 * self.ports.len()
+    }
 
     /// The address at which the node serves a partition.
-    pub fn address(&self, partition: PartitionId) -> Option<SocketAddr> {
+    pub fn address(&self, partition: PartitionId) -> Address {
         let number = if partition == PartitionId::CORE { 0 } else { partition.get() };
-        let place = number.checked_rem(self.ports.len() as u64)?;
-        Some(SocketAddr::new(self.ip, *self.ports.get(usize::try_from(place).ok()?)?))
+        let shard = usize::try_from(number % (self.ports.len() as u64 + 1)).unwrap_or(0);
+        let port = shard.checked_sub(1).and_then(|other| self.ports.get(other));
+        self.address.with_port(port.copied().unwrap_or(self.address.port()))
     }
 }
 
 impl Routes {
     /// Most nodes in one answer.
     pub const HOSTS_MAX: usize = 100;
+    /// Most bytes of these nodes.
+    pub const HOST_BYTES_MAX: usize = 15 << 10;
     /// Most partitions in one answer.
     pub const WAYS_MAX: usize = 16 << 10;
 
     /// Each partition to which a way is known, with the address that the way leads to.
-    pub fn known(&self) -> impl Iterator<Item = (PartitionId, Way, SocketAddr)> {
+    pub fn known(&self) -> impl Iterator<Item = (PartitionId, Way, Address)> {
         (self.first.get()..=u64::MAX).map(PartitionId).zip(&self.ways).filter_map(|(partition, way)| {
             let (Way::Replica(host) | Way::Leader(host)) = way else { return None };
-            Some((partition, *way, self.hosts.get(usize::from(*host))?.address(partition)?))
+            Some((partition, *way, self.hosts.get(usize::from(*host))?.address(partition)))
         })
     }
 }

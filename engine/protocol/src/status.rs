@@ -18,6 +18,8 @@ pub struct NodeStatus {
     pub node: u64,
     /// The address at which clients and peers reach it.
     pub address: String,
+    /// Its zone (`node.zone`); empty: it shares none.
+    pub zone: String,
     /// Number of its shards.
     pub shards: u32,
     /// Time since the process started.

@@ -38,6 +38,8 @@ pub(crate) struct State {
     pub(crate) world_queue: BTreeMap<(u64, u64), WorldEvent>,
     /// Links (from, to) that carry nothing.
     pub(crate) blocked: BTreeSet<(u64, u64)>,
+    /// Host names, and the nodes that they stand for.
+    pub(crate) names: BTreeMap<String, u64>,
     pub(crate) frame_length: Option<FrameLength>,
     pub(crate) framed_nodes: BTreeSet<u64>,
     pub(crate) random: Random,
@@ -60,6 +62,7 @@ impl State {
             nodes: BTreeMap::new(),
             world_queue: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            names: BTreeMap::new(),
             frame_length: None,
             framed_nodes: BTreeSet::new(),
             random: Random::new(seed),
@@ -218,10 +221,18 @@ impl State {
         let at = self.local(id);
         self.note_submission(at, id, token, &op);
         match op {
-            Op::Listen { address } => self.listen(at, id, token, address),
+            Op::Listen { address } => {
+                if let Some(address) = self.resolve(at, id, token, &address) {
+                    self.listen(at, id, token, address);
+                }
+            }
             Op::Accept { listener } => self.accept(at, id, token, listener),
             Op::CloseListener { listener } => self.close_listener(at, id, token, listener),
-            Op::Connect { address } => self.connect(at, id, token, address),
+            Op::Connect { address } => {
+                if let Some(address) = self.resolve(at, id, token, &address) {
+                    self.connect(at, id, token, address);
+                }
+            }
             Op::Send { conn, data } => self.send(at, id, token, conn, data),
             Op::Recv { conn, buffer, filled } => self.recv(at, id, token, conn, buffer, filled),
             Op::Close { conn } => self.close(at, id, token, conn),

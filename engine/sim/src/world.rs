@@ -235,6 +235,14 @@ impl World {
         SocketAddr::new(ip(id), port)
     }
 
+    /// From now on a host name stands for this node. None: lookups of the name fail.
+    pub fn name(&self, name: &str, node: Option<u64>) {
+        self.with_state(|s| match node {
+            Some(node) => _ = s.names.insert(name.to_owned(), node),
+            None => _ = s.names.remove(name),
+        });
+    }
+
     /// Connections between two of `nodes` carry frames: whole ones are dropped and duplicated as the plan
     /// says.
     pub fn frames(&self, nodes: &[u64], length: FrameLength) {

@@ -39,6 +39,13 @@ pub(super) fn run(
     opened: &Sender<Opened>,
 ) -> Result<(), Error> {
     let open = || -> Result<_, Error> {
+        if config.advertised().is_none() {
+            let node = options.node;
+            let why = format!(
+                "node {node} is not among [cluster] nodes and has no address: set [node] listen, or give --listen"
+            );
+            return Err(Error::Config { why });
+        }
         options.check_cores()?;
         take_core(&options)?;
         let mut io = crate::handle::back_end::open(config)?;

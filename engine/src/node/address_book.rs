@@ -1,26 +1,39 @@
-//! The nodes of a cluster as one node knows them: their addresses, and the data directories of newcomers.
+//! The nodes of a cluster as one node knows them. The node owns its book; its shards have copies.
 //!
-//! A *newcomer* is a node that the cluster was not formed with, or whose first data directory is lost. The
-//! configurations in the log name its directory and its address. The address book is a copy of what they say,
-//! and is made again when one of them changes. The addresses of the founders come from the configuration
-//! file, and the number of shards of a node from its hello.
+//! | Fact | Owner | Way into the book |
+//! |---|---|---|
+//! | address and zone | the node itself, by a [`Statement`] | its hello, after a dial-back; the core's register; the file `addresses` |
+//! | admitted data directory | the consistent core | the register in the partition map |
+//! | number and ports of shards | the node itself | its hello |
+//!
+//! All other addresses are only tried: *seeds* from the configuration, and *leads* that other nodes have named. So a
+//! node finds its peers without any quorum.
+
+mod file;
+
+pub use file::{put_statement, read_statement};
+pub use tidelog_metadata::{Stated, Statement};
 
 use crate::node::formation::Hello;
 use crate::node::router;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use tidelog_consensus::{Configuration, Newcomer};
-use tidelog_types::{Incarnation, NodeId, PartitionId, ShardId};
+use std::collections::BTreeMap;
+use tidelog_consensus::Newcomer;
+use tidelog_metadata::{Map, Register};
+use tidelog_types::{Address, Incarnation, NodeId, PartitionId, ShardId};
 
-/// Most newcomers that a leader knows when it admits another one.
+/// Most nodes in a cluster whose data directories joined after its formation.
 pub const NEWCOMERS_MAX: usize = 64;
+/// Most nodes with a statement in the book, and most nodes that a hello names.
+pub const KNOWN_MAX: usize = 160;
+/// Most leads to one node. A new one takes the place of the oldest.
+const LEADS_MAX: usize = 3;
 
 /// The shards of a node, as its hello names them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Host {
     /// Number of shards.
     pub shards: u32,
-    /// The ports on which they listen; empty until all of them do.
+    /// The ports at which they are reached; empty until all of them listen.
     ports: Vec<u16>,
 }
 
@@ -36,93 +49,185 @@ impl Host {
     }
 
     /// The address of a shard of the node whose shard 0 has the address `base`; none while it is not known.
-    pub fn address(&self, base: SocketAddr, shard: ShardId) -> Option<SocketAddr> {
+    pub fn address(&self, base: &Address, shard: ShardId) -> Option<Address> {
         let port = self.ports.get(usize::try_from(shard.get()).ok()?);
-        if shard.get() == 0 { Some(base) } else { port.map(|port| SocketAddr::new(base.ip(), *port)) }
+        if shard.get() == 0 { Some(base.clone()) } else { port.map(|port| base.with_port(*port)) }
     }
 }
 
 /// See the module.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AddressBook {
-    configured: BTreeMap<NodeId, SocketAddr>,
-    /// The same, where a newcomer's address takes the place of a configured one.
-    addresses: BTreeMap<NodeId, SocketAddr>,
-    /// As configurations in force name them.
-    newcomers: Vec<Newcomer>,
-    /// Directories of newcomers that others have replaced.
-    replaced: BTreeSet<(NodeId, Incarnation)>,
-    /// Nodes that are or were newcomers: if one of them was a founder, its first directory is replaced.
-    came_later: BTreeSet<NodeId>,
+    own: NodeId,
+    seeds: BTreeMap<NodeId, Address>,
+    /// The adopted statements, this node's own included.
+    statements: BTreeMap<NodeId, Stated>,
+    register: Register,
+    /// The oldest lead of each node first.
+    leads: BTreeMap<NodeId, Vec<Address>>,
     /// The shards of nodes. One that is not listed has one shard, as far as this node has heard.
     hosts: BTreeMap<NodeId, Host>,
 }
 
 impl AddressBook {
-    /// Of the nodes in the configuration file.
-    pub fn new(configured: impl IntoIterator<Item = (NodeId, SocketAddr)>) -> AddressBook {
-        let configured: BTreeMap<_, _> = configured.into_iter().collect();
-        AddressBook { addresses: configured.clone(), configured, ..AddressBook::default() }
+    /// The book of the node `own`, with the nodes of its configuration.
+    pub fn new(own: NodeId, seeds: impl IntoIterator<Item = (NodeId, Address)>) -> AddressBook {
+        AddressBook { own, seeds: seeds.into_iter().collect(), ..AddressBook::default() }
     }
 
-    /// The book that follows from what the partitions' logs say now. For each partition: its configurations,
-    /// oldest first; the last one is in force.
-    pub fn followed<'a, P>(&self, partitions: impl Iterator<Item = P>) -> AddressBook
-    where
-        P: Iterator<Item = &'a Configuration>,
-    {
-        let mut next = AddressBook { hosts: self.hosts.clone(), ..AddressBook::new(self.configured.clone()) };
-        for configurations in partitions {
-            let mut last = BTreeMap::new();
-            let mut in_force: &[Newcomer] = &[];
-            for configuration in configurations {
-                in_force = configuration.newcomers();
-                for newcomer in in_force {
-                    next.came_later.insert(newcomer.node);
-                    let before = last.insert(newcomer.node, newcomer.incarnation);
-                    let replaced = before.filter(|before| *before != newcomer.incarnation);
-                    next.replaced.extend(replaced.map(|before| (newcomer.node, before)));
-                }
-            }
-            next.newcomers.extend(in_force);
+    // --- changes: each returns whether the book is another one -------------------------------------------
+
+    /// This node has this address and zone. Its number rises if it stated something else before.
+    pub fn state(
+        &mut self,
+        (incarnation, joined): (Incarnation, bool),
+        address: Address,
+        zone: &str,
+    ) -> bool {
+        let before = self.statement(self.own, incarnation);
+        if before.is_some_and(|before| before.address == address && before.zone == zone) {
+            return false;
         }
-        next.settle();
-        next
+        let number = before.map_or(0, |before| before.number).saturating_add(1);
+        let statement = Statement { number, address, zone: zone.to_owned() };
+        self.statements.insert(self.own, Stated { node: self.own, incarnation, joined, statement });
+        true
     }
 
-    /// Adds the newcomers that another shard of this node knows by the logs of its partitions.
-    pub(crate) fn add(&mut self, other: &AddressBook) {
-        self.newcomers.extend(&other.newcomers);
-        self.replaced.extend(&other.replaced);
-        self.came_later.extend(&other.came_later);
-        self.settle();
+    /// Somebody holds a statement of this node with this number. The present one must be newer, also if this node
+    /// has forgotten the other one.
+    pub fn outdo(&mut self, number: u64) -> bool {
+        let own = self.statements.get_mut(&self.own).map(|own| &mut own.statement.number);
+        let Some(own) = own.filter(|own| **own < number) else { return false };
+        *own = number.min(own.saturating_add(Statement::STEP_MAX - 1)).saturating_add(1);
+        true
     }
 
-    /// Only the newest directory of each newcomer counts.
-    fn settle(&mut self) {
-        let replaced = &self.replaced;
-        self.newcomers.retain(|newcomer| !replaced.contains(&(newcomer.node, newcomer.incarnation)));
-        self.newcomers.sort_unstable();
-        self.newcomers.dedup();
-        self.addresses.extend(self.newcomers.iter().map(|newcomer| (newcomer.node, newcomer.address)));
+    /// Adopts the statement of another node, if it is the newest. The caller has reached the node at that address.
+    pub fn adopt(&mut self, stated: &Stated) -> bool {
+        let Some(statement) = self.news(stated) else { return false };
+        self.leads.remove(&stated.node);
+        self.statements.insert(stated.node, Stated { statement, ..*stated });
+        true
     }
 
-    /// A node has said how many shards it has, and where they listen. True if that is new.
+    /// Another node may be at this address.
+    pub fn lead(&mut self, node: NodeId, address: &Address) -> bool {
+        if !self.is_lead(node, address) {
+            return false;
+        }
+        let leads = self.leads.entry(node).or_default();
+        leads.drain(..leads.len().saturating_sub(LEADS_MAX - 1));
+        leads.push(address.clone());
+        true
+    }
+
+    /// Follows the core's register. Its statements were dialled back by the core's leader.
+    pub fn follow(&mut self, map: &Map) -> bool {
+        if self.register == *map.register() {
+            return false;
+        }
+        self.register.clone_from(map.register());
+        let (own, register) = (self.own, map.register());
+        self.statements.retain(|node, stated| *node == own || !is_out(register, stated));
+        self.leads.retain(|node, _| register.get(*node).is_none_or(|it| !it.left));
+        for (node, it) in register.iter() {
+            let Some(statement) = map.statement(node) else { continue };
+            let held = self.statements.get(&node);
+            // A statement of another directory is not replaced yet, so this copy of the register may be the older one.
+            if held
+                .is_some_and(|held| held.incarnation != it.incarnation || held.statement.number >= it.number)
+            {
+                continue;
+            }
+            if node == own {
+                self.outdo(it.number);
+            } else if it.joined || !self.seeds.contains_key(&node) {
+                // A founder in the configuration is looked for there. A restored copy of a cluster has the register
+                // of the original, and must not call at its nodes.
+                self.adopt(&Stated { node, incarnation: it.incarnation, joined: it.joined, statement });
+            }
+        }
+        true
+    }
+
+    /// A node has said how many shards it has, and where they listen. One shard is no change from knowing nothing.
     pub fn hears(&mut self, hello: &Hello) -> bool {
         let host = Host::of(hello);
-        match self.hosts.get(&hello.node) {
-            None if host.shards == 1 => false,
-            Some(known) if *known == host => false,
-            _ => {
-                self.hosts.insert(hello.node, host);
-                true
-            }
-        }
+        self.hosts.insert(hello.node, host.clone()).map_or(host.shards > 1, |before| before != host)
     }
 
-    /// Another shard of this node has heard that.
-    pub(crate) fn learn(&mut self, node: NodeId, host: &Host) -> bool {
-        self.hosts.insert(node, host.clone()).as_ref() != Some(host)
+    // --- questions ---------------------------------------------------------------------------------------
+
+    /// The statement that [`Self::adopt`] would keep; none if it would change nothing.
+    pub fn news(&self, stated: &Stated) -> Option<Statement> {
+        let has_room = self.statements.len() < KNOWN_MAX
+            || self.statements.contains_key(&stated.node)
+            || self.register.get(stated.node).is_some();
+        let statement = stated.statement.after(self.statement(stated.node, stated.incarnation))?;
+        let counts = stated.node != self.own && has_room && !is_out(&self.register, stated);
+        (counts && statement.is_dialable()).then_some(statement)
+    }
+
+    /// Whether [`Self::lead`] would keep this address.
+    pub fn is_lead(&self, node: NodeId, address: &Address) -> bool {
+        node != self.own
+            && !address.is_wildcard()
+            && address.port() != 0
+            && !self.candidates(node).contains(address)
+            && self.register.get(node).is_none_or(|it| !it.left)
+            && (self.leads.len() < NEWCOMERS_MAX || self.leads.contains_key(&node))
+    }
+
+    /// The adopted statement of a node, of whichever data directory.
+    pub fn stated(&self, node: NodeId) -> Option<&Stated> {
+        self.statements.get(&node)
+    }
+
+    /// The adopted statement of a data directory.
+    pub fn statement(&self, node: NodeId, incarnation: Incarnation) -> Option<&Statement> {
+        self.stated(node).filter(|held| held.incarnation == incarnation).map(|held| &held.statement)
+    }
+
+    /// The address of a node: the one that it has stated, or else its seed.
+    pub fn get(&self, node: &NodeId) -> Option<&Address> {
+        self.stated(*node).map(|held| &held.statement.address).or(self.seeds.get(node))
+    }
+
+    /// Whether the node's address is known.
+    pub fn contains_key(&self, node: &NodeId) -> bool {
+        self.get(node).is_some()
+    }
+
+    /// All nodes with their addresses, in ascending order.
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Address)> {
+        let stated = self.statements.iter().map(|(node, held)| (*node, &held.statement.address));
+        let seeds = self.seeds.iter().map(|(node, address)| (*node, address));
+        seeds.chain(stated).collect::<BTreeMap<_, _>>().into_iter().take(KNOWN_MAX)
+    }
+
+    /// The other nodes to connect to: those with an address, and those with only a lead.
+    pub fn peers(&self) -> impl Iterator<Item = NodeId> {
+        let led_to = self.leads.keys().copied().filter(|node| !self.contains_key(node));
+        self.iter().map(|(node, _)| node).chain(led_to).filter(|node| *node != self.own)
+    }
+
+    /// The addresses at which a node is looked for, each once. The first one is that of [`Self::get`], if there is one.
+    pub fn candidates(&self, node: NodeId) -> Vec<Address> {
+        let leads = self.leads.get(&node).into_iter().flatten().rev();
+        let mut all = Vec::new();
+        for address in self.get(&node).into_iter().chain(self.seeds.get(&node)).chain(leads) {
+            if !all.contains(address) {
+                all.push(address.clone());
+            }
+        }
+        all
+    }
+
+    /// Whether the configuration, or an admitted directory of the node, has named this address. A lead is only hearsay.
+    pub fn vouches_for(&self, node: NodeId, address: &Address) -> bool {
+        let admitted = self.stated(node).filter(|it| !it.joined || self.admits(node, it.incarnation));
+        admitted.is_some_and(|it| it.statement.address == *address) || self.seeds.get(&node) == Some(address)
     }
 
     /// The shards of a node, if they are known.
@@ -151,77 +256,73 @@ impl AddressBook {
     }
 
     /// The address of the shard that holds a partition on a node.
-    pub(crate) fn of(&self, node: NodeId, partition: PartitionId) -> Option<SocketAddr> {
-        let base = *self.addresses.get(&node)?;
+    pub(crate) fn of(&self, node: NodeId, partition: PartitionId) -> Option<Address> {
+        let base = self.get(&node)?;
         let host = self.hosts.get(&node);
         let exact = host.and_then(|host| host.address(base, router::owner(partition, host.shards)));
-        Some(exact.unwrap_or(base))
+        Some(exact.unwrap_or_else(|| base.clone()))
     }
 
-    /// The address of a node.
-    pub fn get(&self, node: &NodeId) -> Option<&SocketAddr> {
-        self.addresses.get(node)
-    }
-
-    /// Whether the node's address is known.
-    pub fn contains_key(&self, node: &NodeId) -> bool {
-        self.addresses.contains_key(node)
-    }
-
-    /// All nodes with their addresses, in ascending order.
-    pub fn iter(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        self.addresses.iter().map(|(node, address)| (*node, *address))
-    }
-
-    /// Newcomers that configurations in force name.
-    pub fn newcomers(&self) -> &[Newcomer] {
-        &self.newcomers
-    }
-
-    /// What is known of a node that is a newcomer.
+    /// The admitted data directory of a node, if the cluster was not formed with it.
     pub fn newcomer(&self, node: NodeId) -> Option<Newcomer> {
-        self.newcomers.iter().rfind(|newcomer| newcomer.node == node).copied()
+        self.register.directory(node).map(|incarnation| Newcomer { node, incarnation })
     }
 
     /// Whether the node may become a newcomer: there may be too many, or it is one.
     pub(crate) fn has_room_for(&self, node: NodeId) -> bool {
-        self.newcomers.len() < NEWCOMERS_MAX || self.newcomer(node).is_some()
+        let newcomers = self.register.iter().filter(|(_, it)| it.joined && !it.left);
+        newcomers.count() < NEWCOMERS_MAX || self.newcomer(node).is_some()
     }
 
-    /// Whether a configuration in force names this directory as a newcomer's.
+    /// Whether the core has admitted this directory as a newcomer's.
     pub fn admits(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        let is = |newcomer: &Newcomer| (newcomer.node, newcomer.incarnation) == (node, incarnation);
-        self.newcomers.iter().any(is)
+        self.register.directory(node) == Some(incarnation)
     }
 
     /// Whether another directory has taken the place of this one. `joined`: it is a newcomer's.
     pub fn is_replaced(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
-        self.replaced.contains(&(node, incarnation)) || !joined && self.came_later.contains(&node)
+        self.register.is_replaced(node, incarnation, joined)
     }
+}
+
+/// Whether the directory that made a statement was replaced, or has left the cluster.
+fn is_out(register: &Register, &Stated { node, incarnation, joined, .. }: &Stated) -> bool {
+    register.is_replaced(node, incarnation, joined)
+        || register.get(node).is_some_and(|it| it.left && it.incarnation == incarnation)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::{Generation, Index, Position};
+    use tidelog_metadata::{Command, Core};
+    use tidelog_types::Position;
 
     fn nodes(ids: &[u64]) -> Vec<NodeId> {
         ids.iter().map(|id| NodeId(*id)).collect()
     }
 
-    fn newcomer(node: u64, incarnation: u64, port: u16) -> Newcomer {
-        Newcomer::new(NodeId(node), Incarnation(incarnation), SocketAddr::from(([10, 0, 0, 1], port)))
+    fn at(port: u16) -> Address {
+        format!("db:{port}").parse().unwrap()
     }
 
-    /// Configurations of voters 1 and 2 with these learners, one after the other.
-    fn history(learners: &[&[Newcomer]]) -> Vec<Configuration> {
-        let mut all = vec![Configuration::new(nodes(&[1, 2]))];
-        for (index, newcomers) in (1..).zip(learners) {
-            let ids: Vec<_> = newcomers.iter().map(|newcomer| newcomer.node).collect();
-            let at = Position::new(Index(index), Generation(1));
-            all.push(all.last().unwrap().changed_with(at, &nodes(&[1, 2]), &ids, newcomers));
+    pub(super) fn stated(node: u64, incarnation: u64, number: u64, port: u16) -> Stated {
+        let statement = Statement { number, address: at(port), zone: "a".into() };
+        Stated { node: NodeId(node), incarnation: Incarnation(incarnation), joined: node > 3, statement }
+    }
+
+    /// The book of node 1, of three founders at the ports 1, 2 and 3.
+    pub(super) fn book() -> AddressBook {
+        AddressBook::new(NodeId(1), (1..=3).map(|node| (NodeId(node.into()), at(node))))
+    }
+
+    /// The map of a core that has admitted these directories, one after the other.
+    fn admitted(all: &[Stated]) -> Map {
+        let mut core = Core::founded([nodes(&[1, 2, 3])], 3);
+        for stated in all.iter().cloned() {
+            let replaces = core.map().register().get(stated.node).map(|it| it.incarnation);
+            core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());
         }
-        all.split_off(1)
+        core.map().clone()
     }
 
     #[test]
@@ -239,36 +340,40 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_come_move_and_go_with_the_configurations() {
-        let at = |port: u16| SocketAddr::from(([10, 0, 0, 1], port));
-        let empty = AddressBook::new([(NodeId(1), at(1)), (NodeId(2), at(2)), (NodeId(3), at(3))]);
-        let follow = |of: &[Vec<Configuration>]| empty.followed(of.iter().map(|one| one.iter()));
-        let (first, second) = (newcomer(4, 41, 4), newcomer(4, 42, 44));
+    fn the_newest_statement_wins_and_seeds_and_leads_are_only_tried() {
+        let (mut book, two) = (book(), NodeId(2));
+        assert!(book.adopt(&stated(2, 7, 5, 50)) && book.adopt(&stated(2, 7, 6, 40)));
+        assert!(!book.adopt(&stated(2, 7, 5, 50)) && !book.adopt(&stated(2, 7, 6, 40)));
+        assert!((60..65).all(|port| book.lead(two, &at(port))) && !book.lead(two, &at(2)));
+        assert_eq!(book.candidates(two), [40, 2, 64, 63, 62].map(at));
+        assert_eq!([40, 2, 64].map(|port| book.vouches_for(two, &at(port))), [true, true, false]);
+        assert!(book.lead(NodeId(9), &at(9)) && !book.contains_key(&NodeId(9)));
+        assert_eq!(book.peers().collect::<Vec<_>>(), nodes(&[2, 3, 9]));
+        assert!(!book.adopt(&stated(1, 7, 9, 90)), "nobody else speaks for this node");
+    }
 
-        let one = follow(&[history(&[&[first]]), history(&[])]);
-        assert_eq!((one.get(&NodeId(4)), one.newcomer(NodeId(4))), (Some(&at(4)), Some(first)));
-        assert!(one.admits(NodeId(4), Incarnation(41)) && !one.admits(NodeId(4), Incarnation(42)));
+    #[test]
+    fn the_register_ends_a_statement_and_an_old_register_does_not() {
+        let (mut book, four) = (book(), NodeId(4));
+        let (first, second) = (stated(4, 99, 8, 80), stated(4, 11, 1, 10));
+        assert!(book.adopt(&second) && book.follow(&admitted(std::slice::from_ref(&first))));
+        assert_eq!(book.get(&four), Some(&at(10)));
+        assert!(!book.is_replaced(four, second.incarnation, true));
+        assert!(book.adopt(&first) && book.follow(&admitted(&[first.clone(), second.clone()])));
+        assert_eq!((book.get(&four), book.admits(four, second.incarnation)), (Some(&at(10)), true));
+        assert!(book.is_replaced(four, first.incarnation, true) && !book.adopt(&first));
+    }
 
-        // Another partition still has the directory that one partition has replaced.
-        let both = follow(&[history(&[&[first], &[second]]), history(&[&[first]])]);
-        assert_eq!((both.get(&NodeId(4)), both.newcomers()), (Some(&at(44)), &[second][..]));
-        assert!(both.is_replaced(NodeId(4), Incarnation(41), true));
-        assert!(!both.is_replaced(NodeId(4), Incarnation(42), true));
-
-        // A founder's first directory is older than any newcomer's.
-        let founder = follow(&[history(&[&[newcomer(3, 33, 5)]])]);
-        assert!(
-            founder.is_replaced(NodeId(3), Incarnation(7), false) && founder.get(&NodeId(3)) == Some(&at(5))
-        );
-        assert!(!founder.is_replaced(NodeId(2), Incarnation(7), false));
-
-        let many: Vec<_> = (10..).take(NEWCOMERS_MAX).map(|id| newcomer(id, id, 9)).collect();
-        let full = follow(&[history(&[&many])]);
-        assert!(!full.has_room_for(NodeId(4)) && full.has_room_for(NodeId(10)));
-        assert!(follow(&[history(&[&many[1..]])]).has_room_for(NodeId(4)));
-
-        let gone = follow(&[history(&[&[first], &[]])]);
-        assert!(!gone.contains_key(&NodeId(4)) && gone.newcomers().is_empty());
-        assert!(!gone.is_replaced(NodeId(4), Incarnation(41), true));
+    #[test]
+    fn a_node_s_number_rises_above_those_that_others_hold() {
+        let (mut book, own) = (book(), (Incarnation(7), false));
+        let number = |book: &AddressBook| book.statement(NodeId(1), own.0).unwrap().number;
+        assert!(book.state(own, at(1), "") && !book.state(own, at(1), "") && book.state(own, at(1), "a"));
+        assert!(!book.outdo(2) && book.outdo(5));
+        assert_eq!(number(&book), 6);
+        book.follow(&admitted(&[stated(1, 7, 20, 30)]));
+        assert_eq!((number(&book), book.get(&NodeId(1))), (21, Some(&at(1))));
+        assert!(book.outdo(u64::MAX));
+        assert_eq!(number(&book), 21 + Statement::STEP_MAX);
     }
 }

@@ -58,6 +58,8 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
         crate::shard::peer_memory::forget(&mut fg, dir, identity.shard_count)?;
     }
     if adopted || lifted {
+        // The directory may be part of a copy of a cluster whose original still runs.
+        crate::shard::peer_memory::forget_addresses(&mut fg, dir)?;
         for (shard, mut log) in logs {
             if lift {
                 log.log_epoch = log.log_epoch.min(1);

@@ -3,7 +3,6 @@
 //! The node posts its [`View`], and each shard looks once a turn whether there is a newer one. The shards send
 //! news to the node, and requests to each other's inboxes. Nothing here is touched by an append.
 
-use super::address_book::AddressBook;
 use super::{News, View};
 use crate::handle::inbox::Inbox;
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
@@ -110,8 +109,6 @@ pub(super) struct Siblings {
     listening: BTreeMap<ShardId, Option<SocketAddr>>,
     /// Why the logs of some are not open.
     troubles: BTreeMap<ShardId, String>,
-    /// Newcomers that each shard knows, shard 0 included.
-    books: BTreeMap<ShardId, AddressBook>,
     shards: u32,
 }
 
@@ -119,15 +116,7 @@ impl Siblings {
     pub(super) fn new(board: Arc<Board>, shards: u32) -> Siblings {
         let troubles = (1..shards).map(|shard| (ShardId(shard), format!("shard {shard} opens its log")));
         let troubles = troubles.collect();
-        Siblings { board, listening: BTreeMap::new(), troubles, books: BTreeMap::new(), shards }
-    }
-
-    /// A shard knows these newcomers. Returns those that any shard knows.
-    pub(super) fn books(&mut self, shard: ShardId, book: AddressBook) -> AddressBook {
-        self.books.insert(shard, book);
-        let mut all = AddressBook::default();
-        self.books.values().for_each(|book| all.add(book));
-        all
+        Siblings { board, listening: BTreeMap::new(), troubles, shards }
     }
 
     pub(super) fn post(&self, view: &Arc<View>) {

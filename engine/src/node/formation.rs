@@ -9,15 +9,15 @@
 //! Anyone who reaches the port can say the id of a founder. So both steps count only hellos that came over a
 //! connection that this node made itself, to the configured address of that founder.
 //!
-//! A node that joins a running cluster takes no part in this. It waits until a configuration in a partition's
-//! log names its data directory. The nodes that know of it say so in their hellos, and it adopts the cluster
+//! A node that joins a running cluster takes no part in this. It waits until the consistent core has
+//! admitted its data directory. The nodes that know of it say so in their hellos, and it adopts the cluster
 //! from one of these that it has connected to itself.
 //!
 //! Only a formed node runs replicas. So no vote is given before the identities are durable, an unformed node
 //! never campaigns against formed ones, and a node with a wiped directory is recognised by its new
 //! incarnation.
 
-use crate::node::address_book::AddressBook;
+use crate::node::address_book::{AddressBook, Stated, Statement};
 use crate::node::openings::{Contradiction, Opening};
 use tidelog_types::{ClusterId, Incarnation, NodeId};
 
@@ -58,7 +58,7 @@ pub struct Hello {
     pub shard: u32,
     /// Shards of the node.
     pub shard_count: u32,
-    /// The ports on which they listen. Empty for a node with one shard, and until all of them listen.
+    /// The ports at which they are reached. Empty for a node with one shard, and until all of them listen.
     pub ports: Vec<u16>,
     /// Partitions of the cluster: fixed at creation.
     pub partitions: u64,
@@ -83,6 +83,8 @@ pub struct Hello {
     pub openings: Vec<Opening>,
     /// Set once formed.
     pub formed: Option<Formed>,
+    /// Its address and zone; none until it listens.
+    pub statement: Option<Statement>,
 }
 
 /// Why a peer's hello is refused.
@@ -124,9 +126,9 @@ pub enum HelloRefused {
         /// Who.
         node: NodeId,
     },
-    /// It waits to be admitted, and no configuration that is known here names it.
+    /// It waits to be admitted, and the register here does not name it.
     #[error(
-        "node {node} was started with --join, and no partition that this node knows of has it as a member yet: `tidelog member add` or `tidelog member replace` admits it"
+        "node {node} was started with --join, and the cluster has not admitted it yet, as far as this node knows: `tidelog member add` or `tidelog member replace` admits it"
     )]
     NotAdmitted {
         /// Who.
@@ -266,6 +268,12 @@ fn agree(own: &Hello, peer: &Hello) -> Result<(), HelloRefused> {
 }
 
 impl Hello {
+    /// Its statement, with the data directory that makes it.
+    pub fn stated(&self) -> Option<Stated> {
+        let Hello { node, incarnation, joined, .. } = *self;
+        Some(Stated { node, incarnation, joined, statement: self.statement.clone()? })
+    }
+
     /// What two nodes tell each other when one of them only asks who the other one is.
     ///
     /// An operator names the address at which a new node waits, and whoever reaches the port can do the same.
@@ -307,7 +315,7 @@ pub fn judge_newcomer(own: &Hello, peer: &Hello) -> Result<Option<Incarnation>, 
 ///
 /// A founder's directory must be one of those that the cluster was formed with. A newcomer that is formed was
 /// admitted by a node of the cluster, since it knows the cluster's id: it is heard also where its
-/// configuration is not known yet. Otherwise a node that was away while its partitions moved to newcomers
+/// admission is not known yet. Otherwise a node that was away while its partitions moved to newcomers
 /// would refuse all of them.
 ///
 /// # Errors
@@ -360,11 +368,11 @@ pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<Verdict, H
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_consensus::{Configuration, Newcomer};
-    use tidelog_types::{Generation, Index, Position};
+    use tidelog_metadata::{Command, Core};
+    use tidelog_types::{Address, Position};
 
-    fn address(node: u64) -> std::net::SocketAddr {
-        std::net::SocketAddr::from(([10, 0, 0, 1], 7100 + u16::try_from(node).unwrap()))
+    fn address(node: u64) -> Address {
+        format!("db{node}:7101").parse().unwrap()
     }
 
     /// Directory 100 + n is founder n's, others are newcomers.
@@ -388,18 +396,18 @@ mod tests {
         }
     }
 
-    /// Of a partition whose learner, the newcomer, is the last one of these directories.
+    /// Of a cluster that has admitted these directories of a node, one after the other.
     fn book(node: u64, incarnations: &[u64]) -> AddressBook {
-        let voters = [NodeId(1), NodeId(2)];
-        let mut configurations = vec![Configuration::new(voters.to_vec())];
-        for (index, incarnation) in (1..).zip(incarnations) {
-            let newcomer = Newcomer::new(NodeId(node), Incarnation(*incarnation), address(node));
-            let at = Position::new(Index(index), Generation(1));
-            let last = configurations.last().unwrap();
-            configurations.push(last.changed_with(at, &voters, &[NodeId(node)], &[newcomer]));
+        let (mut core, mut replaces) = (Core::founded([vec![NodeId(1)]], 1), None);
+        for incarnation in incarnations.iter().copied().map(Incarnation) {
+            let statement = Statement { number: 1, address: address(node), zone: String::new() };
+            let stated = Stated { node: NodeId(node), incarnation, joined: true, statement };
+            core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());
+            replaces = Some(incarnation);
         }
-        let founders = AddressBook::new((1..=3).map(|node| (NodeId(node), address(node))));
-        founders.followed([configurations.iter()].into_iter())
+        let mut book = AddressBook::new(NodeId(1), (1..=3).map(|node| (NodeId(node), address(node))));
+        book.follow(core.map());
+        book
     }
 
     #[test]

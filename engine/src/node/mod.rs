@@ -29,8 +29,8 @@ use crate::handle::marks::SharedMarks;
 use crate::options::Options;
 use crate::request::NodeStatus;
 use crate::shard::{MachineFactory, Shard, Turn, peer_memory};
-use crate::transport::Transport;
-use address_book::{AddressBook, Host};
+use crate::transport::{Learned, Transport};
+use address_book::AddressBook;
 use board::Siblings;
 use formation::{Formed, Hello, Member};
 use identity::{Barred, Identity};
@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Granted, Map};
-use tidelog_types::{ClusterId, Monotonic, NodeId, PartitionId, ShardId};
+use tidelog_types::{Address, ClusterId, Monotonic, NodeId, PartitionId, ShardId};
 
 /// Time for which a refusal is a reason to wait. A node that is refused comes again within some seconds.
 const REFUSAL_KEPT: Duration = Duration::from_secs(15);
@@ -58,12 +58,10 @@ pub(crate) struct View {
     process: u64,
     /// None before the data directory is open.
     identity: Option<Identity>,
-    /// The ports on which the shards listen, once all of them do; empty for a node with one shard.
+    /// The ports at which the shards are reached, once all of them listen; empty for a node with one shard.
     pub(crate) ports: Vec<u16>,
-    /// Newcomers that any shard knows. Empty for a node with one shard.
-    pub(crate) book: AddressBook,
-    /// Shards of the other nodes, as these have said to shard 0. Empty for a node with one shard.
-    pub(crate) hosts: BTreeMap<NodeId, Host>,
+    /// The nodes of the cluster.
+    pub(crate) book: Arc<AddressBook>,
     pub(crate) shards: u32,
     /// The feature level that the node uses.
     pub(crate) feature_level: u32,
@@ -79,8 +77,8 @@ pub(crate) struct View {
 #[derive(Debug)]
 pub(crate) enum News {
     /// A peer said hello; the transport has judged it. `dialled`: over a connection that this node
-    /// made to the peer's configured address. `admitted`: it says that a partition has this node's
-    /// data directory as a newcomer.
+    /// made to the peer's configured address. `admitted`: it says that the consistent core has admitted
+    /// this node's data directory.
     Hello { hello: Hello, dialled: bool, admitted: bool },
     /// A peer's channel is established.
     Up(NodeId),
@@ -96,8 +94,8 @@ pub(crate) enum News {
     Listens(Option<SocketAddr>),
     /// The log of a shard beside shard 0 is open, or is not: why.
     Log(Option<String>),
-    /// Newcomers that a shard knows by its partitions, if there are several shards.
-    Book(AddressBook),
+    /// Something is new about the addresses of nodes.
+    Learned(Learned),
     /// The consistent core has changed the partition map.
     Map(Arc<Map>),
     /// The consistent core has granted tokens.
@@ -127,6 +125,11 @@ fn hello_of(options: &Options, identity: &Identity, view: &View) -> Hello {
         joined: identity.joined,
         openings: identity.openings.clone(),
         formed: identity.formed.clone(),
+        statement: view
+            .book
+            .statement(options.node, identity.incarnation)
+            .filter(|_| view.address.is_some())
+            .cloned(),
     }
 }
 
@@ -139,6 +142,10 @@ pub struct Node {
     hellos: BTreeMap<NodeId, Hello>,
     /// Why peers do not hear this node, or this node does not hear them, since they were connected last.
     refusals: BTreeMap<NodeId, (Monotonic, String)>,
+    /// The nodes of the cluster. The view has a copy.
+    book: AddressBook,
+    /// The file `addresses`, as it was read or given to be written last.
+    stored_book: Vec<u8>,
     view: Arc<View>,
     /// When it began to listen.
     opened: Monotonic,
@@ -169,6 +176,7 @@ impl Node {
         let identity = data_dir::open(io, &options)?;
         let options = options.of_shard(ShardId(0), identity.shard_count);
         let known = peer_memory::load(io, &options)?;
+        let book = peer_memory::load_book(io, &options)?;
         let process = io.random();
         let life_cycle = Arc::clone(&inbox.life_cycle);
         let siblings = inbox.board.clone().map(|board| Siblings::new(board, identity.shard_count));
@@ -184,8 +192,11 @@ impl Node {
                 shards: identity.shard_count,
                 feature_level: identity.feature_level,
                 process,
+                book: Arc::new(book.clone()),
                 ..View::default()
             }),
+            stored_book: book.encode(),
+            book,
             opened: io.clock().now,
             life_cycle,
             serving: None,
@@ -205,8 +216,10 @@ impl Node {
                 node.shard.make_first_machines()?;
             }
         }
+        node.shard.meet(io);
         let address = node.shard.listen(io, node.hello(), known)?;
         node.publish(|view| view.address = address);
+        node.state(io);
         node.opened = io.clock().now;
         Ok(node)
     }
@@ -242,7 +255,11 @@ impl Node {
     fn heed(&mut self, io: &mut dyn Io, news: News) -> Result<(), Error> {
         match news {
             News::Hello { hello, dialled, admitted } => {
-                self.note_host(&hello);
+                // The other shards connect to a node only when its shards are known.
+                let is_new = self.siblings.is_some() && self.book.host(hello.node).is_none();
+                if self.book.hears(&hello) || is_new {
+                    self.share_book(io);
+                }
                 self.heard(io, hello, dialled, admitted)?;
             }
             News::Up(node) => _ = self.refusals.remove(&node),
@@ -273,8 +290,14 @@ impl Node {
                 self.publish(|view| view.feature_level = level);
                 self.introduce(io);
             }
-            News::Book(book) => self.note_book(io, ShardId(0), book),
-            News::Map(map) => self.publish(|view| view.map = Some(map)),
+            News::Learned(learned) => self.learn(io, learned),
+            News::Map(map) => {
+                let changed = self.book.follow(&map);
+                self.publish(|view| view.map = Some(map));
+                if changed {
+                    self.share_book(io);
+                }
+            }
             News::Granted(granted) => self.publish(|view| view.granted = granted),
             News::Full(full) => self.note_full(ShardId(0), full),
             News::Raise(_) | News::Listens(_) | News::Log(_) => {}
@@ -282,21 +305,45 @@ impl Node {
         Ok(())
     }
 
-    /// The other shards connect to the shards of this peer.
-    fn note_host(&mut self, hello: &Hello) {
-        let host = Host::of(hello);
-        if self.siblings.is_some() && self.view.hosts.get(&hello.node) != Some(&host) {
-            self.publish(|view| _ = view.hosts.insert(hello.node, host));
+    /// The address at which peers and clients reach this node; none before it listens, and without a network.
+    fn advertised(&self) -> Option<Address> {
+        let (_, own) = self.options.nodes.iter().find(|(node, _)| *node == self.options.node)?;
+        let listens = self.view.address?;
+        Some(if own.port() == 0 { own.with_port(listens.port()) } else { own.clone() })
+    }
+
+    /// Makes this node's statement about itself.
+    fn state(&mut self, io: &mut dyn Io) {
+        let Identity { incarnation, joined, .. } = self.record.identity;
+        if let Some(address) = self.advertised() {
+            self.book.state((incarnation, joined), address, &self.options.zone);
+            self.share_book(io);
         }
     }
 
-    /// A shard knows these newcomers. All shards hear them.
-    fn note_book(&mut self, io: &mut dyn Io, shard: ShardId, book: AddressBook) {
-        let Some(siblings) = &mut self.siblings else { return };
-        let all = siblings.books(shard, book);
-        if self.view.book != all {
-            self.publish(|view| view.book = all);
-            self.shard.meet(io);
+    fn learn(&mut self, io: &mut dyn Io, learned: Learned) {
+        let changed = match learned {
+            Learned::Statement(stated) => self.book.adopt(&stated),
+            Learned::Leads(leads) => leads.iter().filter(|(node, at)| self.book.lead(*node, at)).count() > 0,
+            Learned::Held(number) => self.book.outdo(number),
+        };
+        if changed {
+            self.share_book(io);
+        }
+    }
+
+    /// The shards, the peers and the file `addresses` get the book as it is now.
+    fn share_book(&mut self, io: &mut dyn Io) {
+        let book = Arc::new(self.book.clone());
+        self.publish(|view| view.book = book);
+        self.introduce(io);
+        self.shard.meet(io);
+        let file = self.book.encode();
+        // A node that is alone finds nobody by the file.
+        let is_needed = self.record.identity.formed.is_some() && self.book.peers().next().is_some();
+        if is_needed && file != self.stored_book {
+            self.stored_book.clone_from(&file);
+            self.shard.store_book(io, file);
         }
     }
 
@@ -318,9 +365,12 @@ impl Node {
             match news {
                 News::Listens(address) => {
                     let ports = self.siblings.as_mut().and_then(|siblings| siblings.listens(shard, address));
-                    if let Some(ports) =
-                        ports.zip(self.view.address).map(|(others, own)| [vec![own.port()], others].concat())
+                    if let (Some(others), Some(own), Some(stated)) =
+                        (ports, self.view.address, self.advertised())
                     {
+                        // A mapping of ports moves those of all shards alike.
+                        let moved = |port: u16| port.wrapping_sub(own.port()).wrapping_add(stated.port());
+                        let ports = std::iter::once(own.port()).chain(others).map(moved).collect();
                         self.publish(|view| view.ports = ports);
                         self.introduce(io);
                     }
@@ -328,7 +378,6 @@ impl Node {
                 News::Log(trouble) => {
                     self.siblings.iter_mut().for_each(|siblings| siblings.note(shard, trouble.clone()));
                 }
-                News::Book(book) => self.note_book(io, shard, book),
                 News::Full(full) => self.note_full(shard, full),
                 News::Barred(barred) => {
                     self.shard.bar(barred);
@@ -414,7 +463,7 @@ impl Node {
             view.feature_level = level.max(feature_level::FIRST);
         });
         self.open_log(io)?;
-        self.introduce(io);
+        self.share_book(io);
         Ok(())
     }
 
@@ -462,9 +511,14 @@ impl Node {
         }
         if self.record.identity.joined {
             let node = self.options.node;
-            let address = self.view.address.filter(|address| !address.ip().is_unspecified());
+            let address = self.advertised().filter(|address| !address.is_wildcard());
             let at = address.map_or(String::new(), |address| format!(" --address {address}"));
             let others = if self.refusals.is_empty() { String::new() } else { format!(". {}", refused()) };
+            let is_late = self.shard.clock().now.since(self.opened) >= self.options.election_timeout;
+            if is_late && self.book.peers().next().is_none() && !self.options.seeds.is_empty() {
+                let seeds: Vec<String> = self.options.seeds.iter().map(Address::to_string).collect();
+                return Some(format!("no node of a cluster answers at {}", seeds.join(", ")));
+            }
             return Some(format!(
                 "this node joins a running cluster, and no partition has it as a member yet: give `tidelog member add {node}{at}`, or `tidelog member replace {node}{at}` if it takes the place of a lost node with its id{others}"
             ));

@@ -106,8 +106,8 @@ impl Sibling {
             } else {
                 self.shard.make_first_machines()?;
             }
-            let address = self.shard.listen(io, self.hello(), known)?;
             self.shard.meet(io);
+            let address = self.shard.listen(io, self.hello(), known)?;
             self.news.push(News::Listens(address));
             return Ok(());
         };

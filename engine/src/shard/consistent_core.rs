@@ -31,7 +31,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{Change, ChangeRefused, Configuration, GENERATIONS_LEFT_OUT, Newcomer, Replica};
 use tidelog_io::Io;
-use tidelog_metadata::{Command, Map, Members, Presence, Seats, Site, Strays, directory_tag, plan, seats};
+use tidelog_metadata::{
+    Command, Map, Members, Presence, Seats, Site, Stated, Strays, directory_tag, plan, seats,
+};
 use tidelog_types::{AppendOptions, Monotonic, NodeId, PartitionId, Position, ShardId};
 
 /// Time between two looks at orders that are under way.
@@ -146,7 +148,7 @@ fn tag_in(configuration: &Configuration, node: NodeId) -> Option<u32> {
 
 /// A node that was admitted after the formation, as configurations are to name it.
 pub(super) fn newcomer_in(map: &Map, node: NodeId) -> Option<Newcomer> {
-    Some(Newcomer::new(node, map.directory(node)?, map.address(node)?))
+    Some(Newcomer { node, incarnation: map.directory(node)? })
 }
 
 impl Shard {
@@ -422,6 +424,7 @@ impl Shard {
                 Step { partition: core, now: now.clone(), next: Members::new(voters, learners, |_| 0) };
             self.propose_members(io, step, Vec::from_iter(admitted.and_then(|node| newcomer_in(&map, node))));
         }
+        self.record_statements(io, &map, &now);
         let left = map.marked().find(|(node, marks)| marks.leaves && !now.has(*node) && !map.holds(*node));
         let joined = map.joining().find(|node| now.has(*node));
         // The map remembers the nodes that have left. An id that no node ever had is only forgotten.
@@ -435,9 +438,26 @@ impl Shard {
         let sites: BTreeMap<NodeId, Site> = presence
             .into_iter()
             .filter(|(node, _)| now.has(*node))
-            .map(|(node, (how, away))| (node, Site { is_up: how != Presence::Lost && away < AWAY_AFTER }))
+            .map(|(node, (how, away))| {
+                // A node gets no replicas before its zone is known.
+                let has_stated = map.register().get(node).is_some();
+                (node, Site { is_up: has_stated && how != Presence::Lost && away < AWAY_AFTER })
+            })
             .collect();
         self.plan_moves(io, &map, &sites);
+    }
+
+    /// Has the core record the statements that this node has adopted from members that are connected now.
+    fn record_statements(&mut self, io: &mut dyn Io, map: &Map, members: &Members) {
+        let is_present = |it: &&Stated| {
+            it.node == self.options.node || self.newcomers.directory(it.node) == Some(it.incarnation)
+        };
+        let stated = members.all().filter_map(|node| self.addresses.stated(node)).filter(is_present);
+        let news: Vec<Stated> = stated.filter(|it| map.news(it).is_some()).cloned().collect();
+        // Nobody looks for a node that is alone.
+        if !news.is_empty() && members.all().count() > 1 {
+            self.command_core(io, &Command::Record(news));
+        }
     }
 
     /// Plans the next orders. The same plan is not made twice, unless its command may be lost.

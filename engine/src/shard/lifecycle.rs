@@ -251,7 +251,6 @@ impl Shard {
             disk: self.disk.disk(),
             blocked_since: None,
         });
-        self.follow_newcomers(io);
         self.hand_out(io, others);
         self.had_space();
         if std::mem::take(&mut self.reopening) {

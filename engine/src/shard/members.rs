@@ -72,12 +72,8 @@ impl Shard {
         life.replicas.kept_logs.release(&mut life.wal, self.clock.now);
         let left = std::mem::take(&mut life.shared.left);
         let mut joining = std::mem::take(&mut life.shared.joining);
-        let ended = !left.is_empty();
         for id in left {
             self.end_replica(io, id);
-        }
-        if ended {
-            self.follow_newcomers(io); // the last replica whose configuration names one may be gone
         }
         joining.sort_unstable();
         joining.dedup();

@@ -132,7 +132,8 @@ pub struct Shard {
     machines: MachineFactory,
     /// What its node is, as the node said last.
     node: Arc<View>,
-    addresses: AddressBook,
+    /// The node's book, as the transport was told last.
+    addresses: Arc<AddressBook>,
     newcomers: newcomers::Newcomers,
     started: Monotonic,
     life: Option<Life>,
@@ -186,6 +187,8 @@ pub struct Shard {
     /// Beats that came in this turn.
     beats: Vec<(PeerShard, Beat)>,
     peer_memory: SmallFile,
+    /// Only shard 0 writes it.
+    address_file: SmallFile,
     routes: routes::Recent,
     /// None: the node has one shard.
     siblings: Option<siblings::Siblings>,
@@ -204,10 +207,11 @@ impl Shard {
         let restores = Restores::new(options.data_dir.clone(), inbox.has_threads.then(|| io.waker()));
         let here = (0..options.partitions).map(PartitionId).filter(|id| options.is_here(*id));
         let marks = here.map(|id| (id, Arc::default())).collect();
+        let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, Token::addresses());
         let peer_memory = SmallFile::new(&options, peer_memory::FILE, Token::peers());
         let siblings = inbox.board.clone().map(|board| siblings::Siblings::new(board, io.waker()));
         Shard {
-            addresses: AddressBook::new(options.nodes.iter().copied()),
+            addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
             newcomers: newcomers::Newcomers::default(),
             steady: SteadyClock::new(&options, clock),
             disk: DiskWatch::new(options.stall_timeout, options.election_timeout, clock.now),
@@ -250,6 +254,7 @@ impl Shard {
             events: Vec::new(),
             beats: Vec::new(),
             peer_memory,
+            address_file,
             routes: routes::Recent::default(),
             siblings,
         }
@@ -395,6 +400,7 @@ impl Shard {
         self.transport.tick(io, &mut self.events);
         self.log_tick(io);
         self.peer_memory.tick(io);
+        self.address_file.tick(io);
         self.steady.tick(io, || newest_timestamp(self.life.as_ref()));
         self.watch_disk();
         self.heed_failed_machine()?;
@@ -496,6 +502,9 @@ impl Shard {
         match (completion.token.class, &mut self.life) {
             (TokenClass::Net, _) => self.transport.complete(io, completion, &mut self.events),
             _ if completion.token == Token::time() => self.steady.complete(io, completion.result),
+            (TokenClass::Peers, _) if completion.token == Token::addresses() => {
+                self.address_file.complete(io, completion.result)
+            }
             (TokenClass::Peers, _) => self.peer_memory.complete(io, completion.result),
             (TokenClass::Wal, Some(life)) => {
                 life.wal.complete(io, completion, &mut self.wal_events);
@@ -535,13 +544,13 @@ impl Shard {
             match event {
                 Event::Hello { hello, dialled, admitted } => {
                     self.newcomers.heard(&hello);
-                    self.addresses.hears(&hello);
                     // Shard 0 of a node speaks for the node.
                     if hello.shard == 0 {
                         news.push(News::Hello { hello, dialled, admitted });
                     }
                 }
                 Event::Remember(known) => self.peer_memory.store(io, known.encode()),
+                Event::Learned(learned) => news.push(News::Learned(learned)),
                 Event::Sought { node, found } => self.newcomers.found(node, found),
                 Event::Up(peer) => {
                     self.connected.insert(peer);
@@ -586,7 +595,7 @@ impl Shard {
                     }
                 }
                 Event::Refused { node, reason, verdict } => {
-                    if self.addresses.contains_key(&node) {
+                    if self.addresses.peers().any(|peer| peer == node) {
                         news.push(News::Refused(node, reason));
                         match verdict {
                             Some(Expelled::Replaced) => self.note_replaced(node),
@@ -634,6 +643,7 @@ impl Shard {
             self.transport.deadline(),
             life.and_then(|l| l.wal.deadline()),
             self.peer_memory.deadline(),
+            self.address_file.deadline(),
             life.and_then(|l| l.snapshots.deadline()),
             // A snapshot that is wanted already waits for its own time; touching its replica
             // does not make it due earlier.

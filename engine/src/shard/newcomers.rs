@@ -1,28 +1,26 @@
 //! Nodes that join the cluster after its formation.
 //!
-//! An operator names the node's id and address. The leader of the consistent core connects to that address, learns
-//! the data directory of the node that waits there, and has the core record both. It then proposes a configuration of the
-//! core that names them. Every node that gets this configuration follows it: it connects to the newcomer, hears it, and tells clients its
-//! address.
+//! An operator names the node's id and an address. The leader of the consistent core connects to that address, and
+//! learns the data directory and the statement of the node that waits there. The core records both in its register.
+//! Every node follows the register: it connects to the newcomer, hears it, and tells clients its address.
 //!
 //! Clients are never told the name of a data directory, so a leader finds it out itself. The operator's
 //! command asks again until it is known.
 
 use super::Shard;
 use super::consistent_core::newcomer_in;
-use crate::node::address_book::{AddressBook, NEWCOMERS_MAX};
+use crate::node::address_book::{AddressBook, NEWCOMERS_MAX, Stated};
 use crate::node::formation::Hello;
 use crate::node::identity::Barred;
-use crate::replica::LocalReplica;
 use crate::request::{InvalidReason, Reply, RequestError, UnavailableReason};
-use crate::transport::{NotFound, PeerShard};
+use crate::transport::{Introduced, NotFound, PeerShard};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{Newcomer, Replica};
 use tidelog_io::Io;
 use tidelog_metadata::Command;
-use tidelog_types::{Incarnation, Monotonic, NodeId, PartitionId};
+use tidelog_types::{Address, Incarnation, Monotonic, NodeId, PartitionId};
 
 /// How long the answer of a node is used before it is asked again. A node that is emptied meanwhile has
 /// another directory.
@@ -45,18 +43,14 @@ pub(super) struct Newcomers {
     replaced_by: BTreeSet<NodeId>,
     /// The last opening of this node's log that each peer has accepted, by its epoch.
     accepted_by: BTreeMap<NodeId, u64>,
-    /// What follows from the partitions of this shard alone, if there are others.
-    known_here: Option<AddressBook>,
-    /// The node is to be told of that.
-    untold: bool,
 }
 
-/// The data directory of a node that waits at an address; none if the node runs there and does not wait.
-type Found = Result<Option<Incarnation>, NotFound>;
+/// The result of a search.
+type Found = Result<Introduced, NotFound>;
 
 #[derive(Debug)]
 struct Sought {
-    address: SocketAddr,
+    address: Address,
     since: Monotonic,
     found: Option<Found>,
 }
@@ -82,11 +76,6 @@ impl Newcomers {
         self.heard.remove(&peer.node);
     }
 
-    /// What the node is to tell its other shards.
-    pub(super) fn news(&mut self) -> Option<AddressBook> {
-        if std::mem::take(&mut self.untold) { self.known_here.clone() } else { None }
-    }
-
     /// What came of a search.
     pub(super) fn found(&mut self, node: NodeId, found: Found) {
         if let Some(sought) = self.sought.get_mut(&node) {
@@ -95,8 +84,8 @@ impl Newcomers {
     }
 
     /// The directory of the node that waits at an address. `seek`: nothing is known of it now.
-    fn at(&mut self, now: Monotonic, node: NodeId, address: SocketAddr, seek: impl FnOnce()) -> Found {
-        let told = self.sought.get(&node).filter(|sought| sought.address == address);
+    fn at(&mut self, now: Monotonic, node: NodeId, address: &Address, seek: impl FnOnce()) -> Found {
+        let told = self.sought.get(&node).filter(|sought| sought.address == *address);
         let known = told.and_then(|sought| {
             let age = now.since(sought.since);
             match &sought.found {
@@ -111,7 +100,7 @@ impl Newcomers {
             if self.sought.len() >= SOUGHT_MAX {
                 self.sought.clear();
             }
-            self.sought.insert(node, Sought { address, since: now, found: None });
+            self.sought.insert(node, Sought { address: address.clone(), since: now, found: None });
             seek();
         }
         let looking =
@@ -137,18 +126,20 @@ impl Shard {
     pub(super) fn admit(
         &mut self,
         io: &mut dyn Io,
-        (node, address): (NodeId, SocketAddr),
+        (node, address): (NodeId, Address),
         replace: bool,
     ) -> Result<Reply, RequestError> {
         let core = PartitionId::CORE;
         let is_member = self.replica(core).is_some_and(|core| core.member_of(node).is_some());
         let leads = self.replica(core).is_some_and(Replica::is_leader);
         // This node, at its own address, need not be looked for.
-        let found = match leads && node == self.options.node && self.addresses.get(&node) == Some(&address) {
-            true => self.replica(core).and_then(|core| core.configuration().newcomer(node)),
+        let own = self.addresses.stated(node).filter(|_| leads && node == self.options.node);
+        let stated = match own.filter(|own| own.statement.address == address) {
+            Some(own) => own.clone(),
             // A node that has left, or that a recovery has left out, may come back on any directory.
-            false => self.newcomer(io, core, node, address, replace || !is_member)?,
+            None => self.newcomer(io, core, node, &address, replace || !is_member)?,
         };
+        let found = stated.joined.then_some(Newcomer { node, incarnation: stated.incarnation });
         let Some((replica, map)) = self.replica(core).zip(self.partition_map()) else {
             return Err(RequestError::unavailable(
                 UnavailableReason::Opening,
@@ -165,15 +156,15 @@ impl Shard {
             );
             return refused(false, why);
         }
-        if found.is_none() && map.directory(node).is_some() {
+        if map.register().is_replaced(node, stated.incarnation, stated.joined) {
             let why = format!(
                 "node {node} runs on a data directory that was replaced: start it on the one that replaced it"
             );
             return refused(false, why);
         }
         if found != newcomer_in(map, node) || !is_member && !joins || map.leaves(node) && !replace {
-            let directory = found.map(|newcomer| newcomer.incarnation);
-            self.command_core(io, &Command::Admit { node, directory, address });
+            let replaces = map.register().get(node).map(|it| it.incarnation);
+            self.command_core(io, &Command::Admit { stated, replaces });
             return refused(true, format!("the consistent core is recording the admission of node {node}"));
         }
         // With an even number of voters, a vote is about to go to a learner.
@@ -188,15 +179,15 @@ impl Shard {
         }
     }
 
-    /// The data directory of the node at an address. None if the cluster was formed with it.
+    /// The data directory and the statement of the node at an address.
     fn newcomer(
         &mut self,
         io: &mut dyn Io,
         partition: PartitionId,
         node: NodeId,
-        address: SocketAddr,
+        address: &Address,
         replace: bool,
-    ) -> Result<Option<Newcomer>, RequestError> {
+    ) -> Result<Stated, RequestError> {
         let Some(replica) = self.replica(partition) else {
             return Err(RequestError::NoSuchPartition(partition));
         };
@@ -209,18 +200,19 @@ impl Shard {
         let current = replica.configured_at().index;
         let refused = |NotFound { again, why }| RequestError::MembersUnchanged { current, again, why };
         let never = |why: String| refused(NotFound { again: false, why });
-        let is_member = replica.configuration().members().contains(&node);
         if node == self.options.node {
             return Err(never(format!(
-                "node {node} leads the partition: it is a member, and runs. If {address} is its new address, move the leadership with `tidelog leader transfer --partition {partition}`, and give the command again"
+                "node {node} leads the consistent core: it is a member, and runs at another address than {address}. A node states its own address (node.advertise)"
             )));
         }
-        let connected = self.newcomers.heard.get(&node).map(|(incarnation, _)| *incarnation);
-        let waits = match connected.filter(|_| self.addresses.get(&node) == Some(&address)) {
-            Some(_) => None,
+        let connected = self.newcomers.directory(node);
+        let adopted = connected.and_then(|runs| self.addresses.statement(node, runs));
+        let Introduced { waits, statement } = match adopted.filter(|it| it.address == *address) {
+            Some(statement) => Introduced { waits: None, statement: statement.clone() },
             None => {
                 let (transport, now) = (&mut self.transport, self.clock.now);
-                let found = self.newcomers.at(now, node, address, || transport.seek(io, node, address));
+                let found =
+                    self.newcomers.at(now, node, address, || transport.seek(io, node, address.clone()));
                 found.map_err(refused)?
             }
         };
@@ -250,15 +242,9 @@ impl Shard {
             }
         };
         if self.founder(node) == Some(incarnation) {
-            if is_member && !replace && self.addresses.get(&node).is_some_and(|known| *known != address) {
-                return Err(never(format!(
-                    "node {node} is a founder, and this command does not change its address. Write {address} into `[cluster] nodes` on every node, and restart them one by one"
-                )));
-            }
-            return Ok(None);
+            return Ok(Stated { node, incarnation, joined: false, statement });
         }
-        // The other directory may be a member of partitions that this node does not have, and would be
-        // refused there. One that is connected was admitted by a partition already.
+        // A directory that is connected was admitted before, though a recovery of the core may have lost that.
         let another = match self.addresses.newcomer(node) {
             Some(known) => known.incarnation != incarnation,
             None => self.founder(node).is_some(),
@@ -268,13 +254,12 @@ impl Shard {
                 "node {node} is a member with another data directory. If that is lost, `tidelog member replace {node}` gives its place to the new one"
             )));
         }
-        let newcomer = Newcomer::new(node, incarnation, address);
         if !self.addresses.has_room_for(node) {
             return Err(never(format!(
-                "{NEWCOMERS_MAX} nodes have joined the cluster since its formation, and this version admits no more"
+                "{NEWCOMERS_MAX} nodes of the cluster have joined it after its formation, and this version admits no more"
             )));
         }
-        Ok(Some(newcomer))
+        Ok(Stated { node, incarnation, joined: true, statement })
     }
 
     /// An operator raises the feature level to what this program speaks.
@@ -313,7 +298,7 @@ impl Shard {
         self.node.formed.as_ref()?.member(node).map(|member| member.incarnation)
     }
 
-    /// Whether a node is connected that runs on a directory of which no configuration here says anything.
+    /// Whether a node is connected that runs on a directory that the register here does not name.
     pub(super) fn is_strange(&self, node: NodeId) -> bool {
         let heard = self.newcomers.heard.get(&node);
         heard
@@ -354,46 +339,25 @@ impl Shard {
         life.shared.barred.get_or_insert(Barred::Older { by });
     }
 
-    /// The configurations of these partitions have changed. If they and the core still say all that is known of
-    /// newcomers, and no more, the other partitions need no look.
-    pub(super) fn follow_newcomers_of(&mut self, io: &mut dyn Io, changed: &[PartitionId]) {
-        let ids = changed.iter().copied().chain([PartitionId::CORE]);
-        let book =
-            self.addresses.followed(ids.filter_map(|id| self.replica(id)).map(Replica::configurations));
-        let known =
-            if self.siblings.is_some() { self.newcomers.known_here.as_ref() } else { Some(&self.addresses) };
-        if known != Some(&book) {
-            self.follow_newcomers(io);
+    /// Follows the node's address book, if that is another one.
+    pub(crate) fn meet(&mut self, io: &mut dyn Io) {
+        if Arc::ptr_eq(&self.addresses, &self.node.book) {
+            return;
         }
+        let before = std::mem::replace(&mut self.addresses, Arc::clone(&self.node.book));
+        // A search from before an admission may have found the directory that it replaced.
+        self.newcomers.sought.retain(|node, _| before.newcomer(*node) == self.addresses.newcomer(*node));
+        self.transport.follow(io, &self.addresses);
     }
 
-    /// The configuration of some partition has changed: newcomers may have come, moved or gone.
-    pub(super) fn follow_newcomers(&mut self, io: &mut dyn Io) {
-        let Some(life) = &self.life else { return };
-        let changed = |replica: &&Replica| replica.configurations().next().is_some();
-        let replicas = life.replicas.partitions.iter().map(|(_, p)| LocalReplica::replica(p));
-        let here = replicas.filter(changed).map(|replica| replica.configurations().collect::<Vec<_>>());
-        // Clients that ask here for a partition that has moved away are told where it went.
-        let former = life.replicas.former.values().filter_map(|former| former.last.as_ref()).map(|c| vec![c]);
-        let mut book = self.addresses.followed(former.chain(here).map(Vec::into_iter));
-        if self.siblings.is_some() {
-            if self.newcomers.known_here.as_ref() != Some(&book) {
-                self.newcomers.known_here = Some(book.clone());
-                self.newcomers.untold = true;
-            }
-            book.add(&self.node.book);
-        }
-        if book != self.addresses {
-            for newcomer in
-                book.newcomers().iter().filter(|newcomer| !self.addresses.newcomers().contains(newcomer))
-            {
-                tracing::info!(node = %newcomer.node, address = %newcomer.address, "a node has joined the cluster");
-                // What was found at its address was said before that.
-                self.newcomers.sought.remove(&newcomer.node);
-            }
-            self.addresses = book;
-            self.transport.follow(io, &self.addresses);
-        }
+    /// The nodes of the cluster as this shard knows them: for checkers.
+    pub fn addresses(&self) -> &AddressBook {
+        &self.addresses
+    }
+
+    /// Begins to write the file `addresses`.
+    pub(crate) fn store_book(&mut self, io: &mut dyn Io, file: Vec<u8>) {
+        self.address_file.store(io, file);
     }
 }
 
@@ -404,16 +368,19 @@ mod tests {
     /// An operator put right what a search had found, and was told the same once more.
     #[test]
     fn a_final_answer_is_forgotten_when_a_node_is_looked_for_again() {
-        let (node, address) = (NodeId(3), SocketAddr::from(([127, 0, 0, 1], 7301)));
+        let (node, address) = (NodeId(3), "db3:7301".parse::<Address>().unwrap());
         let mut newcomers = Newcomers::default();
         let mut ask = |ms, answer: Option<Found>| {
             let now = Monotonic(0).after(Duration::from_millis(ms));
             answer.into_iter().for_each(|found| newcomers.found(node, found));
-            newcomers.at(now, node, address, || {}).map_err(|not_found| not_found.again)
+            newcomers.at(now, node, &address, || {}).map_err(|not_found| not_found.again)
         };
         let wrong = Err(NotFound { again: false, why: "it was started without --join".into() });
         assert_eq!((ask(0, None), ask(100, Some(wrong))), (Err(true), Err(false)));
         assert_eq!(ask(5000, None), Err(true), "it is looked for");
-        assert_eq!(ask(5100, Some(Ok(Some(Incarnation(7))))), Ok(Some(Incarnation(7))));
+        let statement =
+            tidelog_metadata::Statement { number: 1, address: address.clone(), zone: String::new() };
+        let found = Introduced { waits: Some(Incarnation(7)), statement };
+        assert_eq!(ask(5100, Some(Ok(found.clone()))), Ok(found));
     }
 }

@@ -1,19 +1,20 @@
-//! The file `peers`: what this node remembers of the others' openings ([`crate::node::openings`]).
-//!
-//! Each shard has one, because it knows the peers by channels of its own.
+//! The files in which this node remembers the others. `peers` has their openings ([`crate::node::openings`]): each shard has
+//! one, because it knows the peers by channels of its own. `addresses` has their statements ([`crate::node::address_book`]).
 
 use super::small_file;
 use crate::error::Error;
+use crate::node::address_book::AddressBook;
 use crate::node::openings::PeerOpenings;
 use crate::options::Options;
 use std::path::Path;
 use tidelog_io::{Foreground, Io, IoErrorKind, Op};
 use tidelog_types::ShardId;
 
-/// The file's name.
+/// The names of the files.
 pub(super) const FILE: &str = "peers";
+pub(super) const ADDRESSES: &str = "addresses";
 
-/// Reads the file. Without one, or with a damaged one, nothing is remembered.
+/// Reads the file `peers`. Without one, or with a damaged one, nothing is remembered.
 ///
 /// # Errors
 /// If the directory cannot be used.
@@ -28,13 +29,45 @@ pub(crate) fn load(io: &mut dyn Io, options: &Options) -> Result<PeerOpenings, E
     }))
 }
 
-/// Removes the files of a node that does not run.
+/// The book of the configuration's nodes, with the statements of the file `addresses` if that is whole.
+///
+/// # Errors
+/// If the directory cannot be used.
+pub(crate) fn load_book(io: &mut dyn Io, options: &Options) -> Result<AddressBook, Error> {
+    let seeds = AddressBook::new(options.node, options.nodes.iter().cloned());
+    let Some(file) = small_file::read(io, options, ADDRESSES)? else { return Ok(seeds) };
+    Ok(seeds.with_file(&file).unwrap_or_else(|| {
+        tracing::warn!(
+            file = %options.data_dir.join(ADDRESSES).display(),
+            "the file is damaged, and is written again. The node looks for the others at its seeds"
+        );
+        seeds
+    }))
+}
+
+/// Removes the files `peers` of a node that does not run.
 ///
 /// # Errors
 /// If that fails.
 pub(crate) fn forget(fg: &mut Foreground<'_>, data_dir: &Path, shards: u32) -> Result<(), Error> {
-    for shard in (0..shards).map(ShardId) {
-        match fg.run(Op::Remove { path: data_dir.join(small_file::name(FILE, shard)) }) {
+    remove(fg, data_dir, (0..shards).map(|shard| small_file::name(FILE, ShardId(shard))))
+}
+
+/// Removes the file `addresses` of a node that does not run.
+///
+/// # Errors
+/// If that fails.
+pub(crate) fn forget_addresses(fg: &mut Foreground<'_>, data_dir: &Path) -> Result<(), Error> {
+    remove(fg, data_dir, [ADDRESSES.to_owned()].into_iter())
+}
+
+fn remove(
+    fg: &mut Foreground<'_>,
+    data_dir: &Path,
+    names: impl Iterator<Item = String>,
+) -> Result<(), Error> {
+    for name in names {
+        match fg.run(Op::Remove { path: data_dir.join(name) }) {
             Err(error) if error.kind != IoErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }

@@ -60,7 +60,6 @@ impl Shard {
     /// What this turn's messages have shown about peers, and about this node.
     pub(super) fn heed_trouble(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
         news.extend(self.raises.take().map(News::Raise));
-        news.extend(self.newcomers.news().map(News::Book));
         let Some(life) = &mut self.life else { return };
         let accused = std::mem::take(&mut life.shared.accused);
         let barred = life.shared.barred.take();

@@ -50,9 +50,14 @@ impl Shard {
                 _ if node == self.options.node => &self.node.ports[..],
                 host => host.map_or(&[][..], |host| host.ports()),
             };
-            let ports = std::iter::once(address.port()).chain(ports.iter().skip(1).copied());
-            Host { node, ip: address.ip(), ports: ports.take(Host::PORTS_MAX).collect() }
+            let ports = ports.iter().skip(1).take(Host::PORTS_MAX).copied().collect();
+            Host { node, address: address.clone(), ports }
         });
-        hosts.take(Routes::HOSTS_MAX).collect()
+        let mut bytes = 0;
+        let fits = |host: &Host| {
+            bytes += host.bytes();
+            bytes <= Routes::HOST_BYTES_MAX
+        };
+        hosts.take(Routes::HOSTS_MAX).take_while(fits).collect()
     }
 }

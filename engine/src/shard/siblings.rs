@@ -14,12 +14,11 @@ use crate::replica::Origin;
 use crate::request::{NodeStatus, Reply, Request, RequestError, Response, UnavailableReason};
 use crate::transport::Queue;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 use tidelog_io::Io;
-use tidelog_types::{Monotonic, PartitionId, ShardId};
+use tidelog_types::{Address, Monotonic, PartitionId, ShardId};
 
 /// Most requests of a shard that other shards have not answered.
 const ASKED_MAX: usize = 4096;
@@ -146,16 +145,6 @@ impl Siblings {
 }
 
 impl Shard {
-    /// Learns what other shards of this node have found out about the cluster's nodes.
-    pub(crate) fn meet(&mut self, io: &mut dyn Io) {
-        let node = Arc::clone(&self.node);
-        let learned = node.hosts.iter().filter(|(node, host)| self.addresses.learn(**node, host)).count();
-        if learned > 0 {
-            self.transport.follow(io, &self.addresses);
-        }
-        self.follow_newcomers(io);
-    }
-
     /// Requests and answers that wait for it. Where no thread wakes it, its holder gives it a turn when there
     /// are more than after its last one.
     pub fn mail(&self) -> usize {
@@ -209,9 +198,9 @@ impl Shard {
     }
 
     /// Where a shard of this node listens; none before all of them do, and without a network.
-    fn own_address(&self, shard: ShardId) -> Option<SocketAddr> {
+    fn own_address(&self, shard: ShardId) -> Option<Address> {
         let port = self.node.ports.get(usize::try_from(shard.get()).ok()?)?;
-        self.addresses.get(&self.options.node).map(|base| SocketAddr::new(base.ip(), *port))
+        self.addresses.get(&self.options.node).map(|base| base.with_port(*port))
     }
 
     /// Wakes the shards that have requests, and passes answers back.

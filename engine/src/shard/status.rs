@@ -85,7 +85,13 @@ impl Shard {
         });
         let mut status = filled!(NodeStatus {
             node: self.options.node.get(),
-            address: self.node.address.map(|a| a.to_string()).unwrap_or_default(),
+            address: self
+                .node
+                .address
+                .and(self.node.book.get(&self.options.node))
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            zone: self.options.zone.clone(),
             shards: self.node.shards,
             uptime_ms: ms_since(self.started),
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -378,7 +378,6 @@ impl Shard {
     pub(super) fn finish(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let now = self.clock.now;
         self.sealing = None;
-        let mut reconfigured = Vec::new();
         if let Some((replicas, mut cx)) =
             split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
         {
@@ -436,7 +435,6 @@ impl Shard {
                     self.core.note(now, id);
                 }
                 if p.has_other_members() {
-                    reconfigured.push(id);
                     self.core.note(now, id);
                 }
                 p.rely_on(&cx.shared.beats, now);
@@ -476,9 +474,6 @@ impl Shard {
                 cx.shared.is_settled(),
                 "what a step of one replica asks for is done before the next one's"
             );
-        }
-        if !reconfigured.is_empty() {
-            self.follow_newcomers_of(io, &reconfigured);
         }
         if let Some(life) = &mut self.life {
             self.transport.note_durable(life.wal.epoch(), life.wal.reported_batch());

@@ -278,7 +278,7 @@ fn a_snapshot_outlives_its_state_machine_and_starts_the_next_one() {
 fn one_that_comes_before_the_log_is_open_waits_and_comes_back_if_the_node_stops() {
     // The other founders are not there.
     let address = |port| std::net::SocketAddr::from(([127, 0, 0, 1], port));
-    let nodes = (1..=3).map(|id| (NodeId(id), address(7100 + id as u16))).collect();
+    let nodes = (1..=3).map(|id| (NodeId(id), address(7100 + id as u16).into())).collect();
     let options = Options { nodes, ..turned::options() };
     let mut node = Turned::begin(World::new(6), options, tidelog::no_machines());
     let mut attaching = Box::pin(node.log().attach(Kept::default()));

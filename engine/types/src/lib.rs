@@ -5,6 +5,7 @@
 //! - **Promises.** Numbers with different meanings have different types. A record has exactly one encoding.
 //!   Decoders accept any bytes and return a typed error.
 
+mod address;
 mod checksum;
 mod clock;
 mod conditions;
@@ -18,6 +19,7 @@ pub mod memory;
 mod position;
 pub mod record;
 
+pub use address::{Address, InvalidAddress};
 pub use checksum::{checksum, copy_and_check};
 pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs};
 pub use conditions::{AppendOptions, Expect, Fence, ResourceId};

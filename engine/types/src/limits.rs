@@ -22,6 +22,8 @@ pub const APPEND_BYTES_MAX: usize = 3 << 20;
 pub const VOTERS_MAX: usize = 9;
 /// Most members of a partition that get its log and have no vote.
 pub const LEARNERS_MAX: usize = 64;
+/// Most bytes of a zone's name.
+pub const ZONE_BYTES_MAX: usize = 64;
 /// Most partitions of a cluster.
 pub const PARTITIONS_MAX: u64 = 1 << 16;
 

@@ -140,12 +140,6 @@ impl ConsistentCore {
         })
     }
 
-    /// A node is in this zone. Replicas of a partition are in different zones, as far as there are enough. An empty name:
-    /// the node shares no zone.
-    pub fn set_zone(&self, node: NodeId, zone: impl Into<String>) -> Steps<u64> {
-        self.command(Command::SetZone { node, zone: zone.into() })
-    }
-
     /// The replica of a partition on one node is to be on another one. The cluster may move it again to level the loads:
     /// see [`ConsistentCore::set_balancing`].
     pub fn move_replica(&self, partition: PartitionId, from: NodeId, to: NodeId) -> Steps<u64> {
@@ -182,7 +176,7 @@ impl ConsistentCore {
         Steps::new(async move {
             let (mut all, mut next) = (Vec::new(), Some(first));
             while let Some(query) = next {
-                let answer = ask_of(&client, &query, level, target).await?;
+                let answer = ask_of(&client, &query, level, target.clone()).await?;
                 let (found, rest) = part(answer).ok_or_else(mismatched)?;
                 all.extend(found);
                 next = rest;

@@ -21,7 +21,6 @@ use core::task::{Context, Poll};
 use crossbeam_channel::{Sender, bounded, unbounded};
 use futures_channel::oneshot;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -31,7 +30,7 @@ use tidelog_io::{BackEnd, BackEndError, IoOptions, Waker, open_back_end, wait_on
 use tidelog_protocol::tail::From;
 use tidelog_protocol::{Appended, Level, NodeStatus, Read, Reply, Token};
 use tidelog_types::{
-    AppendOptions, Index, NodeId, PartitionId, Position, SessionId, SessionKey, SessionRef, filled,
+    Address, AppendOptions, Index, NodeId, PartitionId, Position, SessionId, SessionKey, SessionRef, filled,
 };
 
 /// A handle to a client. Clones share the client.
@@ -281,7 +280,7 @@ impl Client {
     /// # let address = node.ready().address.expect("it listens");
     /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
     /// use tidelog_client::{Index, NodeId, PartitionId, Target};
-    /// let replica = &client.status(Target::Address(address)).wait()?.partitions[0];
+    /// let replica = &client.status(Target::Address(address.into())).wait()?.partitions[0];
     /// let follows = Index(replica.configuration);
     /// match client.change_members(PartitionId(0), follows, [NodeId(1)], [NodeId(4)]).wait() {
     ///     Ok(entry) => println!("node 4 is a learner since entry {}", entry.index),
@@ -333,7 +332,7 @@ impl Client {
     /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
     /// # let address = node.ready().address.expect("it listens");
     /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// let status = client.status(tidelog_client::Target::Address(address)).wait()?;
+    /// let status = client.status(tidelog_client::Target::Address(address.into())).wait()?;
     /// for partition in status.partitions {
     ///     println!("{}: {}, committed up to {}", partition.partition, partition.role, partition.high_water);
     /// }
@@ -391,7 +390,7 @@ impl Client {
     }
 
     /// The nodes of the cluster and their addresses, as far as the client has learned them.
-    pub fn nodes(&self) -> BTreeMap<NodeId, SocketAddr> {
+    pub fn nodes(&self) -> BTreeMap<NodeId, Address> {
         self.shared.ask(Command::Nodes).unwrap_or_default()
     }
 

@@ -84,7 +84,7 @@ pub use tidelog_protocol::{
     Until, WaitStatus,
 };
 pub use tidelog_types::{
-    AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, ResourceId,
-    Sequence, SessionId, SessionKey, SessionRef,
+    Address, AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs,
+    ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 pub use watch::{Watch, WatchError};

@@ -1,8 +1,8 @@
 //! A client's connection to one node.
 
+use crate::route::SiteId;
 use core::time::Duration;
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use tidelog_connection::{Key, Pipe};
 use tidelog_types::Monotonic;
 
@@ -23,7 +23,7 @@ pub(super) enum State {
 /// A connection.
 #[derive(Debug)]
 pub(super) struct Link {
-    pub(super) address: SocketAddr,
+    pub(super) address: SiteId,
     pub(super) lane: u32,
     pub(super) state: State,
     pub(super) since: Monotonic,
@@ -46,7 +46,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(address: SocketAddr, lane: u32, now: Monotonic) -> Link {
+    pub(super) fn new(address: SiteId, lane: u32, now: Monotonic) -> Link {
         Link {
             address,
             lane,

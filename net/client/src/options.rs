@@ -2,6 +2,7 @@
 
 use core::time::Duration;
 use std::net::SocketAddr;
+use tidelog_types::Address;
 
 /// Settings of a client.
 ///
@@ -20,7 +21,7 @@ use std::net::SocketAddr;
 pub struct ClientOptions {
     /// Addresses of nodes of the cluster. One is enough: the nodes name each other. If they belong to different
     /// clusters when the client meets the first one, it refuses all requests.
-    pub addresses: Vec<SocketAddr>,
+    pub addresses: Vec<Address>,
     /// The cluster's name; a node of another cluster is refused. Empty: the first cluster that the client meets.
     pub cluster: String,
     /// Connections to each node that is used. The lanes of requests are spread over them. Tails and watches wait on
@@ -42,8 +43,20 @@ pub struct ClientOptions {
 }
 
 impl ClientOptions {
-    /// The defaults, for the nodes at `addresses`.
+    /// The defaults, for the nodes at these IP addresses. [`Self::at`] takes host names as well.
     pub fn new(addresses: Vec<SocketAddr>) -> ClientOptions {
+        ClientOptions::at(addresses.into_iter().map(Address::from).collect())
+    }
+
+    /// The defaults, for the nodes at `addresses`. Host names are resolved at each connect.
+    ///
+    /// # Examples
+    /// ```
+    /// let options = tidelog_client::ClientOptions::at(vec!["db1.example.org:7101".parse()?]);
+    /// assert_eq!(options.addresses[0].name(), Some("db1.example.org"));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn at(addresses: Vec<Address>) -> ClientOptions {
         ClientOptions {
             addresses,
             cluster: String::new(),

@@ -3,12 +3,11 @@
 use bytes::Bytes;
 use core::ops::RangeBounds;
 use core::time::Duration;
-use std::net::SocketAddr;
 use tidelog_metadata::Command;
 use tidelog_protocol::frame::STATUS_PARTITIONS_MAX;
 use tidelog_protocol::{Level, Patience, Request, Until, index_bounds};
 use tidelog_types::{
-    AppendOptions, Generation, Index, NodeId, PartitionId, Position, SessionKey, SessionRef,
+    Address, AppendOptions, Generation, Index, NodeId, PartitionId, Position, SessionKey, SessionRef,
 };
 
 /// Most bytes of records in the answer to [`ClientRequest::read`].
@@ -18,7 +17,7 @@ const READ_BYTES_MAX: u32 = 1 << 20;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 
 /// The node that a request is sent to.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[non_exhaustive]
 pub enum Target {
     /// The leader of the partition, wherever it is.
@@ -27,7 +26,7 @@ pub enum Target {
     /// The node with this id.
     Node(NodeId),
     /// The node that listens on this address.
-    Address(SocketAddr),
+    Address(Address),
 }
 
 /// A request, with the node, connection and time that it is given.
@@ -188,8 +187,8 @@ impl ClientRequest {
     /// a member whose data directory is lost. The core carries that out by itself: see
     /// [`ConsistentCore::progress`](crate::ConsistentCore::progress). Until the node is a member, the answer is
     /// `MembersUnchanged`, which says whether to ask again.
-    pub fn admit(node: NodeId, address: SocketAddr, replace: bool) -> ClientRequest {
-        ClientRequest::new(Request::Admit { node, address, replace })
+    pub fn admit(node: NodeId, address: impl Into<Address>, replace: bool) -> ClientRequest {
+        ClientRequest::new(Request::Admit { node, address: address.into(), replace })
     }
 
     /// Has the partition's leader hand the leadership over to `to`, or without a name to the voter that is

@@ -111,7 +111,7 @@ impl RequestQueue {
     /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
     /// use tidelog_client::{ClientRequest, Target};
     /// let mut queue = client.request_queue();
-    /// queue.request(1, ClientRequest::status(Target::Address(address)))?;
+    /// queue.request(1, ClientRequest::status(Target::Address(address.into())))?;
     /// let mut done = Vec::new();
     /// queue.wait(None, &mut done);
     /// assert_eq!(done[0].tag, 1);

@@ -2,23 +2,55 @@
 
 use core::time::Duration;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use tidelog_connection::{Key, jittered};
-use tidelog_types::{Monotonic, NodeId, PartitionId};
+use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
+
+/// An address that the client has met, by its place in [`Addresses`]. Requests and routes carry this number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(super) struct SiteId(usize);
+
+/// The addresses that the client has met.
+#[derive(Debug, Default)]
+pub(super) struct Addresses {
+    by_id: Vec<Address>,
+    ids: BTreeMap<Address, SiteId>,
+}
+
+impl Addresses {
+    pub(super) fn id(&mut self, address: Address) -> SiteId {
+        *self.ids.entry(address).or_insert_with_key(|address| {
+            self.by_id.push(address.clone());
+            SiteId(self.by_id.len() - 1)
+        })
+    }
+
+    /// The address that the node at `by` means. A single node that listens on all its addresses names none of them.
+    pub(super) fn meant(&mut self, address: Address, by: SiteId) -> SiteId {
+        self.id(if address.is_wildcard() { self[by].with_port(address.port()) } else { address })
+    }
+}
+
+impl core::ops::Index<SiteId> for Addresses {
+    type Output = Address;
+
+    fn index(&self, id: SiteId) -> &Address {
+        &self.by_id[id.0]
+    }
+}
 
 /// The destination of requests. Requests with the same destination wait together.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) enum RouteKey {
     Leader(PartitionId),
     Node(NodeId),
-    Address(SocketAddr),
+    Address(SiteId),
 }
 
 /// A route.
 #[derive(Debug, Default)]
 pub(super) struct Route {
     /// The partition's leader, as far as known.
-    pub(super) leader: Option<SocketAddr>,
+    pub(super) leader: Option<SiteId>,
     /// Selects the known address that is asked while no leader is known.
     rotor: usize,
     /// Requests that have no connection yet, in the order in which they were submitted.
@@ -67,16 +99,13 @@ impl Route {
     }
 
     /// The known addresses, beginning with the one to ask next.
-    pub(super) fn candidates<'a>(
-        &self,
-        known: &'a [SocketAddr],
-    ) -> impl Iterator<Item = SocketAddr> + use<'a> {
+    pub(super) fn candidates<'a>(&self, known: &'a [SiteId]) -> impl Iterator<Item = SiteId> + use<'a> {
         let (behind, from) = known.split_at(self.rotor % known.len().max(1));
         from.iter().chain(behind).copied()
     }
 
     /// `address` is being tried: the one after it is next, even if `address` can be tried again earlier.
-    pub(super) fn next_behind(&mut self, address: SocketAddr, known: &[SocketAddr]) {
+    pub(super) fn next_behind(&mut self, address: SiteId, known: &[SiteId]) {
         if let Some(at) = known.iter().position(|a| *a == address) {
             self.rotor = at + 1;
         }
@@ -84,7 +113,7 @@ impl Route {
 
     /// `address` does not lead, or does not answer. Several of its answers count once. The node that named it
     /// as the leader is not asked next: it would name it again.
-    pub(super) fn not_there(&mut self, address: SocketAddr, known: &[SocketAddr]) {
+    pub(super) fn not_there(&mut self, address: SiteId, known: &[SiteId]) {
         let named = self.leader == Some(address);
         if named {
             self.leader = None;
@@ -98,7 +127,7 @@ impl Route {
     }
 
     /// `address` says that `leader` leads.
-    pub(super) fn redirected(&mut self, address: SocketAddr, leader: SocketAddr) {
+    pub(super) fn redirected(&mut self, address: SiteId, leader: SiteId) {
         if self.leader.is_none_or(|known| known == address) {
             self.leader = Some(leader);
         }
@@ -182,7 +211,7 @@ mod tests {
 
     #[test]
     fn late_redirects_do_not_undo_what_is_known() {
-        let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let at = SiteId;
         let mut route = Route::default();
         route.redirected(at(1), at(2));
         assert_eq!(route.leader, Some(at(2)));

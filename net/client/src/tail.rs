@@ -57,7 +57,7 @@ impl Ask for Asking {
             }
             _ => self.time,
         };
-        let request = ClientRequest { timeout: waits, ..ClientRequest::new(request).at(self.target) };
+        let request = ClientRequest { timeout: waits, ..ClientRequest::new(request).at(self.target.clone()) };
         self.client.request(request)
     }
 }

@@ -10,7 +10,6 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 use futures_channel::mpsc::UnboundedSender;
 use futures_channel::oneshot;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, OnceLock, Weak};
@@ -18,7 +17,7 @@ use std::thread::JoinHandle;
 use tidelog_connection::{Key, Slab};
 use tidelog_io::{Completion, Io, TokenClass, Wait, Waker};
 use tidelog_protocol::Reply;
-use tidelog_types::{Monotonic, NodeId};
+use tidelog_types::{Address, Monotonic, NodeId};
 
 /// Least time between two searches for long polls that were dropped, unless their room is used up.
 const CANCEL_EVERY: Duration = Duration::from_millis(100);
@@ -40,7 +39,7 @@ pub(crate) enum Command {
     GiveBack(usize),
     Open(u64, UnboundedSender<Vec<Completed>>),
     Shut(u64),
-    Nodes(Sender<BTreeMap<NodeId, SocketAddr>>),
+    Nodes(Sender<BTreeMap<NodeId, Address>>),
     Routing(Sender<crate::Routing>),
     Cluster(Sender<Option<u32>>),
     Partitions(Sender<Option<NonZeroU64>>),
@@ -216,7 +215,7 @@ impl Worker {
                 Ok(Command::Cluster(reply)) => drop(reply.send(self.core.cluster())),
                 Ok(Command::Partitions(reply)) => drop(reply.send(self.core.partitions())),
                 Ok(Command::Routing(reply)) => drop(reply.send(self.core.routing())),
-                Ok(Command::Nodes(reply)) => drop(reply.send(self.core.nodes().clone())),
+                Ok(Command::Nodes(reply)) => drop(reply.send(self.core.nodes())),
                 Err(TryRecvError::Empty) => return,
                 Err(TryRecvError::Disconnected) => {
                     self.closed = true;

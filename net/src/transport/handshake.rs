@@ -9,7 +9,7 @@ use crate::wire::{PeerHello, Refusal, RefusalCode, ServerHello};
 use bytes::Bytes;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::formation::{Hello, Verdict};
-use tidelog::internal::transport::{Event, Expelled, NotFound};
+use tidelog::internal::transport::{Event, Expelled};
 use tidelog_connection::Key;
 use tidelog_io::Io;
 use tidelog_types::{Monotonic, NodeId, ShardId};
@@ -21,7 +21,9 @@ impl NetTransport {
             expected: None,
             to_shard: ShardId(0),
             attempt,
-            seeks: false,
+            address: None,
+            search: None,
+            holds: 0,
             hello: None,
             process: 0,
             greeted: false,
@@ -43,7 +45,11 @@ impl NetTransport {
         let admitted =
             channel.hello.as_ref().is_some_and(|theirs| book.admits(theirs.node, theirs.incarnation));
         let attempt = channel.attempt;
-        PeerHello { hello, attempt, to_shard, to_process, admitted, introduces: false }
+        let theirs = channel.hello.as_ref().filter(|theirs| own.shard == 0 && theirs.shard == 0);
+        let held = theirs.and_then(|theirs| book.statement(theirs.node, theirs.incarnation));
+        let holds = held.map_or(0, |held| held.number);
+        let known = book.iter().filter(|_| theirs.is_some()).map(|(node, at)| (node, at.clone())).collect();
+        PeerHello { hello, attempt, to_shard, to_process, admitted, introduces: false, holds, known }
             .put(channel.lanes.control());
     }
 
@@ -113,15 +119,23 @@ impl NetTransport {
     ) {
         let Some(conn) = self.conns.get(key) else { return };
         let Role::Peer(channel) = &conn.role else { return };
-        let (at, remote, seeks) = (channel.at(), conn.remote, channel.seeks);
+        let (at, remote) = (channel.at(), conn.remote);
         let node = at.map(|(node, _)| node);
-        let dialled = channel.expected.is_some();
+        let is_own = channel.expected.is_some();
+        // Other shards of a node are dialled at no lead.
+        let is_vouched =
+            |(node, address)| channel.to_shard != ShardId(0) || self.book.vouches_for(node, address);
+        let dialled = channel.expected.zip(channel.address.as_ref()).is_some_and(is_vouched);
         // The peer may have heard of the newer opening over another connection, and compared the earlier hello with it.
         // The next connection carries the present hello.
         let is_stale = channel.outdated && refusal.code == Some(RefusalCode::Older);
-        if seeks {
-            let why = format!("it refuses this node: {}", refusal.reason);
-            return self.sought(io, key, Err(NotFound { again: true, why }), events);
+        if channel.search.is_some() {
+            return self.end_search(
+                io,
+                key,
+                Err(format!("it refuses this node: {}", refusal.reason)),
+                events,
+            );
         }
         self.close(io, key, events);
         if is_stale || refusal.code == Some(RefusalCode::Duplicate) {
@@ -133,7 +147,7 @@ impl NetTransport {
                 // The peer has no room at the moment.
                 Some(RefusalCode::TooMany) => peer.failed(now, random),
                 // The peer is asked again over a connection of this node's own, where nobody else can answer.
-                Some(RefusalCode::Older | RefusalCode::Replaced) if !dialled => peer.dial_soon(now, random),
+                Some(RefusalCode::Older | RefusalCode::Replaced) if !is_own => peer.dial_soon(now, random),
                 // Somebody is about to admit it.
                 Some(RefusalCode::NotAdmitted) => peer.failed(now, random),
                 // The peer accepts this node once it notices that the older process's channel is dead.
@@ -199,16 +213,16 @@ impl NetTransport {
         let Some(conn) = self.conns.get_mut(key) else { return };
         let Role::Peer(channel) = &mut conn.role else { return };
         let node = heard.hello.node;
-        if channel.seeks {
-            return self.found(io, key, &heard.hello, events);
+        if channel.search.is_some() {
+            return self.end_search(io, key, Ok(heard), events);
         }
         if heard.introduces {
-            return self.introduce(io, key, events);
+            return self.answer_search(io, key, events);
         }
         let other = channel.node().or(channel.expected).filter(|other| *other != node);
         if let Some(other) = other {
             let reason = format!(
-                "{} is configured as node {other}, but node {node} answers there: correct [cluster] nodes",
+                "node {other} is looked for at {}, but node {node} answers there. If this lasts, correct [cluster] nodes",
                 conn.remote
             );
             return self.refuse(io, key, other, RefusalCode::Identity, &reason, events);
@@ -240,6 +254,7 @@ impl NetTransport {
             return self.refuse(io, key, node, RefusalCode::Identity, &reason, events);
         }
         channel.present |= heard.to_process != 0;
+        channel.holds = heard.holds;
         let before = channel.hello.replace(heard.hello.clone());
         let first = before.is_none();
         let formed_now = heard.hello.formed.is_some() && before.is_none_or(|hello| hello.formed.is_none());
@@ -271,6 +286,10 @@ impl NetTransport {
             self.note_host(io, &heard.hello);
             events.push(Event::Hello { hello: heard.hello, dialled, admitted: heard.admitted });
             self.judged(key, node, &verdict, events);
+            if verdict == Verdict::Established {
+                self.note_leads(heard.known, events);
+                self.check_statement(io, node, events);
+            }
         }
     }
 
@@ -335,7 +354,7 @@ impl NetTransport {
             return;
         }
         if let Some(hello) = &channel.hello
-            // Nothing is remembered of a directory that no configuration names: it may be a stranger's.
+            // Nothing is remembered of a directory that the core has not admitted: it may be a stranger's.
             && (!hello.joined || self.book.admits(node, hello.incarnation))
             && self.openings.note(((node, ShardId(hello.shard)), hello.incarnation), &hello.openings)
         {

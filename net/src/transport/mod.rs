@@ -11,8 +11,11 @@
 
 mod handshake;
 mod nodes;
+mod searches;
 mod time;
 mod traffic;
+
+pub(crate) use searches::Search;
 
 use crate::budget::{Budget, Held};
 use crate::client_connection::ClientConnection;
@@ -28,13 +31,13 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::formation::{Hello, HelloRefused};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
-    Beat, ClientRef, Event, NotFound, PeerMessage, PeerShard, Queue, REFUSED_CONNECTIONS_MAX, Transport,
+    Beat, ClientRef, Event, PeerMessage, PeerShard, Queue, REFUSED_CONNECTIONS_MAX, Transport,
 };
 use tidelog_connection::{Inbound, Key, NetOp, Pipe, Slab, of_token};
 use tidelog_io::{Completion, ConnId, Foreground, Io, IoErrorKind, ListenerId, Op, Output};
 use tidelog_protocol::Response;
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Monotonic, NodeId, PartitionId, ShardId};
+use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
 /// Smallest and largest receive buffer of a client.
 const CLIENT_BUFFER: (usize, usize) = (PAGE_BYTES, 64 << 10);
@@ -101,12 +104,13 @@ pub struct NetTransport {
     /// The epoch of this node's log, and the last batch that is durable in it.
     durable: [u64; 2],
     listener: Option<ListenerId>,
+    /// The port on which this shard listens.
+    port: u16,
     accepting: bool,
     conns: Slab<Conn>,
     peers: BTreeMap<At, Peer>,
     dials: BTreeMap<u64, At>,
-    /// Connects that look for a node that is to be admitted.
-    seeks: BTreeMap<u64, NodeId>,
+    searches: searches::Searches,
     attempts: u64,
     /// Connections in the order in which they were accepted. Those that have identified themselves since are
     /// skipped.
@@ -139,7 +143,7 @@ pub struct NetTransport {
 impl NetTransport {
     /// A transport that is not listening yet.
     pub fn new(options: NetOptions) -> NetTransport {
-        let book = AddressBook::new(options.nodes.iter().copied());
+        let book = AddressBook::new(options.node, options.nodes.iter().cloned());
         let mut keepalive = Vec::new();
         wire::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
         let budget = Budget::new(options.limits.client_bytes_max);
@@ -151,11 +155,12 @@ impl NetTransport {
             openings: PeerOpenings::default(),
             durable: [0; 2],
             listener: None,
+            port: 0,
             accepting: false,
             conns: Slab::new(),
             peers: BTreeMap::new(),
             dials: BTreeMap::new(),
-            seeks: BTreeMap::new(),
+            searches: searches::Searches::default(),
             attempts: 0,
             fresh: VecDeque::new(),
             fresh_count: 0,
@@ -243,12 +248,11 @@ impl NetTransport {
                 self.clients -= 1;
                 events.push(Event::ClientGone { connection: key.0 });
             }
-            Role::Peer(channel) if channel.seeks => {
-                let why = "the connection ended before the node said who it is".into();
-                let found = Err(NotFound { again: true, why });
-                events.extend(channel.expected.map(|node| Event::Sought { node, found }));
-            }
             Role::Peer(channel) => {
+                if let Some((search, address)) = channel.search.zip(channel.address.as_ref()) {
+                    let why = "the connection ended before the node said who it is";
+                    return self.not_found(search, address, why, events);
+                }
                 let Some(at) = channel.at() else { return };
                 let Some(peer) = self.peers.get_mut(&at) else { return };
                 if peer.greeting == Some(key) {
@@ -258,6 +262,7 @@ impl NetTransport {
                 if peer.channel == Some(key) {
                     peer.channel = None;
                     if channel.established {
+                        peer.turn = 0;
                         peer.dial_soon(now, random);
                     } else {
                         peer.failed(now, random);
@@ -330,11 +335,11 @@ impl NetTransport {
 
 /// Listens. An address in use is tried for a while: the kernel may not have let go of a node's sockets yet
 /// when it is started again right after it was killed.
-fn listen_patiently(io: &mut dyn Io, address: SocketAddr) -> Result<(ListenerId, SocketAddr), Error> {
+fn listen_patiently(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, SocketAddr), Error> {
     let mut attempts = 0;
     loop {
         let mut foreground = Foreground::new(io);
-        let listening = foreground.run(Op::Listen { address });
+        let listening = foreground.run(Op::Listen { address: address.clone() });
         attempts += 1;
         let again = attempts < LISTEN_ATTEMPTS_MAX
             && matches!(&listening, Err(e) if e.kind == IoErrorKind::AddressInUse);
@@ -363,7 +368,7 @@ impl Transport for NetTransport {
     /// Listens for a moment. The socket is not kept: who connects while the log is opened is to be refused at
     /// once, not to wait.
     fn check_address(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        let (listener, _) = listen_patiently(io, self.options.listen)?;
+        let (listener, _) = listen_patiently(io, &self.options.listen)?;
         let mut foreground = Foreground::new(io);
         foreground.run(Op::CloseListener { listener })?;
         drop(foreground.finish());
@@ -371,25 +376,13 @@ impl Transport for NetTransport {
     }
 
     fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, Error> {
-        let (listener, address) = listen_patiently(io, self.options.listen)?;
+        let (listener, address) = listen_patiently(io, &self.options.listen)?;
         let now = io.clock().now;
-        for (node, at) in &mut self.options.nodes {
-            if *node == self.options.node {
-                if at.port() == 0 {
-                    at.set_port(address.port());
-                }
-            } else if hello.shard == 0 {
-                let process = io.random();
-                let own = self.options.node;
-                let peer = Peer::new(own, *node, Some(*at), self.options.heartbeat, now, process);
-                self.peers.insert((*node, ShardId(0)), peer);
-            }
-        }
+        self.port = address.port();
         self.hello = Some(hello);
         self.listener = Some(listener);
         self.last_tick = now;
         self.accept(io);
-        // The log has named the nodes that joined, and was opened before.
         let book = self.book.clone();
         self.follow_book(io, &book);
         Ok(Some(address))
@@ -408,7 +401,6 @@ impl Transport for NetTransport {
                     }
                 }
             }
-            self.note_own_ports(&hello);
             self.hello = Some(hello);
             self.judge_again(io, true);
         }
@@ -468,8 +460,8 @@ impl Transport for NetTransport {
         self.follow_book(io, book);
     }
 
-    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: SocketAddr) {
-        self.seek_at(io, node, address);
+    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address) {
+        self.seek_at(io, node, address, false);
     }
 
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>) {

@@ -1,22 +1,18 @@
-//! The nodes that the transport knows, and the search for nodes that are to be admitted.
+//! The nodes that the transport knows, and their shards.
 
 use super::{NetTransport, Role};
 use crate::peers::{At, Peer};
-use crate::wire::{NODES_MAX, PeerHello, RefusalCode};
+use crate::wire::{NODES_MAX, RefusalCode};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::formation::{Hello, HelloRefused, Verdict, judge, judge_newcomer};
+use tidelog::internal::formation::{Hello, HelloRefused, Verdict, judge};
 use tidelog::internal::openings::PeerOpenings;
-use tidelog::internal::transport::{Event, NotFound, owner, share_partition};
-use tidelog_connection::{Key, NetOp, token};
-use tidelog_io::{Io, IoError, Op, Output};
-use tidelog_types::{Incarnation, NodeId, PartitionId, ShardId};
+use tidelog::internal::transport::{owner, share_partition};
+use tidelog_io::Io;
+use tidelog_types::{Address, NodeId, PartitionId, ShardId};
 
 /// Most shards of other nodes that a shard knows.
 pub(super) const PEERS_MAX: usize = 4 * NODES_MAX;
-/// Most searches at the same time.
-const SEEKS_MAX: usize = 16;
 
 /// The code that goes with the reason of a refusal.
 pub(super) fn code_of(refused: &HelloRefused) -> RefusalCode {
@@ -45,10 +41,13 @@ pub(super) fn judge_all(
 impl NetTransport {
     /// The nodes with their addresses, for clients.
     pub(super) fn nodes(&self) -> Vec<(NodeId, String)> {
-        let own = |(node, _): &(NodeId, SocketAddr)| *node == self.options.node;
-        let mut nodes: BTreeMap<NodeId, SocketAddr> = self.book.iter().collect();
-        nodes.extend(self.options.nodes.iter().copied().filter(own));
-        nodes.into_iter().take(NODES_MAX).map(|(node, address)| (node, address.to_string())).collect()
+        // A node that listens on any free port names its own address once it has stated one.
+        let is_first = self.hello.as_ref().is_some_and(|own| own.shard == 0);
+        let text = |address: &Address| match address.port() {
+            0 => is_first.then(|| address.with_port(self.port).to_string()),
+            _ => Some(address.to_string()),
+        };
+        self.book.iter().filter_map(|(node, address)| Some((node, text(address)?))).collect()
     }
 
     /// Judges every peer's last hello by what is known now. `says`: this node has something new to say as
@@ -60,7 +59,7 @@ impl NetTransport {
             let Some(own) = &self.hello else { return };
             let Some(conn) = self.conns.get_mut(key) else { continue };
             let Role::Peer(channel) = &mut conn.role else { continue };
-            if channel.seeks {
+            if channel.search.is_some() {
                 continue; // who listens there may be a stranger
             }
             if says || !channel.established {
@@ -85,28 +84,24 @@ impl NetTransport {
     }
 
     pub(super) fn follow_book(&mut self, io: &mut dyn Io, book: &AddressBook) {
+        // Peers are told of addresses that are new here: they may have no other way to them.
+        let says = self.hello.as_ref().is_some_and(|own| own.shard == 0) && !self.book.iter().eq(book.iter());
         self.book = book.clone();
-        let (now, own) = (io.clock().now, self.options.node);
-        for (node, address) in book.iter().filter(|(node, _)| *node != own) {
-            for (at, address) in self.shards_of(node, address) {
-                let known = self.make_known(io, at);
-                let random = io.random();
-                if let Some(peer) =
-                    self.peers.get_mut(&at).filter(|peer| known && peer.address != Some(address))
-                {
-                    peer.address = Some(address);
-                    peer.dial_soon(now, random);
-                }
+        // The hellos on this shard's own channels may be newer than those that the node has heard.
+        for (_, conn) in self.conns.iter() {
+            if let Role::Peer(channel) = &conn.role {
+                channel.hello.iter().filter(|_| channel.present).for_each(|hello| _ = self.book.hears(hello));
             }
         }
-        self.peers.retain(|(node, shard), peer| {
-            let shards = book.host(*node).map_or(1, |host| host.shards);
-            if !book.contains_key(node) || shard.get() >= shards {
-                peer.address = None;
-            }
+        let now = io.clock().now;
+        let mut wanted: BTreeMap<At, Vec<Address>> =
+            book.peers().flat_map(|node| self.shards_of(node)).collect();
+        wanted.keys().for_each(|at| _ = self.make_known(io, *at));
+        self.peers.retain(|at, peer| {
+            peer.look_at(wanted.remove(at).unwrap_or_default(), now, io.random());
             !peer.is_gone()
         });
-        self.judge_again(io, false);
+        self.judge_again(io, says);
         self.dial(io, now);
     }
 
@@ -118,7 +113,7 @@ impl NetTransport {
             }
             let node = at.0;
             let (own, heartbeat, process) = (self.options.node, self.options.heartbeat, io.random());
-            self.peers.insert(at, Peer::new(own, node, None, heartbeat, io.clock().now, process));
+            self.peers.insert(at, Peer::new(own, node, heartbeat, io.clock().now, process));
         }
         true
     }
@@ -132,15 +127,20 @@ impl NetTransport {
 
     /// The shards of a node that this one connects to, and their addresses. Shard 0 of each node connects to
     /// shard 0 of all others, and learns from its hello how many there are.
-    fn shards_of(&self, node: NodeId, base: SocketAddr) -> Vec<(At, SocketAddr)> {
+    fn shards_of(&self, node: NodeId) -> Vec<(At, Vec<Address>)> {
         let Some(own) = &self.hello else { return Vec::new() };
-        let first = (own.shard == 0).then_some(((node, ShardId(0)), base));
-        let Some(host) = self.book.host(node) else { return first.into_iter().collect() };
+        let first = (own.shard == 0).then(|| ((node, ShardId(0)), self.book.candidates(node)));
+        let Some((host, base)) = self.book.host(node).zip(self.book.get(&node)) else {
+            return first.into_iter().collect();
+        };
         let this = (ShardId(own.shard), own.shard_count);
-        let shared = (0..host.shards).map(ShardId).filter(|shard| {
-            own.shard == 0 && shard.get() == 0 || share_partition(this, (*shard, host.shards), own.partitions)
-        });
-        shared.filter_map(|shard| Some(((node, shard), host.address(base, shard)?))).collect()
+        let shared = (u32::from(own.shard == 0)..host.shards).map(ShardId);
+        // The consistent core is one more partition.
+        let shared = shared.filter(|shard| share_partition(this, (*shard, host.shards), own.partitions + 1));
+        first
+            .into_iter()
+            .chain(shared.filter_map(|shard| Some(((node, shard), vec![host.address(base, shard)?]))))
+            .collect()
     }
 
     /// A peer has said how many shards its node has, and where they listen.
@@ -149,91 +149,5 @@ impl NetTransport {
             let book = self.book.clone();
             self.follow_book(io, &book);
         }
-    }
-
-    /// The shards of this node listen on these ports: clients are told that of shard 0.
-    pub(super) fn note_own_ports(&mut self, hello: &Hello) {
-        let own = self.options.nodes.iter_mut().find(|(node, _)| *node == hello.node);
-        if let (Some((_, at)), Some(port)) = (own, hello.ports.first()) {
-            at.set_port(*port);
-        }
-    }
-
-    // --- nodes that are to be admitted -------------------------------------------------------------------
-
-    pub(super) fn seek_at(&mut self, io: &mut dyn Io, node: NodeId, address: SocketAddr) {
-        if self.seeks.len() >= SEEKS_MAX {
-            let why = "too many nodes are being looked for".into();
-            let found = Err(NotFound { again: true, why });
-            return self.pending.push(Event::Sought { node, found });
-        }
-        self.attempts += 1;
-        self.seeks.insert(self.attempts, node);
-        io.submit(token(NetOp::Connect, Key(self.attempts)), Op::Connect { address });
-    }
-
-    /// A search has reached somebody, or nobody.
-    pub(super) fn reached(
-        &mut self,
-        io: &mut dyn Io,
-        attempt: u64,
-        node: NodeId,
-        result: Result<Output, IoError>,
-    ) {
-        match result {
-            Ok(Output::Connected { conn, peer: remote }) => {
-                let mut channel = self.channel(attempt);
-                (channel.expected, channel.seeks) = (Some(node), true);
-                self.introduction(attempt).into_iter().for_each(|hello| hello.put(channel.lanes.control()));
-                let key = self.insert(io, conn, remote, Role::Peer(channel));
-                self.mark(key);
-            }
-            Ok(_) => {}
-            Err(error) => {
-                let found = Err(NotFound { again: true, why: format!("nobody answers there: {error}") });
-                self.pending.push(Event::Sought { node, found });
-            }
-        }
-    }
-
-    /// This node, for one that it asks who it is, or that asks the same.
-    fn introduction(&self, attempt: u64) -> Option<PeerHello> {
-        let own = self.hello.as_ref()?;
-        let (hello, to_shard) = (own.introduction(), own.shard);
-        Some(PeerHello { hello, attempt, to_shard, to_process: 0, admitted: false, introduces: true })
-    }
-
-    /// Somebody asks who this node is, and nothing else.
-    pub(super) fn introduce(&mut self, io: &mut dyn Io, key: Key, events: &mut Vec<Event>) {
-        let mut answer = Vec::new();
-        self.introduction(0).into_iter().for_each(|hello| hello.put(&mut answer));
-        self.leave(io, key, answer, events);
-    }
-
-    /// The node at the address has said who it is.
-    pub(super) fn found(&mut self, io: &mut dyn Io, key: Key, hello: &Hello, events: &mut Vec<Event>) {
-        let Some(own) = &self.hello else { return };
-        let Some(Role::Peer(channel)) = self.conns.get(key).map(|conn| &conn.role) else { return };
-        let found = match channel.expected {
-            Some(node) if node != hello.node => {
-                Err(format!("node {} answers there, not node {node}", hello.node))
-            }
-            _ => judge_newcomer(own, hello).map_err(|refused| refused.to_string()),
-        };
-        self.sought(io, key, found.map_err(|why| NotFound { again: false, why }), events);
-    }
-
-    /// Reports what a search has found, and ends its connection.
-    pub(super) fn sought(
-        &mut self,
-        io: &mut dyn Io,
-        key: Key,
-        found: Result<Option<Incarnation>, NotFound>,
-        events: &mut Vec<Event>,
-    ) {
-        let Some(Role::Peer(channel)) = self.conns.get_mut(key).map(|conn| &mut conn.role) else { return };
-        channel.seeks = false;
-        events.extend(channel.expected.take().map(|node| Event::Sought { node, found }));
-        self.close(io, key, events);
     }
 }

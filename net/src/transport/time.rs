@@ -4,10 +4,11 @@ use super::{Hold, NetTransport, Role, TICK};
 use crate::options::CHANNEL_TIMEOUT_HEARTBEATS;
 use crate::peers::At;
 use core::time::Duration;
+use std::ops::Bound;
 use tidelog::internal::transport::Event;
 use tidelog_connection::{Key, NetOp, token};
 use tidelog_io::{Io, Op};
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, ShardId};
 
 /// If a tick is so many intervals late, the process itself was suspended.
 const PAUSE_TICKS: u32 = 6;
@@ -70,6 +71,12 @@ impl NetTransport {
         }
         self.accept(io);
         self.dial(io, now);
+        self.ask_seeds(io);
+        let mut from = Bound::Unbounded;
+        while let Some((&(node, _), _)) = self.peers.range((from, Bound::Unbounded)).next() {
+            self.check_statement(io, node, events);
+            from = Bound::Excluded((node, ShardId(u32::MAX)));
+        }
         // While nobody is to be dialled, the next tick can wait for the turn of the next beat, two intervals from now.
         let is_whole = self.peers.keys().all(|at| self.is_connected(*at));
         self.wakes_after = if is_whole { (self.interval * 5 / 2).min(TICK.1) } else { self.interval };
@@ -87,6 +94,9 @@ impl NetTransport {
                 Some("it did not say who it is")
             }
             Role::Parting { until, .. } if now >= *until => Some("refused"),
+            Role::Peer(channel) if channel.search.is_some() => {
+                (now.since(conn.since) >= self.options.channel_timeout).then_some("it did not say who it is")
+            }
             Role::Peer(channel) => {
                 let theirs = channel.hello.as_ref().map_or(0, |h| h.heartbeat_ms);
                 let stated =
@@ -171,18 +181,17 @@ impl NetTransport {
         }
         let Some(peer) = self.peers.get_mut(&at) else { return };
         if peer.checks > 0 && peer.can_dial() {
-            peer.checks -= 1;
+            (peer.checks, peer.turn) = (peer.checks - 1, 0);
             self.connect(io, at, self.options.channel_timeout.max(CONNECT_PATIENCE_MIN));
         }
     }
 
     fn connect(&mut self, io: &mut dyn Io, at: At, patience: Duration) {
         if let Some(peer) = self.peers.get_mut(&at)
-            && let Some(address) = peer.address
+            && let Some(address) = peer.dial(self.attempts + 1, io.clock().now, patience)
         {
             self.attempts += 1;
             self.dials.insert(self.attempts, at);
-            peer.dialled(io.clock().now, patience);
             io.submit(token(NetOp::Connect, Key(self.attempts)), Op::Connect { address });
         }
     }

@@ -67,14 +67,14 @@ impl NetTransport {
         result: Result<Output, IoError>,
         events: &mut Vec<Event>,
     ) {
-        if let Some(node) = self.seeks.remove(&attempt) {
-            return self.reached(io, attempt, node, result);
+        if let Some(search) = self.searches.connected(attempt) {
+            return self.reached(io, attempt, search, result, events);
         }
         let Some(at) = self.dials.remove(&attempt) else { return };
         let (node, to_shard) = at;
         let connected = self.is_connected(at);
         let Some(peer) = self.peers.get_mut(&at) else { return };
-        peer.dials -= 1;
+        let address = peer.dials.remove(&attempt);
         let process = peer.process;
         match result {
             Ok(Output::Connected { conn, .. }) if connected || peer.greeting.is_some() => {
@@ -83,7 +83,7 @@ impl NetTransport {
             Ok(Output::Connected { conn, peer: remote }) => {
                 let mut channel = self.channel(attempt);
                 (channel.expected, channel.to_shard) = (Some(node), to_shard);
-                channel.process = process;
+                (channel.process, channel.address) = (process, address);
                 if let Some(own) = &self.hello {
                     NetTransport::say_hello(own, &self.book, &mut channel, io.clock().now);
                 }
@@ -96,7 +96,11 @@ impl NetTransport {
             Err(error) => {
                 tracing::debug!(%node, %error, "peer is not reached");
                 peer.failed(io.clock().now, io.random());
-                if error.kind == IoErrorKind::Refused && !connected {
+                // Nobody listens at an old seed either, whether the process runs or not.
+                if error.kind == IoErrorKind::Refused
+                    && !connected
+                    && address.as_ref() == peer.addresses.first()
+                {
                     peer.checks = 0;
                     if let Some((ended, _)) = peer.last.take() {
                         tracing::info!(%node, "the process of the peer has ended: its host refuses connections");

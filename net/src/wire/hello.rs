@@ -1,13 +1,14 @@
 //! The first frame between peers: identity, life and settings of a node.
 
 use tidelog::config::SHARDS_MAX;
+use tidelog::internal::address_book::{KNOWN_MAX, put_statement, read_statement};
 use tidelog::internal::formation::{Formed, Hello, Member};
 use tidelog::internal::openings::{OPENINGS_MAX, Opening};
-use tidelog_protocol::frame::{FrameHeader, FrameKind, NODES_MAX, Reader, WireError, put_frame};
-use tidelog_types::{ClusterId, Incarnation, NodeId};
+use tidelog_protocol::frame::{FrameHeader, FrameKind, NODES_MAX, Reader, WireError, put_address, put_frame};
+use tidelog_types::{Address, ClusterId, Incarnation, NodeId};
 
 /// A peer's hello, and the fields that belong to the connection.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PeerHello {
     /// The node's identity and settings.
     pub hello: Hello,
@@ -17,11 +18,15 @@ pub struct PeerHello {
     pub to_shard: u32,
     /// The receiving process, by the number that it told this peer; 0: it has not told one yet.
     pub to_process: u64,
-    /// A partition has the receiver's data directory as a newcomer.
+    /// The consistent core has admitted the receiver's data directory.
     pub admitted: bool,
     /// The sender only asks who the receiver is, or answers that: `hello` is an introduction
     /// ([`Hello::introduction`]).
     pub introduces: bool,
+    /// The number of the receiver's statement that the sender holds; 0: none.
+    pub holds: u64,
+    /// The nodes that the sender knows, at most [`KNOWN_MAX`]. They are leads for the receiver.
+    pub known: Vec<(NodeId, Address)>,
 }
 
 /// The feature level spoken lies in the low half of its field, the one used in the high half.
@@ -77,6 +82,15 @@ impl PeerHello {
         if sharded {
             meta.extend_from_slice(&u32::try_from(h.ports.len()).unwrap_or(u32::MAX).to_le_bytes());
             h.ports.iter().for_each(|port| meta.extend_from_slice(&u32::from(*port).to_le_bytes()));
+        }
+        assert!(self.known.len() <= KNOWN_MAX, "the address book names no more nodes");
+        meta.push(u8::from(h.statement.is_some()));
+        h.statement.iter().for_each(|statement| put_statement(&mut meta, statement));
+        meta.extend_from_slice(&self.holds.to_le_bytes());
+        meta.extend_from_slice(&u32::try_from(self.known.len()).unwrap_or(u32::MAX).to_le_bytes());
+        for (node, address) in &self.known {
+            meta.extend_from_slice(&node.0.to_le_bytes());
+            put_address(&mut meta, address);
         }
         let marks = [
             (h.joined, JOINED),
@@ -147,6 +161,19 @@ impl PeerHello {
         for _ in 0..port_count {
             ports.push(u16::try_from(r.u32()?).map_err(|_| WireError::Field("port"))?);
         }
+        let statement = match r.u8()? {
+            0 => None,
+            1 => Some(read_statement(&mut r)?),
+            _ => return Err(WireError::Field("statement")),
+        };
+        let (holds, known_count) = (r.u64()?, r.len()?);
+        if known_count > KNOWN_MAX {
+            return Err(WireError::Field("number of known nodes"));
+        }
+        let mut known = Vec::with_capacity(known_count);
+        for _ in 0..known_count {
+            known.push((NodeId(r.u64()?), r.address()?));
+        }
         let (joined, introduces) = (marks & JOINED != 0, marks & INTRODUCES != 0);
         let named = match introduces {
             true => process == 0 && formed.is_none() && joined == (incarnation.0 != 0),
@@ -174,8 +201,9 @@ impl PeerHello {
             joined,
             openings,
             formed,
+            statement,
         };
         let admitted = marks & ADMITTED != 0;
-        Ok(PeerHello { hello, attempt, to_shard, to_process, admitted, introduces })
+        Ok(PeerHello { hello, attempt, to_shard, to_process, admitted, introduces, holds, known })
     }
 }

@@ -147,7 +147,7 @@ fn two_nodes_under_one_id_are_told_apart() {
     // A fourth process claims to be node 2, with another directory.
     let nodes: Vec<_> = (1..=3).map(|n| (NodeId(n), cluster.address(n))).collect();
     let mut options = tidelog_net::internal::NetOptions::new(NodeId(2), nodes, HEARTBEAT);
-    options.listen = cluster.world.address(4, PORT);
+    options.listen = cluster.world.address(4, PORT).into();
     let impostor = tidelog::internal::formation::Hello { incarnation: Incarnation(55), ..hello(2) };
     let mut io = cluster.world.node(4);
     let mut net = tidelog_net::internal::NetTransport::new(options);
@@ -176,7 +176,7 @@ fn a_second_process_on_one_directory_is_not_heard_while_the_first_one_is_alive()
     assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
     let nodes: Vec<_> = (1..=3).map(|n| (NodeId(n), cluster.address(n))).collect();
     let mut options = tidelog_net::internal::NetOptions::new(NodeId(2), nodes, HEARTBEAT);
-    options.listen = cluster.world.address(4, PORT);
+    options.listen = cluster.world.address(4, PORT).into();
     let mut io = cluster.world.node(4);
     let mut net = tidelog_net::internal::NetTransport::new(options);
     net.start(&mut io, tidelog::internal::formation::Hello { process: 4242, ..hello(2) }).unwrap();

@@ -56,15 +56,15 @@ fn the_leader_is_found_by_redirect_and_remembered() {
 fn a_client_that_is_never_redirected_learns_of_new_nodes() {
     let mut cluster = cluster(1, 1);
     let address = cluster.address(4);
-    let hosts = vec![Host { node: NodeId(4), ip: address.ip(), ports: vec![address.port()] }];
+    let hosts = vec![Host { node: NodeId(4), address: address.into(), ports: vec![] }];
     cluster.node(1).routes = Some(Routes { map_version: 9, hosts, first: P, ways: Vec::new() });
     for second in 0..12 {
         cluster.ask(CLIENT, second, ClientRequest::append(P, payload(second)));
         cluster.run(SECOND);
-        let known = cluster.clients[&CLIENT].core.nodes().get(&NodeId(4));
+        let known = cluster.clients[&CLIENT].core.nodes().remove(&NodeId(4));
         assert!(second >= 9 || known.is_none(), "it does not ask with each request");
     }
-    assert_eq!(cluster.clients[&CLIENT].core.nodes().get(&NodeId(4)), Some(&address));
+    assert_eq!(cluster.clients[&CLIENT].core.nodes().get(&NodeId(4)), Some(&address.into()));
 }
 
 #[test]
@@ -351,7 +351,7 @@ fn named_nodes_answer_for_themselves() {
     cluster.ask(CLIENT, 1, read(Level::Local, Target::Node(NodeId(3))));
     cluster.ask(CLIENT, 2, ClientRequest::status(Target::Node(NodeId(2))));
     let address = cluster.address(3);
-    cluster.ask(CLIENT, 3, ClientRequest::status(Target::Address(address)));
+    cluster.ask(CLIENT, 3, ClientRequest::status(Target::Address(address.into())));
     // Long before its time is up, and the same once the nodes are known.
     let nobody = || ClientRequest::status(Target::Node(NodeId(17))).within(Duration::from_secs(60));
     cluster.ask(CLIENT, 4, nobody());

@@ -67,6 +67,7 @@ fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
                 to_process,
                 admitted: false,
                 introduces: false,
+                ..PeerHello::default()
             }
             .put(&mut bytes);
             conn.write_all(&bytes).unwrap();

@@ -176,7 +176,7 @@ fn peers_have_places_that_neither_clients_nor_silent_connections_take() {
     // It listens where nobody looks for it, so it has a channel only if it is let in.
     let nodes = (1..=3).map(|n| (NodeId(n), cluster.address(n))).collect();
     let mut options = tidelog_net::internal::NetOptions::new(NodeId(3), nodes, HEARTBEAT);
-    options.listen = cluster.world.address(3, PORT + 1);
+    options.listen = cluster.world.address(3, PORT + 1).into();
     options.limits = limits;
     cluster.start_with(hello(3), options);
     assert!(cluster.run_until(2 * SECOND, Cluster::all_up));

@@ -4,10 +4,11 @@ use crate::common::*;
 use std::net::SocketAddr;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::formation::Hello;
-use tidelog::internal::transport::{Ends, PeerMessage, Transport};
-use tidelog_consensus::{Configuration, Newcomer};
-use tidelog_net::internal::NetOptions;
+use tidelog::internal::transport::{Ends, Event, Learned, PeerMessage, Transport};
+use tidelog_io::{Io, Wait};
+use tidelog_metadata::{Command, Core, Stated, Statement};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello, Refusal, RefusalCode};
+use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, Position};
 
 const STRANGER: u64 = 9;
@@ -24,26 +25,81 @@ fn cluster_with_waiting_node() -> Cluster {
     let nodes: Vec<_> = (1..=4).map(|n| (NodeId(n), cluster.address(n))).collect();
     cluster.start_with(waiting(), NetOptions::new(NodeId(4), nodes, HEARTBEAT));
     assert!(cluster.run_until(2 * SECOND, |c| (1..=3).all(|n| c.nodes[&n].up.len() == 2)));
+    for node in 1..=4 {
+        let statement = statement(&cluster, node, 1);
+        state(&mut cluster, node, statement);
+    }
     cluster
 }
 
-/// The founders have configurations in which node 4 is a learner on these directories, one after the other.
+/// The statement of a node at the address of this machine.
+fn statement(cluster: &Cluster, machine: u64, number: u64) -> Statement {
+    Statement { number, address: cluster.address(machine).into(), zone: String::new() }
+}
+
+/// A node says this in its hellos from now on.
+fn state(cluster: &mut Cluster, id: u64, statement: Statement) {
+    let node = cluster.node(id);
+    node.own.statement = Some(statement);
+    node.net.introduce(&mut node.io, node.own.clone());
+    node.net.flush(&mut node.io);
+}
+
+#[test]
+fn a_statement_is_adopted_after_a_dial_back_and_never_against_a_live_channel() {
+    let mut cluster = Cluster::of_three(1);
+    assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
+    let adopted = |cluster: &mut Cluster| {
+        cluster.run(2 * SECOND);
+        let learned = std::mem::take(&mut cluster.node(1).learned);
+        let address = |it| if let Learned::Statement(it) = it { Some(it.statement.address) } else { None };
+        learned.into_iter().filter_map(address).next_back().map(|address| address.to_string())
+    };
+    // Node 3 answers at the first name, and nobody at the second.
+    cluster.world.name("three", Some(3));
+    let named = |name: &str| Statement {
+        number: 2,
+        address: format!("{name}:{PORT}").parse().unwrap(),
+        zone: "a".into(),
+    };
+    for name in ["three", "two"] {
+        state(&mut cluster, 2, named(name));
+        assert_eq!(adopted(&mut cluster), None, "{name}");
+    }
+
+    // A second process of node 2 answers where it says, while the first one has its channel.
+    let nodes = vec![(NodeId(1), cluster.address(1)), (NodeId(2), cluster.address(STRANGER))];
+    let (mut io, mut net) =
+        (cluster.world.node(STRANGER), NetTransport::new(NetOptions::new(NodeId(2), nodes, HEARTBEAT)));
+    net.start(&mut io, Hello { statement: Some(statement(&cluster, STRANGER, 9)), ..hello(2) }).unwrap();
+    let mut events = Vec::new();
+    for _ in 0..2000 {
+        let mut completions = Vec::new();
+        io.poll(Wait::No, &mut completions);
+        completions.into_iter().for_each(|completion| net.complete(&mut io, completion, &mut events));
+        net.tick(&mut io, &mut events);
+        net.flush(&mut io);
+        cluster.run(MS);
+    }
+    assert!(events.iter().any(|event| matches!(event, Event::Refused { node: NodeId(1), .. })), "{events:?}");
+    assert_eq!(adopted(&mut cluster), None);
+
+    cluster.world.name("two", Some(2));
+    assert_eq!(adopted(&mut cluster), Some(format!("two:{PORT}")));
+}
+
+/// The core has admitted these directories of node 4, one after the other.
 fn admit(cluster: &mut Cluster, directories: &[Incarnation]) {
-    let (voters, address) = ([NodeId(1), NodeId(2), NodeId(3)], cluster.address(4));
-    let mut configurations = vec![Configuration::new(voters.to_vec())];
-    for (index, directory) in (1..).zip(directories) {
-        let at = Position::new(Index(index), Generation(1));
-        let newcomer = Newcomer::new(NodeId(4), *directory, address);
-        configurations.push(configurations.last().unwrap().changed_with(
-            at,
-            &voters,
-            &[NodeId(4)],
-            &[newcomer],
-        ));
+    let (mut core, mut replaces) = (Core::founded([vec![NodeId(1)]], 1), None);
+    for incarnation in directories.iter().copied() {
+        let stated =
+            Stated { node: NodeId(4), incarnation, joined: true, statement: statement(cluster, 4, 1) };
+        core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());
+        replaces = Some(incarnation);
     }
     for id in 1..=3 {
-        let book = AddressBook::new((1..=3).map(|n| (NodeId(n), cluster.address(n))));
-        let book = book.followed([configurations.iter()].into_iter());
+        let mut book = AddressBook::new(NodeId(id), (1..=3).map(|n| (NodeId(n), cluster.address(n).into())));
+        book.follow(core.map());
         let node = cluster.node(id);
         node.net.follow(&mut node.io, &book);
         node.net.flush(&mut node.io);
@@ -56,7 +112,7 @@ fn admit(cluster: &mut Cluster, directories: &[Incarnation]) {
 fn found(cluster: &mut Cluster, node: u64, address: SocketAddr) -> Result<Option<Incarnation>, String> {
     let first = cluster.node(1);
     first.sought.clear();
-    first.net.seek(&mut first.io, NodeId(node), address);
+    first.net.seek(&mut first.io, NodeId(node), address.into());
     assert!(cluster.run_until(2 * SECOND, |c| !c.nodes[&1].sought.is_empty()));
     let (about, found) = cluster.node(1).sought.remove(0);
     assert_eq!(about, node);
@@ -137,7 +193,15 @@ fn strangers_are_no_newcomers() {
     cluster.stranger(STRANGER, cases.len() as u64);
     for (n, (hello, code)) in (1..).zip(cases) {
         let introduces = hello.process == 0;
-        let hello = PeerHello { hello, attempt: 1, to_shard: 0, to_process: 0, admitted: true, introduces };
+        let hello = PeerHello {
+            hello,
+            attempt: 1,
+            to_shard: 0,
+            to_process: 0,
+            admitted: true,
+            introduces,
+            ..PeerHello::default()
+        };
         let mut bytes = Vec::new();
         hello.put(&mut bytes);
         cluster.stranger_mut(STRANGER).say(n, &bytes);
@@ -166,7 +230,7 @@ fn searches_are_bounded() {
     let address = cluster.address(4);
     let first = cluster.node(1);
     for node in 10..40 {
-        first.net.seek(&mut first.io, NodeId(node), address);
+        first.net.seek(&mut first.io, NodeId(node), address.into());
     }
     assert!(cluster.run_until(5 * SECOND, |c| c.nodes[&1].sought.len() == 30));
     let said = |part: &str| {
@@ -200,8 +264,15 @@ fn a_node_that_is_known_by_its_connection_alone_may_replace_it() {
     let mut processes = Vec::new();
     for n in 1..=2 {
         let hello = hello.clone();
-        let hello =
-            PeerHello { hello, attempt: n, to_shard: 0, to_process: 0, admitted: true, introduces: false };
+        let hello = PeerHello {
+            hello,
+            attempt: n,
+            to_shard: 0,
+            to_process: 0,
+            admitted: true,
+            introduces: false,
+            ..PeerHello::default()
+        };
         let mut bytes = Vec::new();
         hello.put(&mut bytes);
         cluster.stranger_mut(STRANGER).say(n, &bytes);
@@ -222,7 +293,7 @@ fn a_search_tells_a_stranger_nothing() {
     let n = cluster.stranger_mut(STRANGER).listen(address);
     cluster.run(SECOND / 10);
     let first = cluster.node(1);
-    first.net.seek(&mut first.io, NodeId(5), address);
+    first.net.seek(&mut first.io, NodeId(5), address.into());
     cluster.run(SECOND / 10);
     admit(&mut cluster, &[DIRECTORY]);
     cluster.run(SECOND / 10);

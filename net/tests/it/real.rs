@@ -122,7 +122,7 @@ fn one_at_a_time() {
             let position = client.append(P, Bytes::from(vec![n as u8; n * 97])).wait().unwrap();
             assert_eq!(position.index, Index(n as u64));
         }
-        assert_eq!(client.status(Target::Address(server.address)).wait().unwrap().node, 1);
+        assert_eq!(client.status(Target::Address(server.address.into())).wait().unwrap().node, 1);
         assert_eq!(client.status(Target::Node(NodeId(1))).wait().unwrap().node, 1);
         let large = client.append(P, Bytes::from(vec![1; 2 << 20])).wait().unwrap();
         assert_eq!(large.index, Index(201));

@@ -62,7 +62,7 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
             node.partition_by_id(partition).unwrap().wait_for_leader().wait_timeout(LONG).unwrap();
         }
     }
-    let seeds = founders.iter().map(|founder| founder.addresses[0]).collect();
+    let seeds = founders.iter().map(|founder| founder.addresses[0].socket().unwrap()).collect();
     let client = Client::connect(ClientOptions::new(seeds).cluster("shards").timeout(LONG)).unwrap();
     let mut kept = BTreeMap::new();
     (0..5).for_each(|round| append(&client, round, &mut kept));
@@ -117,14 +117,18 @@ fn any_shard_answers_clients_for_its_node() {
     let founders = [Founder::new(NodeId(1), addresses(3))];
     let node = tidelog_net::open(config(dir.path(), &founders, 1)).unwrap();
     for address in founders[0].addresses.clone() {
-        let client = Client::connect(ClientOptions::new(vec![address])).unwrap();
+        let client = Client::connect(ClientOptions::at(vec![address.clone()])).unwrap();
         for partition in (0..PARTITIONS).map(PartitionId) {
             let at = client.append(partition, "here").wait().unwrap();
-            let read =
-                client.read(partition, at.position.index.., Level::Linearizable, Target::Address(address));
+            let read = client.read(
+                partition,
+                at.position.index..,
+                Level::Linearizable,
+                Target::Address(address.clone()),
+            );
             assert_eq!(read.wait().unwrap().records[0].payload, "here");
         }
-        let status = of_all_shards(|| client.status(Target::Address(address)).wait().unwrap());
+        let status = of_all_shards(|| client.status(Target::Address(address.clone())).wait().unwrap());
         assert_eq!((status.shards, status.partitions.len() as u64), (3, PARTITIONS + 1), "{address}");
         assert!(status.partitions.iter().all(|partition| Index(partition.high_water) > Index(0)));
     }
@@ -140,19 +144,20 @@ fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
     let mut config = config(dir.path(), &founders, 1);
     config.limits = Config::single(dir.path()).limits;
     let node = tidelog_net::open(config).unwrap();
-    let (partition, address) = (PartitionId(1), founders[0].addresses[0]);
+    let (partition, address) = (PartitionId(1), founders[0].addresses[0].socket().unwrap());
     let connect =
         || Client::connect(ClientOptions::new(vec![address]).timeout(LONG).in_flight_max(READS)).unwrap();
     let from = connect().append(partition, "before").wait().unwrap().index.next();
     let patience = Patience { time: LONG, until: Until::FirstRecord };
     let read = Request::Read { partition, from, to: None, bytes_max: 1, level: Level::Local, patience };
     let readers = [Target::Leader, Target::Node(NodeId(1))].map(|target| (connect(), target));
-    let ask =
-        |(client, target): &(Client, Target)| client.request(ClientRequest::new(read.clone()).at(*target));
+    let ask = |(client, target): &(Client, Target)| {
+        client.request(ClientRequest::new(read.clone()).at(target.clone()))
+    };
     let waiting: Vec<_> = readers.iter().cycle().take(READS).map(ask).collect();
     let other = connect();
     let all_wait = (0..1_000_000).any(|_| {
-        let status = other.status(Target::Address(address)).wait().unwrap();
+        let status = other.status(Target::Address(address.into())).wait().unwrap();
         status.bounds.iter().any(|queue| queue.name == "parked_reads" && queue.used == READS as u64)
     });
     assert!(all_wait);
@@ -177,8 +182,10 @@ fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
         tidelog_net::open(config).unwrap()
     });
     let partitions = || (0..MANY).map(PartitionId);
-    let connect =
-        || Client::connect(ClientOptions::new(vec![founders[0].addresses[0]]).timeout(LONG)).unwrap();
+    let connect = || {
+        Client::connect(ClientOptions::new(vec![founders[0].addresses[0].socket().unwrap()]).timeout(LONG))
+            .unwrap()
+    };
     let operator = connect();
     nodes[0].wait_serving(|_| {}).wait_timeout(LONG).unwrap();
     // Node 1 leads nothing, and knows every leader.

@@ -190,6 +190,11 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
             barred: h[6] % 2 == 1,
             joined: h[5] % 2 == 1,
             openings: Vec::new(),
+            statement: (h[4] % 2 == 1).then(|| tidelog::internal::address_book::Statement {
+                number: w[3],
+                address: format!("db{}:{}", h[2], h[3] % 60_000).parse().unwrap(),
+                zone: "z".repeat(h[3] as usize % 65),
+            }),
             formed: formed.map(|(cluster, members)| Formed {
                 cluster: ClusterId(cluster),
                 members: members
@@ -203,6 +208,8 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
         to_process: w[3] ^ 9,
         admitted: h[5] % 3 == 1,
         introduces: false,
+        holds: w[3] ^ 3,
+        known: (0..h[2] % 4).map(|n| (NodeId(n.into()), format!("[::{n}]:{n}").parse().unwrap())).collect(),
     })
 }
 

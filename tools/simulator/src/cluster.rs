@@ -9,6 +9,7 @@ use crate::platter;
 use crate::profile::{PORT, Profile};
 use crate::run::DISK_TROUBLE;
 use crate::shared_io::SharedIo;
+use crate::statements::Statements;
 use crate::tap::{Sent, TapIo, TapTransport};
 use crate::undecided::undecided;
 use std::cell::Cell;
@@ -222,6 +223,7 @@ pub(crate) struct Cluster {
     pub(crate) joined: BTreeSet<u64>,
     /// Nodes that run the program of a later version, which speaks one more feature level.
     pub(crate) updated: BTreeSet<u64>,
+    pub(crate) statements: Statements,
 }
 
 impl Cluster {
@@ -242,8 +244,10 @@ impl Cluster {
             };
             (id, node)
         });
+        let mut statements = Statements::default();
+        statements.named = profile.host_names;
         let (world, profile, nodes) = (world.clone(), profile.clone(), nodes.collect());
-        Cluster { nodes, world, profile, joined: BTreeSet::new(), updated: BTreeSet::new() }
+        Cluster { nodes, world, profile, joined: BTreeSet::new(), updated: BTreeSet::new(), statements }
     }
 
     /// Starts a node's process; how it ended if it did not get to its feet. `crash`: at that operation of its
@@ -252,6 +256,7 @@ impl Cluster {
         let node = self.nodes.get_mut(&id)?;
         let mut options =
             Options { joins: self.joined.contains(&id), ..self.profile.options(id, &self.world) };
+        self.statements.configure(&self.world, &mut options);
         if self.updated.contains(&id) {
             options.feature_level += 1;
         }
@@ -259,7 +264,8 @@ impl Cluster {
         let net = |options: &Options| NetOptions {
             limits: limits.clone(),
             election_timeout: options.election_timeout,
-            listen: world.address(id, PORT + options.shard.get() as u16),
+            listen: world.address(id, PORT + options.shard.get() as u16).into(),
+            seeds: options.seeds.clone(),
             ..NetOptions::new(options.node, options.nodes.clone(), options.heartbeat)
         };
         node.sent.borrow_mut().clear();
@@ -353,7 +359,7 @@ impl Cluster {
     pub(crate) fn boot_double(&mut self, id: u64, machine: u64) -> Option<End> {
         let options = self.profile.options(id, &self.world);
         let mut net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
-        net.listen = self.world.address(machine, net.listen.port());
+        net.listen = self.world.address(machine, net.listen.port()).into();
         let mut io = self.world.node(machine);
         let none = tidelog::no_machines();
         let opened = tidelog::internal::Node::open(

@@ -42,6 +42,7 @@ mod report;
 mod rot;
 mod run;
 mod shared_io;
+mod statements;
 mod tail;
 mod tap;
 mod undecided;

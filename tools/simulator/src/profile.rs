@@ -80,6 +80,8 @@ pub(crate) struct Profile {
     pub(crate) newcomer: Option<u64>,
     /// Nodes that a scenario lets join. No other node's configuration names them.
     pub(crate) later_nodes: Vec<u64>,
+    /// Whether the nodes of a scenario know each other by host names.
+    pub(crate) host_names: bool,
     /// Whether leaderships move without a fault: when clients ask for it, and to spread them over the nodes.
     pub(crate) hand_overs: bool,
     /// Whether one of three or more nodes becomes a member that lies, in the end.
@@ -156,6 +158,7 @@ impl Profile {
             moves: false,
             newcomer: None,
             later_nodes: Vec::new(),
+            host_names: false,
             hand_overs: false,
             leases: None,
             wild_clocks: None,
@@ -455,7 +458,9 @@ impl Profile {
             creates: true,
             place_checked: true,
             cluster_name: "simulated".into(),
-            nodes,
+            nodes: nodes.into_iter().map(|(node, address)| (node, address.into())).collect(),
+            seeds: Vec::new(),
+            zone: String::new(),
             joins: false,
             partitions: self.partitions,
             replication: self.replication,

@@ -1,6 +1,7 @@
 //! The run of one seed: a cluster and its clients under faults, then a calm period, and the proof that
 //! everything is there again.
 
+mod addresses;
 mod ambush;
 mod calm;
 mod consistent_core;
@@ -304,13 +305,16 @@ impl Run {
         if self.profile.moves {
             self.world.alarm(2 * SECOND, MEMBERS);
         }
+        (self.cluster.statements.named, self.cluster.statements.are_drawn) = (self.random.coin(), true);
         self.first_boots()?;
         self.workload.start();
         self.until(seconds * SECOND, |_| false)?;
+        self.take_zones_back();
         self.settle_down()?;
         self.settle_members()?;
         self.settle_map()?;
         if !self.undecided {
+            self.settle_statements()?;
             self.progress()?;
             self.catch_up()?;
             self.heal()?;
@@ -329,6 +333,7 @@ impl Run {
         } else {
             self.add_a_node()?;
             self.sometimes(seconds, Run::replace_a_disk)?;
+            self.sometimes(seconds, Run::join_again)?;
             self.checkers.judge_histories()?;
             self.lose_a_majority()?;
             self.outlive_a_liar()?;
@@ -476,6 +481,7 @@ impl Run {
         }
         // What a crash made durable on its way down belongs to the life before.
         self.checkers.read_disk(id)?;
+        self.draw_statement(id);
         let crash = if self.calm { None } else { self.schedule.crash_in_opening(&mut self.random) };
         let end = self.start_process(id, crash);
         self.check(id)?;

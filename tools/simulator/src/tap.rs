@@ -268,7 +268,7 @@ impl Transport for TapTransport {
     fn follow(&mut self, io: &mut dyn Io, book: &AddressBook) {
         self.inner.follow(io, book);
     }
-    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: SocketAddr) {
+    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::Address) {
         self.inner.seek(io, node, address);
     }
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>) {

@@ -4,7 +4,6 @@ use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::interrupted;
 use crate::output::{Output, OutputArgs, Printer};
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_bench::{
@@ -13,7 +12,7 @@ use tidelog_bench::{
 };
 use tidelog_io::{BackEnd, SyncMode};
 use tidelog_net::Target;
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::{Address, NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog bench append --dir /mnt/disk/bench --payload 1KiB --rate 20000";
@@ -51,7 +50,7 @@ All tails share the connections of one client. The delay of a record counts from
 pub(crate) struct OnClusterArgs {
     /// Addresses of the nodes of a running cluster, separated by commas
     #[arg(long, value_name = "A,B,C", env = "TIDELOG_CLUSTER", value_delimiter = ',', required = true, value_parser = flag::address)]
-    pub(crate) cluster: Vec<SocketAddr>,
+    pub(crate) cluster: Vec<Address>,
     /// Number of the partition
     #[arg(long, value_name = "P", default_value_t = 0)]
     pub(crate) partition: u64,
@@ -207,7 +206,7 @@ pub(crate) enum Sync {
 pub(crate) struct AppendArgs {
     /// Addresses of the nodes of a running cluster, separated by commas
     #[arg(long, value_name = "A,B,C", value_delimiter = ',', required_unless_present = "dir", value_parser = flag::address)]
-    pub(crate) cluster: Vec<SocketAddr>,
+    pub(crate) cluster: Vec<Address>,
     /// Measure a node inside this process, with its data in a new directory below this one. With --cluster: a
     /// directory on the disk of the nodes, if they run on this host, to measure the bare disk as well
     #[arg(long, value_name = "DIR")]

@@ -22,16 +22,16 @@ pub(crate) mod wal;
 
 use crate::failure::Failure;
 use crate::flag;
-use std::net::SocketAddr;
 use tidelog_net::client::ConsistentCore;
 use tidelog_net::{Client, ClientOptions};
+use tidelog_types::Address;
 
 /// The cluster that a client command talks to.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterArgs {
     /// Addresses of the cluster's nodes, separated by commas. One that answers is enough
     #[arg(long, value_name = "A,B,C", env = "TIDELOG_CLUSTER", value_delimiter = ',', required = true, value_parser = flag::address)]
-    pub(crate) cluster: Vec<SocketAddr>,
+    pub(crate) cluster: Vec<Address>,
     /// Use only nodes of the cluster of this name
     #[arg(long, value_name = "NAME", env = "TIDELOG_CLUSTER_NAME")]
     cluster_name: Option<String>,
@@ -40,7 +40,7 @@ pub(crate) struct ClusterArgs {
 impl ClusterArgs {
     /// The settings of a client of this cluster.
     pub(crate) fn options(&self) -> ClientOptions {
-        ClientOptions::new(self.cluster.clone()).cluster(self.cluster_name.clone().unwrap_or_default())
+        ClientOptions::at(self.cluster.clone()).cluster(self.cluster_name.clone().unwrap_or_default())
     }
 }
 

@@ -3,7 +3,6 @@
 use super::ClusterArgs;
 use super::member::forecast::{self, DryRunArgs};
 use super::member::orders::Watch;
-use super::member::partitions::said;
 use super::member::{Cluster, Refused};
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -21,7 +20,6 @@ use tidelog_types::NodeId;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog node drain 2 --cluster 127.0.0.1:7101
-  tidelog node zone 2 rack-7 --cluster 127.0.0.1:7101
   tidelog node adopt data/n1";
 const ADOPT_EXAMPLES: &str = "Examples:
   tidelog node adopt data/n1 --dry-run
@@ -44,12 +42,6 @@ The node hands over every partition that another voter can lead, and its replica
 So does its vote in the consistent core. `tidelog node undrain` ends this. With --keep-replicas, for a short maintenance, the node only stops leading; a restart ends that,
 too. Exit code 1 if the node still leads something after --timeout, or holds something that another node could take. It stays \
 drained then, and goes on. The last node that is not drained cannot be drained.";
-const ZONE_EXAMPLES: &str = "Examples:
-  tidelog node zone 2 rack-7 --cluster 127.0.0.1:7101
-  tidelog node zone 2 --cluster 127.0.0.1:7101
-
-Nodes of one zone are likely to fail together. The replicas of a partition go to different zones, as far as there are enough. \
-Without a name, the node shares no zone.";
 const UNDRAIN_EXAMPLES: &str = "Example:
   tidelog node undrain 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
@@ -63,9 +55,6 @@ pub(crate) enum Command {
     /// Let a drained node lead and hold partitions again
     #[command(after_help = UNDRAIN_EXAMPLES)]
     Undrain(UndrainArgs),
-    /// Name the zone of a node, so that no two replicas of a partition fail with it
-    #[command(after_help = ZONE_EXAMPLES)]
-    Zone(ZoneArgs),
     /// Declare that a data directory was moved here, so that the node starts on it
     #[command(after_help = ADOPT_EXAMPLES)]
     Adopt(AdoptArgs),
@@ -78,22 +67,6 @@ pub(crate) struct DrainArgs {
     /// The node only stops leading, until it is restarted
     #[arg(long, conflicts_with = "dry_run")]
     keep_replicas: bool,
-}
-
-#[derive(clap::Args, Debug)]
-pub(crate) struct ZoneArgs {
-    /// The node
-    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
-    node: u64,
-    /// The name of the zone
-    #[arg(value_name = "ZONE", default_value = "", hide_default_value = true)]
-    zone: String,
-    #[command(flatten)]
-    plan: DryRunArgs,
-    #[command(flatten)]
-    cluster: ClusterArgs,
-    #[command(flatten)]
-    output: OutputArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -165,7 +138,6 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Adopt(args) => args,
         Command::Drain(args) => return drain(&args.node, true, args.keep_replicas),
         Command::Undrain(args) => return drain(&args, false, false),
-        Command::Zone(args) => return zone(&args),
     };
     let dir = args.dir.as_path();
     // Looking alone must not make the directory, and taking its lock would.
@@ -194,22 +166,6 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
     out.flush()?;
     Ok(Exit::Done)
-}
-
-fn zone(args: &ZoneArgs) -> Result<Exit, Failure> {
-    let cluster = Cluster::connect(&args.cluster)?;
-    cluster.expect_member(args.node)?;
-    if args.plan.dry_run {
-        let command = CoreCommand::SetZone { node: NodeId(args.node), zone: args.zone.clone() };
-        return forecast::show(&cluster, &args.output, command, None);
-    }
-    let named = cluster.client.consistent_core().set_zone(NodeId(args.node), args.zone.clone());
-    let map_version = named.wait().map_err(Failure::failed)?;
-    let text = match &*args.zone {
-        "" => format!("node {} shares no zone", args.node),
-        zone => format!("node {} is in zone {zone}", args.node),
-    };
-    said(&args.output, map_version, &text)
 }
 
 /// Drains a node and waits until it leads and holds nothing that others can, or ends that. A node that was restarted

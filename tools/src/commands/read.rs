@@ -126,7 +126,7 @@ pub(crate) fn read_all(
             level: reading.level,
             patience: Patience::NONE,
         });
-        let answer = client.request(request.at(reading.target).within(reading.timeout)).wait();
+        let answer = client.request(request.at(reading.target.clone()).within(reading.timeout)).wait();
         let records = match answer {
             Ok(Reply::Records(records)) => records,
             Err(ClientError::Refused(RequestError::Truncated { first }))

@@ -1,6 +1,5 @@
 //! `tidelog serve`: runs one node in the foreground.
 
-use super::status::ask_all;
 use crate::announcer::Announcer;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -11,10 +10,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tidelog::Engine;
-use tidelog::config::{Config, Founder};
-use tidelog::internal::identity::Found;
-use tidelog_net::{Client, ClientOptions};
+use tidelog::config::Config;
+use tidelog::{Address, Engine};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog serve --config node.toml
@@ -24,7 +21,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 The data directory must exist: `tidelog init` creates it. With --dev, --join or [node] create = true, the node creates it.
 
 With --join, a new or an emptied node joins a running cluster. It waits until `tidelog member add` or `tidelog member replace` \
-admits it. Later starts need no --join, and may have it.
+admits it. Later starts need no --join. With it, a node finds a cluster whose addresses have all changed: one node that answers is enough.
 
 Prints one JSON line on stdout when the node serves its log. While it waits, because the cluster is not formed or the \
 other nodes refuse it, it prints a line for each reason: {\"event\":\"waiting\",\"why\":...}. Logs go to stderr.";
@@ -40,13 +37,13 @@ pub(crate) struct Args {
     /// Data directory, with --dev
     #[arg(long, value_name = "DIR", requires = "dev")]
     pub(crate) dir: Option<PathBuf>,
-    /// Address to listen on. Default: the node's address in the configuration file; with
+    /// Address to listen on. Default: `node.listen` of the configuration file; with
     /// --dev, a free port of 127.0.0.1
     #[arg(long, value_name = "ADDR", value_parser = flag::address)]
-    pub(crate) listen: Option<SocketAddr>,
+    pub(crate) listen: Option<Address>,
     /// Join a running cluster with a new data directory: addresses of some of its nodes
     #[arg(long, value_name = "A,B,C", value_delimiter = ',', requires = "config", value_parser = flag::address)]
-    pub(crate) join: Vec<SocketAddr>,
+    pub(crate) join: Vec<Address>,
     /// Stop cleanly when standard input is closed, too: for a process that must not outlive its parent
     #[arg(long, hide = true)]
     pub(crate) until_stdin_closes: bool,
@@ -78,9 +75,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             // The flags win over the environment.
             let mut config = Config::single(&dir).overridden()?;
             config.node.data_dir = dir;
-            let listen = args.listen.unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
+            config.node.listen = args.listen.or(config.node.listen);
+            let listen =
+                config.node.listen.clone().unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)).into());
             for founder in &mut config.cluster.nodes {
-                founder.addresses = vec![listen];
+                founder.addresses = vec![listen.clone()];
             }
             config
         }
@@ -102,10 +101,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         });
     }
     let announcer = Announcer::new();
-    if !args.join.is_empty() {
-        config.joins = true;
-        find_cluster(&mut config, &args.join, &announcer)?;
-    }
+    config.joins = !args.join.is_empty();
+    config.seeds = args.join;
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
     let begun = tidelog_bench::clock::now();
     let engine = tidelog_net::open(config).map_err(Failure::failed)?;
@@ -148,41 +145,6 @@ fn watch(engine: &Engine, say: impl Fn(Option<&str>)) {
             told = why;
         }
     }
-}
-
-/// Time between two searches for the cluster.
-const LOOK: Duration = Duration::from_secs(1);
-
-/// Learns the cluster's nodes from those that are given. A node that was admitted needs none of them: it
-/// knows the others by its log.
-fn find_cluster(config: &mut Config, join: &[SocketAddr], announcer: &Announcer) -> Result<(), Failure> {
-    let node = config.node.id;
-    let identity = std::fs::read(config.node.data_dir.join("identity")).ok();
-    let identity = identity.and_then(|file| Found::decode(&file).ok());
-    if identity.is_some_and(|found| found.identity.formed.is_some()) {
-        return Ok(());
-    }
-    let client = Client::connect(ClientOptions::new(join.to_vec())).map_err(Failure::failed)?;
-    let mut told = false;
-    let found = loop {
-        ask_all(&client, join)?;
-        let mut found = client.nodes();
-        found.remove(&node);
-        if !found.is_empty() {
-            break found;
-        }
-        if !std::mem::replace(&mut told, true) {
-            let join = join.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            let why = format!("no node of a cluster answers at {join}");
-            announcer.say(&Waiting { event: "waiting", node: node.get(), why: &why });
-        }
-        std::thread::park_timeout(LOOK);
-    };
-    let nodes = &mut config.cluster.nodes;
-    nodes.retain(|known| !found.contains_key(&known.id));
-    nodes.extend(found.into_iter().map(|(id, address)| Founder::new(id, vec![address])));
-    nodes.sort_by_key(|node| node.id);
-    Ok(())
 }
 
 /// Closes the connections of a node that ends without having done so. The kernel keeps a process whose write

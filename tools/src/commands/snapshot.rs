@@ -6,12 +6,11 @@ use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
 use serde::Serialize;
 use std::io::{IsTerminal, Write};
-use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, ClientRequest, Completed, RequestQueue, Target};
-use tidelog_types::PartitionId;
+use tidelog_types::{Address, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog snapshot take --partition 0 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
@@ -69,7 +68,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let options = args.cluster.options();
     let client = Client::connect(options).map_err(Failure::failed)?;
     let mut queue = client.request_queue();
-    let mut asked: Vec<Asked> = args.cluster.cluster.iter().map(|address| Asked::new(*address)).collect();
+    let mut asked: Vec<Asked> = args.cluster.cluster.iter().cloned().map(Asked::new).collect();
     for (tag, node) in (0..).zip(&asked) {
         let request = ClientRequest::snapshot(PartitionId(args.partition), node.target());
         submit(&mut queue, tag, request.within(args.timeout))?;
@@ -87,7 +86,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
                 node.seen = Some(result);
                 continue;
             }
-            let line = node.line.insert(Line::new(node.address, args.partition, result, args.timeout));
+            let line = node.line.insert(Line::new(&node.address, args.partition, result, args.timeout));
             progress.clear();
             match args.output.output {
                 Output::Json => out.object(line)?,
@@ -121,7 +120,7 @@ fn submit(queue: &mut RequestQueue, tag: u64, request: ClientRequest) -> Result<
 
 /// A node that was asked.
 struct Asked {
-    address: SocketAddr,
+    address: Address,
     /// What came of it, once that is known.
     line: Option<Line>,
     /// What it said last when it was asked how it is.
@@ -129,17 +128,17 @@ struct Asked {
 }
 
 impl Asked {
-    fn new(address: SocketAddr) -> Asked {
+    fn new(address: Address) -> Asked {
         Asked { address, line: None, seen: None }
     }
 
     fn target(&self) -> Target {
-        Target::Address(self.address)
+        Target::Address(self.address.clone())
     }
 
     /// What is waited for, in words.
     fn waits_for(&self) -> String {
-        let address = self.address;
+        let address = &self.address;
         match &self.seen {
             None => format!("{address} has not answered yet"),
             Some(Ok(Reply::Status(status))) if !status.waiting.is_empty() => {
@@ -201,12 +200,7 @@ impl Progress {
 }
 
 impl Line {
-    fn new(
-        address: SocketAddr,
-        partition: u64,
-        result: Result<Reply, ClientError>,
-        timeout: Duration,
-    ) -> Line {
+    fn new(address: &Address, partition: u64, result: Result<Reply, ClientError>, timeout: Duration) -> Line {
         let line = Line {
             address: address.to_string(),
             partition,

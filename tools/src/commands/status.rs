@@ -9,7 +9,6 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::request::{
     FollowerStatus, NodeStatus, PartitionStatus, Reply, SnapshotProgress, WaitStatus,
@@ -17,7 +16,7 @@ use tidelog::internal::request::{
 use tidelog::internal::space::about;
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, ClientRequest, RequestQueue, Target};
-use tidelog_types::{Generation, PartitionId, filled, is_before_recovery};
+use tidelog_types::{Address, Generation, PartitionId, filled, is_before_recovery};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog status --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
@@ -49,7 +48,7 @@ pub(crate) struct Args {
 
 /// A node, and what it said so far.
 struct Asked {
-    address: SocketAddr,
+    address: Address,
     sent: clock::Moment,
     sent_wall: Duration,
     line: Line,
@@ -79,7 +78,7 @@ impl Line {
 }
 
 impl Asked {
-    fn new(address: SocketAddr) -> Asked {
+    fn new(address: Address) -> Asked {
         let status = filled!(NodeStatus { address: address.to_string() });
         let line =
             Line { reachable: false, status, clock_skew_ms: None, clock_skew_error_ms: None, error: None };
@@ -89,7 +88,7 @@ impl Asked {
     /// Asks for the partitions from `first` on.
     fn ask(&mut self, bulk: &mut RequestQueue, tag: u64, first: u64) -> Result<(), Failure> {
         (self.sent, self.sent_wall) = (clock::now(), clock::wall());
-        let request = ClientRequest::status_from(Target::Address(self.address), PartitionId(first));
+        let request = ClientRequest::status_from(Target::Address(self.address.clone()), PartitionId(first));
         let timeout = if self.line.reachable { PIECE_TIMEOUT } else { TIMEOUT };
         bulk.request(tag, request.within(timeout))
             .map_err(|_| Failure::failed("the cluster has more nodes than a client can ask at the same time"))
@@ -167,13 +166,13 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 /// What the nodes that answer say of themselves: those given, and those that the cluster names.
-pub(super) fn nodes_of(client: &Client, given: &[SocketAddr]) -> Result<Vec<NodeStatus>, Failure> {
+pub(super) fn nodes_of(client: &Client, given: &[Address]) -> Result<Vec<NodeStatus>, Failure> {
     let lines = ask_all(client, given)?;
     Ok(lines.into_iter().filter(|line| line.reachable).map(|line| line.status).collect())
 }
 
 /// The lines of the nodes given, in that order, and behind them of those that the cluster names.
-pub(super) fn ask_all(client: &Client, given: &[SocketAddr]) -> Result<Vec<Line>, Failure> {
+pub(super) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<Line>, Failure> {
     let mut bulk = client.request_queue();
     let mut asked: Vec<Asked> = Vec::new();
     let (mut wanted, mut results) = (given.to_vec(), Vec::new());
@@ -219,7 +218,7 @@ pub(super) fn ask_all(client: &Client, given: &[SocketAddr]) -> Result<Vec<Line>
 }
 
 /// Founders that have left the cluster are named by the configurations of the others for ever. Nobody expects them to answer.
-fn forget_who_left(lines: &mut Vec<Line>, given: &[SocketAddr]) {
+fn forget_who_left(lines: &mut Vec<Line>, given: &[Address]) {
     let leads = |line: &Line| {
         let core = line.status.core_partition?;
         line.partitions().iter().find(|p| p.partition == core && p.role == "leader").cloned()

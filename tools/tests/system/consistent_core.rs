@@ -78,7 +78,7 @@ fn partitions_follow_nodes_that_come_and_go() {
     assert_eq!(loads(&cluster), [(1, 8), (3, 8), (4, 8)].into());
     let again = tidelog(&["member", "remove", "2", "--cluster", &cluster.contact()]);
     assert!(again.code == 0 && again.stdout.contains("nothing is to be done"), "it has left: {again:?}");
-    cluster.command(&["node", "zone", "99", "a"]).refused(1, &["node 99 is no member of the cluster"]);
+    cluster.command(&["node", "drain", "99"]).refused(1, &["node 99 is no member of the cluster"]);
     let statuses = wait_for("a status of the nodes that are left", || {
         let said = tidelog(&["status", "--cluster", &cluster.address(1).to_string(), "--output", "json"]);
         (said.code == 0).then(|| said.json())
@@ -115,17 +115,15 @@ fn partitions_follow_nodes_that_come_and_go() {
 #[test]
 fn operators_decide_about_zones_and_balance() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 4, partitions: 4, ..Shape::default() });
+    for (node, zone) in (1..).zip(["a", "a", "b", "c"]) {
+        cluster.place(node).edit("[node]\n", &format!("[node]\nzone = \"{zone}\"\n"));
+    }
     cluster.start_all();
     wait_for("four members of the core", || {
         let core = cluster.command(&["member", "list", "--partition", "core"]).json().pop()?;
-        (core["voters"] == json!([1, 2, 3]) && core["learners"] == json!([4])).then_some(())
+        (core["voters"].as_array()?.len() == 3 && core["learners"].as_array()?.len() == 1).then_some(())
     });
     assert_eq!(loads(&cluster).values().sum::<usize>(), 12);
-    cluster.done(&["partition", "balance", "off"]);
-    for (node, zone) in [("1", "a"), ("2", "a"), ("3", "b"), ("4", "c")] {
-        cluster.done(&["node", "zone", node, zone]);
-    }
-    cluster.done(&["partition", "balance", "on"]);
     let apart = |partition: &Value| {
         let voters = partition["voters"].as_array().cloned().unwrap_or_default();
         !(voters.contains(&json!(1)) && voters.contains(&json!(2)))
@@ -133,6 +131,7 @@ fn operators_decide_about_zones_and_balance() {
     wait_for("replicas in three zones", || {
         cluster.done(&["partition", "list"]).iter().all(apart).then_some(())
     });
+    cluster.done(&["partition", "balance", "on"]);
     cluster.done(&["partition", "balance", "off"]);
     wait_for("the last moves to end", || {
         let said = tidelog(&["partition", "cancel", "0", "--cluster", &cluster.contact()]);

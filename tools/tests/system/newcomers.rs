@@ -90,20 +90,25 @@ fn a_wiped_node_is_replaced_by_itself() {
     cluster.stop();
 }
 
-/// The command said that it was done, and clients were still sent to the old address.
+/// Only its own file changes. It listens on a wildcard, and states a host name.
 #[test]
-fn the_new_address_of_a_founder_belongs_into_the_configuration() {
+fn a_founder_states_its_new_address() {
     let mut cluster = Cluster::start(&Shape::default());
-    let (old, new) = (cluster.address(1).to_string(), free_address().to_string());
+    let port = free_address().port();
+    let stated = format!("localhost:{port}");
     cluster.take(1).kill();
-    cluster.wait_leader_among(1, &[2, 3]);
-    let config = &cluster.place(1).config;
-    let text = std::fs::read_to_string(config).expect("it is read");
-    std::fs::write(config, text.replace(&old, &new)).expect("it is written");
-    cluster.start_node(1);
     cluster
-        .command(&["member", "add", "1", "--address", &new, "--timeout", "30s"])
-        .refused(1, &["node 1 is a founder", "[cluster] nodes"]);
+        .place(1)
+        .edit("[node]\n", &format!("[node]\nlisten = \"0.0.0.0:{port}\"\nadvertise = \"{stated}\"\n"));
+    cluster.start_node(1);
+    let other = cluster.address(2).to_string();
+    wait_for("node 2 to name the new address", || {
+        let nodes = tidelog(&["status", "--cluster", &other, "--output", "json"]).json();
+        nodes
+            .iter()
+            .any(|it| it["node"] == 1 && it["reachable"] == true && it["address"] == *stated)
+            .then_some(())
+    });
 }
 
 #[test]

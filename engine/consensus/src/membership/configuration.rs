@@ -87,8 +87,8 @@ impl Configuration {
     /// The same with newcomers.
     ///
     /// `newcomers` describes members on nodes that the cluster was not formed with. It is needed for those
-    /// that are no members yet, for learners that give way to another data directory of their node, and for
-    /// nodes that have another address now. What it says of a voter's directory has no effect.
+    /// that are no members yet, and for learners that give way to another data directory of their node.
+    /// What it says of a voter's directory has no effect.
     pub fn changed_with(
         &self,
         at: Position,
@@ -107,7 +107,7 @@ impl Configuration {
                 told.is_none_or(|told| known.is_some_and(|known| known.incarnation == told.incarnation));
             let gives_way = !same && self.is_learner(node) && next.is_learner(node);
             let (added, newcomer) = match before {
-                Some(member) if !gives_way => (member.added, told.filter(|_| same).or(known)),
+                Some(member) if !gives_way => (member.added, known),
                 _ => (at, told),
             };
             if added != Position::ZERO {
@@ -204,7 +204,7 @@ impl Configuration {
         &self.newcomers
     }
 
-    /// The data directory and the address of a member, if the cluster was not formed with them.
+    /// The data directory of a member, if the cluster was not formed with it.
     pub fn newcomer(&self, node: NodeId) -> Option<Newcomer> {
         self.newcomers.iter().find(|newcomer| newcomer.node == node).copied()
     }
@@ -478,8 +478,7 @@ mod tests {
     }
 
     fn newcomer(node: u64, incarnation: u64) -> Newcomer {
-        let address = core::net::SocketAddr::from(([10, 0, 0, 1], 7100 + u16::try_from(node).unwrap()));
-        Newcomer::new(NodeId(node), Incarnation(incarnation), address)
+        Newcomer { node: NodeId(node), incarnation: Incarnation(incarnation) }
     }
 
     #[test]
@@ -494,14 +493,9 @@ mod tests {
         assert!(demoted.leads_to(&replaced) && !replaced.names(Member::founder(NodeId(3))));
         assert_eq!(replaced.member(NodeId(3)), Some(Member { node: NodeId(3), added: at(7) }));
         assert_eq!(replaced.newcomers(), other);
-        // The same directory at another address is the same member.
-        let moved = [Newcomer { address: "[::1]:9".parse().unwrap(), ..other[0] }];
-        let elsewhere = replaced.changed_with(at(8), &two, &three, &moved);
-        assert!(replaced.leads_to(&elsewhere) && elsewhere.newcomers() == moved);
-        assert_eq!(elsewhere.member(NodeId(3)), replaced.member(NodeId(3)));
         // It votes again, and keeps what is known of it; when it leaves, that is forgotten.
-        let voting = elsewhere.changed(at(9), &all, &[]).left();
-        assert_eq!((voting.newcomers(), voting.voters()), (&moved[..], &all[..]));
+        let voting = replaced.changed(at(9), &all, &[]).left();
+        assert_eq!((voting.newcomers(), voting.voters()), (&other[..], &all[..]));
         assert_eq!(voting.changed(at(12), &two, &[]).left().newcomers(), []);
         // Neither another directory under the same number, nor a voter that is replaced, follows.
         let same_number = Configuration { newcomers: vec![newcomer(3, 78)], ..replaced.clone() };
@@ -513,10 +507,9 @@ mod tests {
     proptest! {
         #[test]
         fn newcomers_come_back_from_their_bytes(
-            ids in proptest::collection::btree_set(10u64..40, 1..20), ip: u128, port in 1u16..,
+            ids in proptest::collection::btree_set(10u64..40, 1..20),
         ) {
-            let address = |id: u64| core::net::SocketAddr::new(core::net::Ipv6Addr::from(ip ^ u128::from(id)).into(), port);
-            let named: Vec<_> = ids.iter().map(|id| Newcomer::new(NodeId(*id), Incarnation(id + 1), address(*id))).collect();
+            let named: Vec<_> = ids.iter().map(|id| newcomer(*id, id + 1)).collect();
             let voters = nodes(1..=3);
             let of = Configuration::new(voters.clone()).changed_with(at(4), &voters, &nodes(ids), &named);
             prop_assert_eq!(of.newcomers(), &named);

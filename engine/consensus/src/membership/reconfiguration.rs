@@ -169,8 +169,7 @@ mod tests {
 
     #[test]
     fn newcomers_come_back_and_unknown_numbers_are_refused() {
-        let address = "127.0.0.1:7104".parse().unwrap();
-        let newcomer = Newcomer::new(NodeId(6), tidelog_types::Incarnation(66), address);
+        let newcomer = Newcomer { node: NodeId(6), incarnation: tidelog_types::Incarnation(66) };
         let at = Position::new(Index(12), Generation(2));
         let Reconfiguration { configuration, .. } = sample();
         let (voters, learners) = (configuration.voters().to_vec(), [NodeId(1), NodeId(5), NodeId(6)]);

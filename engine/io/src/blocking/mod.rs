@@ -8,6 +8,7 @@ mod files;
 mod sockets;
 
 use crate::capabilities::Capabilities;
+use crate::resolver::Resolver;
 use crate::space::outlive_the_file_size_limit;
 use crate::sys::{self, Entropy};
 use crate::table::Table;
@@ -39,6 +40,7 @@ pub struct BlockingIo {
     entropy: Entropy,
     pool: BufferPool,
     capabilities: Capabilities,
+    resolver: Resolver,
     told_of_buffering: bool,
 }
 
@@ -76,6 +78,7 @@ impl BlockingIo {
             entropy: Entropy::new(),
             pool: BufferPool::new(options.pool_idle_bytes),
             capabilities: Capabilities { back_end, ring: None, sync, switched_off },
+            resolver: Resolver::default(),
             told_of_buffering: false,
         })
     }
@@ -87,6 +90,18 @@ impl BlockingIo {
 
     fn finish(&mut self, token: Token, result: Result<Output, IoError>) {
         self.ready.push(Completion { token, result });
+    }
+
+    /// Goes on with the operations that have host names.
+    #[cold]
+    fn follow_names(&mut self) {
+        loop {
+            let next = self.resolver.advance(&mut self.ready);
+            if next.is_empty() {
+                return;
+            }
+            next.into_iter().for_each(|(token, op)| self.submit(token, op));
+        }
     }
 
     fn begin(&mut self, token: Token, op: Op) -> Result<(), IoError> {
@@ -136,6 +151,9 @@ impl Io for BlockingIo {
                 self.watch(Some(Duration::ZERO));
             }
             self.try_hopeful();
+            if !self.resolver.is_idle() {
+                self.follow_names();
+            }
             if !self.ready.is_empty() || woken || left == Some(Duration::ZERO) {
                 break;
             }

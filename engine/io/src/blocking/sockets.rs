@@ -108,6 +108,9 @@ impl BlockingIo {
     pub(super) fn begin_socket(&mut self, token: Token, op: Op) -> Result<(), IoError> {
         match op {
             Op::Listen { address } => {
+                let Some(address) = self.resolver.socket(token, true, address, || self.bell.waker())? else {
+                    return Ok(());
+                };
                 let refuse = |errno| socket_error(errno, "listen", address);
                 let (fd, address) = sys::listening_socket(address, libc::SOCK_NONBLOCK).map_err(refuse)?;
                 let raw = fd.as_raw_fd();
@@ -135,7 +138,11 @@ impl BlockingIo {
                 self.dials += 1;
                 self.hope_for_listener(id);
             }
-            Op::Connect { address } => self.connect(token, address)?,
+            Op::Connect { address } => {
+                if let Some(address) = self.resolver.socket(token, false, address, || self.bell.waker())? {
+                    self.connect(token, address)?;
+                }
+            }
             Op::Send { conn: ConnId(id), data } => {
                 let conn = self.open_conn("send", id)?;
                 if conn.send.is_some() {

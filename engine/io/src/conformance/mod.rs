@@ -214,7 +214,7 @@ impl Bench {
     #[track_caller]
     fn listen(&mut self) -> (ListenerId, SocketAddr) {
         let address = self.listen_address();
-        match self.ok(Op::Listen { address }) {
+        match self.ok(Op::Listen { address: address.into() }) {
             Output::Listening { listener, address } => (listener, address),
             other => self.fail(format!("listen gave {other:?}")),
         }
@@ -224,7 +224,7 @@ impl Bench {
     #[track_caller]
     fn connect(&mut self, listener: ListenerId, address: SocketAddr) -> (ConnId, ConnId) {
         let accept = self.submit(Op::Accept { listener });
-        let connect = self.submit(Op::Connect { address });
+        let connect = self.submit(Op::Connect { address: address.into() });
         let near = self.connected(connect);
         let far = self.connected(accept);
         demand!(self, near != far, "two ends, two ids");

@@ -4,6 +4,7 @@ use super::{Bench, Check, pattern};
 use crate::{IoErrorKind, Op, Output, Wait};
 use bytes::Bytes;
 use core::time::Duration;
+use tidelog_types::Address;
 use tidelog_types::limits::PAGE_BYTES;
 
 pub(super) const CHECKS: &[Check] = &[
@@ -16,6 +17,7 @@ pub(super) const CHECKS: &[Check] = &[
     ("sockets: close ends a pending accept", close_ends_accept),
     ("sockets: sending to a closed peer fails", send_to_closed_peer),
     ("sockets: nobody listens", refused),
+    ("sockets: a host name", host_name),
     ("sockets: an address in use", address_in_use),
     ("sockets: misuse is an error", socket_misuse),
     ("sockets: several connections at once", several_connections),
@@ -170,15 +172,32 @@ fn send_to_closed_peer(b: &mut Bench) {
 fn refused(b: &mut Bench) {
     let (listener, address) = b.listen();
     b.ok(Op::CloseListener { listener });
-    b.error_of_kind(Op::Connect { address }, IoErrorKind::Refused);
+    b.error_of_kind(Op::Connect { address: address.into() }, IoErrorKind::Refused);
+}
+
+fn host_name(b: &mut Bench) {
+    let named: Address = "localhost:0".parse().expect("a name and a port");
+    let Output::Listening { listener, address } = b.ok(Op::Listen { address: named.clone() }) else {
+        b.fail("listen gave no listener")
+    };
+    let address = named.with_port(address.port());
+    // The name may have several addresses, and the listener has one of them.
+    for _ in 0..2 {
+        let (accept, connect) =
+            (b.submit(Op::Accept { listener }), b.submit(Op::Connect { address: address.clone() }));
+        for conn in [b.connected(connect), b.connected(accept)] {
+            b.ok(Op::Close { conn });
+        }
+    }
+    b.ok(Op::CloseListener { listener });
 }
 
 fn address_in_use(b: &mut Bench) {
     let (listener, address) = b.listen();
-    b.error_of_kind(Op::Listen { address }, IoErrorKind::AddressInUse);
+    b.error_of_kind(Op::Listen { address: address.into() }, IoErrorKind::AddressInUse);
     b.ok(Op::CloseListener { listener });
     // and at once free again
-    match b.ok(Op::Listen { address }) {
+    match b.ok(Op::Listen { address: address.into() }) {
         Output::Listening { listener, .. } => b.ok(Op::CloseListener { listener }),
         other => b.fail(format!("listen gave {other:?}")),
     };

@@ -2,7 +2,7 @@
 //!
 //! Every operation that may block goes through the ring. There are two exceptions. Directories are listed and
 //! created during submission, because this happens only when a shard opens. The free space of a file system
-//! is asked for on another thread. A poll hands over everything that was submitted since the last one, and
+//! and host names are asked for on other threads. A poll hands over everything that was submitted since the last one, and
 //! enters the kernel at most once if there is nothing to wait for.
 //!
 //! **Ownership.** From submission to completion, an operation and its buffers are in a slot with a fixed
@@ -19,6 +19,7 @@ mod slots;
 mod sockets;
 
 use crate::capabilities::Capabilities;
+use crate::resolver::Resolver;
 use crate::space::{Asking, outlive_the_file_size_limit};
 use crate::sys::{self, Entropy};
 use crate::table::Table;
@@ -100,6 +101,7 @@ pub struct UringIo {
     registered: Range<usize>,
     capabilities: Capabilities,
     asking: Asking,
+    resolver: Resolver,
     told_of_buffering: bool,
     leaving: bool,
 }
@@ -163,6 +165,7 @@ impl UringIo {
             registered,
             capabilities: Capabilities { back_end: BackEnd::Uring, ring: Some(features), sync, switched_off },
             asking: Asking::default(),
+            resolver: Resolver::default(),
             told_of_buffering: false,
             leaving: false,
             options: options.clone(),
@@ -206,6 +209,18 @@ impl UringIo {
             return;
         }
         self.ready.push(Completion { token, result });
+    }
+
+    /// Goes on with the operations that have host names.
+    #[cold]
+    fn follow_names(&mut self) {
+        loop {
+            let next = self.resolver.advance(&mut self.ready);
+            if next.is_empty() {
+                return;
+            }
+            next.into_iter().for_each(|(token, op)| self.submit(token, op));
+        }
     }
 
     fn begin(&mut self, token: Token, op: Op) -> Result<(), IoError> {
@@ -426,6 +441,9 @@ impl Io for UringIo {
                 self.fail_writes();
             }
             self.asking.answers(&mut self.ready);
+            if !self.resolver.is_idle() {
+                self.follow_names();
+            }
             if !self.ready.is_empty() || woken || matches!(stay, Stay::No) {
                 break;
             }

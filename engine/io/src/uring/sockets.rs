@@ -33,6 +33,9 @@ impl UringIo {
     pub(super) fn begin_socket(&mut self, token: Token, op: Op) -> Result<(), IoError> {
         let work = match op {
             Op::Listen { address } => {
+                let Some(address) = self.resolver.socket(token, true, address, || self.bell.waker())? else {
+                    return Ok(());
+                };
                 let (fd, address) = sys::listening_socket(address, 0)
                     .map_err(|errno| socket_error(errno, "listen", address))?;
                 let listener = Listener { fd, address, accepts: 0, closing: None };
@@ -50,6 +53,9 @@ impl UringIo {
                 Work::Accept { listener: id }
             }
             Op::Connect { address } => {
+                let Some(address) = self.resolver.socket(token, false, address, || self.bell.waker())? else {
+                    return Ok(());
+                };
                 self.check_dials("connect", address)?;
                 if self.conns.is_full() {
                     return Err(misuse("connect", address, "too many connections"));

@@ -38,7 +38,8 @@ fn never_meets_itself(kind: BackEnd) {
     let mut met = 0;
     for _ in 0..16 * u32::from(last - first) {
         let io: &mut dyn Io = io.as_mut();
-        let error = Foreground::new(io).run(Op::Connect { address }).expect_err("nobody listens");
+        let error =
+            Foreground::new(io).run(Op::Connect { address: address.into() }).expect_err("nobody listens");
         assert_eq!(error.kind, IoErrorKind::Refused, "{error}");
         if error.message.contains("itself") {
             met += 1;

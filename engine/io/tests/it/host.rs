@@ -181,19 +181,24 @@ fn bounds_on_files_and_connections_are_errors() {
         let second = Op::Open { path: scratch.path().join(format!("{kind:?}")), mode: OpenMode::Read };
         assert_eq!(foreground.run(second).expect_err("one file").kind, IoErrorKind::Other);
         assert!(foreground.run(Op::CloseFile { file: first }).is_ok());
-        let address = "127.0.0.1:0".parse().expect("an address");
-        let Ok(Output::Listening { listener, address }) = foreground.run(Op::Listen { address }) else {
+        let address: std::net::SocketAddr = "127.0.0.1:0".parse().expect("an address");
+        let Ok(Output::Listening { listener, address }) =
+            foreground.run(Op::Listen { address: address.into() })
+        else {
             panic!("it listens")
         };
         // both ends are ours: one connection is two
-        let ends = foreground.run_all(vec![Op::Accept { listener }, Op::Connect { address }]);
+        let ends = foreground.run_all(vec![Op::Accept { listener }, Op::Connect { address: address.into() }]);
         let Ok(Output::Connected { conn, .. }) = &ends[0] else { panic!("accepted") };
         assert!(matches!(ends[1], Ok(Output::Connected { .. })));
-        let refused = foreground.run(Op::Connect { address }).expect_err("two connections");
+        let refused = foreground.run(Op::Connect { address: address.into() }).expect_err("two connections");
         assert_eq!(refused.kind, IoErrorKind::Other);
         // room again after a close
         assert!(foreground.run(Op::Close { conn: *conn }).is_ok());
-        assert!(matches!(foreground.run(Op::Connect { address }), Ok(Output::Connected { .. })));
+        assert!(matches!(
+            foreground.run(Op::Connect { address: address.into() }),
+            Ok(Output::Connected { .. })
+        ));
     }
 }
 

@@ -30,12 +30,12 @@ fn leave(kind: BackEnd, dir: &Path, polled: bool) {
     let Output::Opened { file, .. } = run(io, Op::Open { path: path.clone(), mode: OpenMode::Create }) else {
         panic!("opened")
     };
-    let address = "127.0.0.1:0".parse().expect("an address");
-    let Output::Listening { listener, address } = run(io, Op::Listen { address }) else {
+    let address: std::net::SocketAddr = "127.0.0.1:0".parse().expect("an address");
+    let Output::Listening { listener, address } = run(io, Op::Listen { address: address.into() }) else {
         panic!("listening")
     };
     let token = |value| Token { class: TokenClass::Other, value };
-    io.submit(token(2), Op::Connect { address });
+    io.submit(token(2), Op::Connect { address: address.into() });
     let Output::Connected { conn, .. } = run(io, Op::Accept { listener }) else { panic!("accepted") };
     // what never ends by itself
     io.submit(token(3), Op::Accept { listener });

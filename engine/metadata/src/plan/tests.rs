@@ -1,4 +1,5 @@
 use super::*;
+use crate::register::tests::set_zone;
 use crate::{Command, Stall, stalls};
 use proptest::prelude::*;
 use tidelog_cluster::Placement;
@@ -139,7 +140,7 @@ fn a_drained_node_of_three_keeps_what_nobody_else_can_hold() {
 fn replicas_go_to_different_zones_as_long_as_there_are_enough() {
     let mut cluster = Cluster::new(5, 60, 3);
     for (node, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "b"), (5, "c")] {
-        cluster.map.apply(Command::SetZone { node: NodeId(node), zone: zone.into() });
+        set_zone(&mut cluster.map, NodeId(node), zone);
     }
     cluster.settle();
     assert_eq!(cluster.clashes(), 0);
@@ -347,8 +348,8 @@ proptest! {
                 1 => _ = cluster.map.apply(Command::Drain { node: id, drained: true }),
                 2 => _ = cluster.map.apply(Command::Drain { node: id, drained: false }),
                 3 => _ = cluster.sites.get_mut(&id).map(|site| site.is_up = !site.is_up),
-                4 => _ = cluster.map.apply(Command::SetZone { node: id, zone: ["", "a", "b", "c"][(node % 4) as usize].into() }),
-                _ => _ = cluster.map.apply(Command::SetZone { node: id, zone: String::new() }),
+                4 => set_zone(&mut cluster.map, id, ["", "a", "b", "c"][(node % 4) as usize]),
+                _ => set_zone(&mut cluster.map, id, ""),
             }
             cluster.settle();
             let open: Vec<NodeId> = cluster.sites.iter()
@@ -394,7 +395,7 @@ proptest! {
     ) {
         let mut cluster = Cluster::new(5, 2 * MOVES_PER_NODE as u64 + 8, replication);
         for (node, zone) in (1..).zip(&zones) {
-            cluster.map.apply(Command::SetZone { node: NodeId(node), zone: zone.to_string() });
+            set_zone(&mut cluster.map, NodeId(node), &zone.to_string());
         }
         for stage in 0..3 {
             match stage {
@@ -430,8 +431,7 @@ proptest! {
 }
 
 fn admit(cluster: &mut Cluster, node: u64, directory: u64) {
-    let (directory, address) = (Some(tidelog_types::Incarnation(directory)), ([10, 0, 0, 1], 7101).into());
-    cluster.map.apply(Command::Admit { node: NodeId(node), directory, address });
+    cluster.map.apply(crate::register::tests::admission(&cluster.map, NodeId(node), Some(directory)));
 }
 
 #[test]

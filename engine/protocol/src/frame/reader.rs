@@ -1,6 +1,7 @@
 //! Numbers and texts out of untrusted bytes.
 
 use super::WireError;
+use tidelog_types::Address;
 
 /// Takes little-endian numbers and texts off the front of untrusted bytes.
 ///
@@ -88,6 +89,16 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
+    /// An address, as [`put_address`] writes it.
+    ///
+    /// # Errors
+    /// If the bytes end, or are not the text of an address in its usual form.
+    pub fn address(&mut self) -> Result<Address, WireError> {
+        let len = u16::from_le_bytes(self.chunk()?);
+        let text = self.text(usize::from(len), "address")?;
+        text.parse().ok().filter(|read: &Address| read.to_string() == text).ok_or(WireError::Field("address"))
+    }
+
     /// The next `len` bytes as UTF-8; `what` names them.
     ///
     /// # Errors
@@ -106,6 +117,13 @@ pub(super) fn text(bytes: &[u8], what: &'static str) -> Result<String, WireError
 pub(super) fn cut(text: &str, max: usize) -> &str {
     let end = (0..=max.min(text.len())).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     text.get(..end).unwrap_or_default()
+}
+
+/// Appends an address: the length of its text in two bytes, and the text.
+pub fn put_address(out: &mut Vec<u8>, address: &Address) {
+    let text = address.to_string();
+    out.extend(u16::try_from(text.len()).expect("an address is short").to_le_bytes());
+    out.extend(text.as_bytes());
 }
 
 #[cfg(test)]

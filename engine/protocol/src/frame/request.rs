@@ -6,10 +6,9 @@ use super::{FrameHeader, FrameKind, WireError};
 use crate::{Conditions, Level, Patience, Request, Token, Until};
 use bytes::Bytes;
 use core::time::Duration;
-use std::net::SocketAddr;
 use tidelog_types::{
-    Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ResourceId, Sequence, SessionId,
-    SessionKey, SessionRef,
+    Address, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ResourceId, Sequence,
+    SessionId, SessionKey, SessionRef,
 };
 
 /// A request and the client's number for it.
@@ -250,7 +249,7 @@ fn decode_members(payload: &[u8], voters: u64, crc: u64) -> Result<(Vec<NodeId>,
     }
 }
 
-fn decode_address(payload: &[u8], crc: u64) -> Result<SocketAddr, WireError> {
+fn decode_address(payload: &[u8], crc: u64) -> Result<Address, WireError> {
     let address = core::str::from_utf8(payload).ok().and_then(|text| text.parse().ok());
     address
         .filter(|_| u64::from(tidelog_types::checksum(payload)) == crc)

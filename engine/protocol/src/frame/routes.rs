@@ -1,8 +1,7 @@
 //! The bytes of [`Routes`] in an answer.
 
-use super::{Reader, WireError};
+use super::{Reader, WireError, put_address};
 use crate::{Host, Routes, Way};
-use std::net::{IpAddr, Ipv6Addr};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{NodeId, PartitionId};
 
@@ -11,23 +10,23 @@ const LEADS: u8 = 0x80;
 const WRONG: WireError = WireError::Field("routes");
 
 const _: () = assert!(Routes::HOSTS_MAX < LEADS as usize, "a way names any host");
-const _: () = assert!(
-    Routes::HOSTS_MAX * (8 + 16 + 1 + 2 * Host::PORTS_MAX) + Routes::WAYS_MAX < RESULT_BYTES_MAX,
-    "routes fit a small answer"
-);
+const _: () =
+    assert!(Routes::HOST_BYTES_MAX + Routes::WAYS_MAX < RESULT_BYTES_MAX, "routes fit a small answer");
+
+fn are_bounded(hosts: &[Host], ways: &[Way]) -> bool {
+    hosts.len() <= Routes::HOSTS_MAX
+        && hosts.iter().all(|host| host.ports.len() <= Host::PORTS_MAX)
+        && hosts.iter().map(Host::bytes).sum::<usize>() <= Routes::HOST_BYTES_MAX
+        && ways.len() <= Routes::WAYS_MAX
+}
 
 /// The extra part of the answer.
 pub(super) fn encode(Routes { hosts, ways, .. }: &Routes) -> Vec<u8> {
-    assert!(hosts.len() <= Routes::HOSTS_MAX && ways.len() <= Routes::WAYS_MAX, "routes are bounded");
+    assert!(are_bounded(hosts, ways), "routes are bounded");
     let mut out = vec![hosts.len() as u8];
-    for Host { node, ip, ports } in hosts {
-        assert!((1..=Host::PORTS_MAX).contains(&ports.len()), "a node has a port for each shard");
-        let ip = match ip {
-            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-            IpAddr::V6(ip) => *ip,
-        };
+    for Host { node, address, ports } in hosts {
         out.extend(node.get().to_le_bytes());
-        out.extend(ip.octets());
+        put_address(&mut out, address);
         out.push(ports.len() as u8);
         out.extend(ports.iter().flat_map(|port| port.to_le_bytes()));
     }
@@ -44,13 +43,10 @@ pub(super) fn decode(map_version: u64, first: PartitionId, extra: &[u8]) -> Resu
     let count = r.u8()?;
     let mut hosts = Vec::new();
     for _ in 0..count {
-        let (node, ip) = (NodeId(r.u64()?), Ipv6Addr::from(r.chunk::<16>()?).to_canonical());
+        let (node, address) = (NodeId(r.u64()?), r.address()?);
         let ports: Vec<u16> =
             (0..r.u8()?).map(|_| r.chunk().map(u16::from_le_bytes)).collect::<Result<_, _>>()?;
-        if !(1..=Host::PORTS_MAX).contains(&ports.len()) {
-            return Err(WRONG);
-        }
-        hosts.push(Host { node, ip, ports });
+        hosts.push(Host { node, address, ports });
     }
     let mut ways = Vec::new();
     while let Ok(byte) = r.u8() {
@@ -61,8 +57,7 @@ pub(super) fn decode(map_version: u64, first: PartitionId, extra: &[u8]) -> Resu
             None => return Err(WRONG),
         });
     }
-    let is_bounded = hosts.len() <= Routes::HOSTS_MAX && ways.len() <= Routes::WAYS_MAX;
-    is_bounded.then_some(Routes { map_version, hosts, first, ways }).ok_or(WRONG)
+    are_bounded(&hosts, &ways).then_some(Routes { map_version, hosts, first, ways }).ok_or(WRONG)
 }
 
 #[cfg(test)]
@@ -72,8 +67,8 @@ mod tests {
 
     fn example() -> Routes {
         let hosts = vec![
-            Host { node: NodeId(1), ip: [127, 0, 0, 1].into(), ports: vec![0x1234] },
-            Host { node: NodeId(9), ip: Ipv6Addr::LOCALHOST.into(), ports: vec![1, 2] },
+            Host { node: NodeId(1), address: "127.0.0.1:7101".parse().unwrap(), ports: vec![] },
+            Host { node: NodeId(9), address: "db9:7101".parse().unwrap(), ports: vec![0x1234, 2] },
         ];
         let ways = vec![Way::Leader(1), Way::Unknown, Way::Replica(0)];
         Routes { map_version: 5, hosts, first: PartitionId(u64::MAX), ways }
@@ -83,14 +78,14 @@ mod tests {
     fn the_bytes_are_those_of_the_format() {
         let bytes = encode(&example());
         assert_eq!(bytes[..9], [2, 1, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(bytes[19..28], [255, 255, 127, 0, 0, 1, 1, 0x34, 0x12]);
-        assert_eq!(bytes[52..], [2, 1, 0, 2, 0, 0x82, 0, 1]);
+        assert_eq!(bytes[9..26], *b"\x0e\x00127.0.0.1:7101\0");
+        assert_eq!(bytes[44..], [2, 0x34, 0x12, 2, 0, 0x82, 0, 1]);
         assert_eq!(decode(5, PartitionId(u64::MAX), &bytes), Ok(example()));
     }
 
     proptest! {
         #[test]
-        fn changed_bytes_are_refused_or_mean_what_they_say(at in 0..60usize, byte: u8, len in 50..=60usize) {
+        fn changed_bytes_are_refused_or_mean_what_they_say(at in 0..52usize, byte: u8, len in 42..=52usize) {
             let mut bytes = encode(&example());
             bytes[at] = byte;
             if let Ok(routes) = decode(5, PartitionId(u64::MAX), &bytes[..len]) {

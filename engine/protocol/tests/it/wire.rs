@@ -258,7 +258,11 @@ fn request() -> impl Strategy<Value = Request> {
                 learners: learners.into_iter().map(NodeId).collect(),
             }),
         (1u64.., any::<(std::net::IpAddr, u16)>(), any::<bool>()).prop_map(|(node, address, replace)| {
-            Request::Admit { node: NodeId(node), address: address.into(), replace }
+            Request::Admit {
+                node: NodeId(node),
+                address: std::net::SocketAddr::from(address).into(),
+                replace,
+            }
         }),
         any::<bool>().prop_map(|drained| Request::Drain { drained }),
         Just(Request::AcceptTime),

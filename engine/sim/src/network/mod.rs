@@ -13,6 +13,7 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use tidelog_io::{AlignedBuf, Completion, ConnId, IoErrorKind, ListenerId, Output, Token};
+use tidelog_types::Address;
 
 /// Most bytes of an unfinished frame before a stream is taken as having none.
 const FRAME_BYTES_MAX: usize = 16 << 20;
@@ -188,6 +189,25 @@ impl State {
     }
 
     // What a process asks for.
+
+    /// The IP address of an operation. None: its host name is not known, and the operation fails.
+    pub(crate) fn resolve(
+        &mut self,
+        at: u64,
+        id: u64,
+        token: Token,
+        address: &Address,
+    ) -> Option<SocketAddr> {
+        let node = address
+            .name()
+            .and_then(|name| if name == "localhost" { Some(&id) } else { self.names.get(name) });
+        let found = node.map(|node| SocketAddr::new(ip(*node), address.port())).or(address.socket());
+        if found.is_none() {
+            let done = failed(token, IoErrorKind::Other, "look up", &address.to_string(), "name not known");
+            self.complete_soon(at, id, done);
+        }
+        found
+    }
 
     pub(crate) fn listen(&mut self, at: u64, id: u64, token: Token, address: SocketAddr) {
         let subject = address.to_string();

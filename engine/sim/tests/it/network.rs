@@ -99,7 +99,7 @@ impl Net {
     fn connected(world: World) -> Net {
         let mut net = Net::listening(world);
         let address = net.world.address(2, 7000);
-        net.peer(1).io.submit(CONNECT, Op::Connect { address });
+        net.peer(1).io.submit(CONNECT, Op::Connect { address: address.into() });
         net.run_for(SECOND / 2);
         assert!(net.peer(1).conn.is_some() && net.peer(2).conn.is_some());
         net
@@ -109,7 +109,7 @@ impl Net {
         let peers = [1, 2].into_iter().map(|id| (id, Peer::new(world.node(id)))).collect();
         let mut net = Net { world, peers };
         let address = net.world.address(2, 7000);
-        net.peer(2).io.submit(LISTEN, Op::Listen { address });
+        net.peer(2).io.submit(LISTEN, Op::Listen { address: address.into() });
         net.run_for(SECOND / 100);
         net
     }
@@ -162,7 +162,7 @@ fn a_receiver_that_does_not_read_stalls_its_sender() {
     let mut net = Net::listening(world);
     net.peer(2).reads = false;
     let address = net.world.address(2, 7000);
-    net.peer(1).io.submit(CONNECT, Op::Connect { address });
+    net.peer(1).io.submit(CONNECT, Op::Connect { address: address.into() });
     net.run_for(SECOND);
     net.peer(1).send(vec![Bytes::from(stream(1 << 20))]);
     net.run_for(10 * SECOND);
@@ -179,8 +179,8 @@ fn nobody_listens_or_nobody_is_there() {
     let world = World::new(1);
     let mut net = Net::listening(world);
     let (wrong_port, nobody) = (net.world.address(2, 7001), net.world.address(9, 7000));
-    net.peer(1).io.submit(Token::net(10), Op::Connect { address: wrong_port });
-    net.peer(1).io.submit(Token::net(11), Op::Connect { address: nobody });
+    net.peer(1).io.submit(Token::net(10), Op::Connect { address: wrong_port.into() });
+    net.peer(1).io.submit(Token::net(11), Op::Connect { address: nobody.into() });
     net.run_for(SECOND / 2);
     assert_eq!(net.peer(1).errors, [(Token::net(10), IoErrorKind::Refused)]);
     net.run_for(SECOND);
@@ -216,12 +216,12 @@ fn a_killed_process_resets_its_connections_and_frees_its_port() {
     net.run_for(SECOND);
     assert_eq!(net.peer(1).errors, [(RECV, IoErrorKind::Disconnected)]);
     let address = net.world.address(2, 7000);
-    net.peer(1).io.submit(CONNECT, Op::Connect { address });
+    net.peer(1).io.submit(CONNECT, Op::Connect { address: address.into() });
     net.run_for(SECOND / 2);
     assert_eq!(net.peer(1).errors[1], (CONNECT, IoErrorKind::Refused), "refused, the machine is there");
     let io = net.world.node(2);
     net.peers.insert(2, Peer::new(io));
-    net.peer(2).io.submit(LISTEN, Op::Listen { address });
+    net.peer(2).io.submit(LISTEN, Op::Listen { address: address.into() });
     net.run_for(SECOND / 10);
     assert!(net.peer(2).listener.is_some());
 }
@@ -266,13 +266,13 @@ fn connecting_through_a_partition_times_out() {
     let mut net = Net::listening(World::new(6));
     net.world.isolate(2);
     let address = net.world.address(2, 7000);
-    net.peer(1).io.submit(CONNECT, Op::Connect { address });
+    net.peer(1).io.submit(CONNECT, Op::Connect { address: address.into() });
     net.run_for(SECOND / 2);
     assert!(net.peer(1).errors.is_empty());
     net.run_for(SECOND);
     assert_eq!(net.peer(1).errors, [(CONNECT, IoErrorKind::Disconnected)]);
     net.world.heal_all();
-    net.peer(1).io.submit(CONNECT, Op::Connect { address });
+    net.peer(1).io.submit(CONNECT, Op::Connect { address: address.into() });
     net.run_for(SECOND);
     assert!(net.peer(1).conn.is_some());
 }

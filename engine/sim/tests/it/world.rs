@@ -39,7 +39,7 @@ impl Worker {
             let buffer = foreground.io().buffers().take(PAGE_BYTES);
             let _ = foreground.run(Op::Read { file, offset: 0, buffer });
         }
-        io.submit(Token::net(1), Op::Listen { address: world.address(id, 7000) });
+        io.submit(Token::net(1), Op::Listen { address: world.address(id, 7000).into() });
         Worker { io, file, conn: None, next: Monotonic(0), turns: 0, recovered }
     }
 
@@ -72,7 +72,7 @@ impl Worker {
                 None => {
                     let next = self.io.node() % 3 + 1;
                     let address = self.io.world().address(next, 7000);
-                    self.io.submit(Token::net(3), Op::Connect { address });
+                    self.io.submit(Token::net(3), Op::Connect { address: address.into() });
                 }
             }
         }

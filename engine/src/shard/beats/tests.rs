@@ -22,7 +22,7 @@ impl Transport for Wire {
     fn barred(&mut self, _: &mut dyn Io) {}
     fn accuse(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
     fn follow(&mut self, _: &mut dyn Io, _: &crate::node::address_book::AddressBook) {}
-    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: std::net::SocketAddr) {}
+    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: crate::Address) {}
     fn complete(&mut self, _: &mut dyn Io, _: tidelog_io::Completion, _: &mut Vec<crate::transport::Event>) {}
     fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<crate::transport::Event>) {}
     fn deadline(&self) -> Option<Monotonic> {

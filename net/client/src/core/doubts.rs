@@ -9,9 +9,9 @@
 use super::{Asked, ClientCore, Place};
 use crate::link::State;
 use crate::route::RouteKey;
+use crate::route::SiteId;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use tidelog_connection::Key;
 use tidelog_io::Io;
 use tidelog_protocol::{Level, Patience, Request};
@@ -25,7 +25,7 @@ const ANSWER_MIN: Duration = Duration::from_millis(50);
 const EARLIER_MAX: usize = 8;
 
 impl ClientCore {
-    pub(super) fn is_doubted(&self, address: SocketAddr) -> bool {
+    pub(super) fn is_doubted(&self, address: SiteId) -> bool {
         self.sites.get(&address).is_some_and(|site| site.doubted)
     }
 
@@ -108,7 +108,7 @@ impl ClientCore {
     }
 
     /// Puts the node at `address` in doubt.
-    pub(super) fn doubt(&mut self, address: SocketAddr, why: &str) {
+    pub(super) fn doubt(&mut self, address: SiteId, why: &str) {
         let site = self.sites.entry(address).or_default();
         why.clone_into(&mut site.said);
         if !std::mem::replace(&mut site.doubted, true) {
@@ -117,7 +117,7 @@ impl ClientCore {
     }
 
     /// Bytes came from `address`: the doubt ends.
-    pub(super) fn heard(&mut self, address: SocketAddr) {
+    pub(super) fn heard(&mut self, address: SiteId) {
         let Some(site) = self.sites.get_mut(&address) else { return };
         if std::mem::take(&mut site.doubted) {
             self.leave_doubted();
@@ -158,7 +158,7 @@ impl ClientCore {
     }
 
     /// Plain appends that nodes in doubt may have taken, with the addresses of these nodes.
-    fn stuck(&self) -> impl Iterator<Item = (Key, &Asked, SocketAddr)> {
+    fn stuck(&self) -> impl Iterator<Item = (Key, &Asked, SiteId)> {
         self.requests.iter().filter_map(|(key, asked)| {
             let Place::Sent(link) = asked.place else { return None };
             let address = self.links.get(link)?.address;
@@ -170,7 +170,7 @@ impl ClientCore {
     /// does. The question is a linearizable read above the end of the log: only a leader answers it, and the
     /// answer has no records.
     fn ask_who_leads(&mut self) {
-        let mut wanted: BTreeMap<RouteKey, (Monotonic, SocketAddr)> = BTreeMap::new();
+        let mut wanted: BTreeMap<RouteKey, (Monotonic, SiteId)> = BTreeMap::new();
         for (_, asked, silent) in self.stuck() {
             let (deadline, _) = wanted.entry(asked.route).or_insert((asked.deadline, silent));
             *deadline = asked.deadline.max(*deadline);
@@ -218,16 +218,17 @@ impl ClientCore {
 
     /// `leader` has answered a request that was sent at `sent_at` as only a leader does. Plain appends that a
     /// silent node took before that end as unknown: that node was deposed, or will not answer in time.
-    pub(super) fn leader_answered(&mut self, route: RouteKey, leader: SocketAddr, sent_at: Monotonic) {
+    pub(super) fn leader_answered(&mut self, route: RouteKey, leader: SiteId, sent_at: Monotonic) {
         if !self.sites.values().any(|site| site.doubted) {
             return;
         }
-        let left: Vec<(Key, SocketAddr)> = self
+        let left: Vec<(Key, SiteId)> = self
             .stuck()
             .filter(|(_, asked, at)| asked.route == route && *at != leader && asked.sent_at < sent_at)
             .map(|(key, _, at)| (key, at))
             .collect();
         for (key, at) in left {
+            let (at, leader) = (&self.met[at], &self.met[leader]);
             let why = format!(
                 "{at} received the request and stopped answering, and {leader} leads the partition now"
             );
@@ -236,7 +237,7 @@ impl ClientCore {
     }
 
     /// The client gives up a connect. The kernel still works on it.
-    pub(super) fn abandon_dial(&mut self, link: Key, address: SocketAddr) {
+    pub(super) fn abandon_dial(&mut self, link: Key, address: SiteId) {
         let attempt = self.dials.iter().find(|(_, key)| **key == link).map(|(attempt, _)| *attempt);
         if let Some(attempt) = attempt {
             self.dials.remove(&attempt);
@@ -257,13 +258,13 @@ impl ClientCore {
     }
 
     /// The last answer or failure of each node except `but`, for people.
-    pub(super) fn tried(&self, but: Option<SocketAddr>, now: Monotonic) -> String {
+    pub(super) fn tried(&self, but: Option<SiteId>, now: Monotonic) -> String {
         const NAMED_MAX: usize = 5;
-        let known: BTreeSet<SocketAddr> = self.addresses.iter().chain(self.sites.keys()).copied().collect();
+        let known: BTreeSet<SiteId> = self.addresses.iter().chain(self.sites.keys()).copied().collect();
         let others: Vec<_> = known.into_iter().filter(|address| Some(*address) != but).collect();
         let named = others.iter().take(NAMED_MAX);
         let mut words: Vec<String> =
-            named.map(|address| format!("{address}: {}", self.last_of(*address, now))).collect();
+            named.map(|address| format!("{}: {}", self.met[*address], self.last_of(*address, now))).collect();
         if others.len() > NAMED_MAX {
             words.push(format!("and {} more nodes", others.len() - NAMED_MAX));
         }
@@ -271,7 +272,7 @@ impl ClientCore {
     }
 
     /// The last answer or failure of a node, for people.
-    pub(super) fn last_of(&self, address: SocketAddr, now: Monotonic) -> String {
+    pub(super) fn last_of(&self, address: SiteId, now: Monotonic) -> String {
         let mut links = self.by_place.range((address, 0)..=(address, u32::MAX));
         let coming = links.find_map(|(_, key)| {
             self.links.get(*key).filter(|l| !matches!(l.state, State::Up | State::Closed))
@@ -292,7 +293,7 @@ impl ClientCore {
     }
 
     /// Notes the last answer or failure of a node.
-    pub(super) fn note(&mut self, address: SocketAddr, what: impl Into<String>) {
+    pub(super) fn note(&mut self, address: SiteId, what: impl Into<String>) {
         self.sites.entry(address).or_default().said = what.into();
     }
 

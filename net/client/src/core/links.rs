@@ -1,12 +1,10 @@
 //! Connections: their completions, their frames, their time-outs.
 
-use super::routing::as_meant;
 use super::{CHECK, ClientCore, SWEEP};
 use crate::link::State;
 use crate::route::RouteKey;
 use bytes::Bytes;
 use core::time::Duration;
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use tidelog_connection::{Inbound, Key, NetOp, Pipe, close_stray, of_token};
 use tidelog_io::{Completion, Io, IoError, Output};
@@ -129,10 +127,8 @@ impl ClientCore {
     fn greeted(&mut self, key: Key, hello: &ServerHello) -> Result<(), String> {
         // The first cluster may be met at an address that an unformed seed has named.
         let address = self.links.get(key).map(|link| link.address);
-        if let Some(address) =
-            address.filter(|at| self.cluster.is_none() || self.options.addresses.contains(at))
-        {
-            self.seeds.meet(address, hello);
+        if let Some(address) = address.filter(|at| self.cluster.is_none() || self.given().contains(at)) {
+            self.seeds.meet(&self.met[address], hello);
         }
         if let (Some(ours), Some(theirs)) = (self.cluster, hello.cluster)
             && ours != theirs
@@ -153,10 +149,14 @@ impl ClientCore {
         }
         self.note(address, format!("answers as node {}", hello.node));
         self.heard(address);
-        self.nodes.insert(hello.node, address);
+        // The address of a node is that of its shard 0.
+        if hello.shard == 0 {
+            self.nodes.insert(hello.node, address);
+        }
         for (node, at) in &hello.nodes {
-            let Ok(at) = at.parse::<SocketAddr>() else { continue };
-            self.learn_node(*node, as_meant(at, address));
+            let Ok(at) = at.parse() else { continue };
+            let at = self.met.meant(at, address);
+            self.learn_node(*node, at);
         }
         self.mark(key);
         self.refuse_unknown();

@@ -11,18 +11,17 @@ mod seeds;
 pub use routing::Routing;
 
 use super::link::{Link, State};
-use super::route::{Route, RouteKey, Site};
+use super::route::{Addresses, Route, RouteKey, Site, SiteId};
 use super::{ClientError, ClientOptions, ClientRequest, Target};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use tidelog_connection::{Gather, Key, NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, token};
 use tidelog_io::{Io, Op};
 use tidelog_protocol::frame::{encode_conditions, is_patient, request_head, request_payload};
 use tidelog_protocol::{BusyReason, InvalidReason, Level, Reply, Request, RequestError};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
-use tidelog_types::{FixedMap, Index, Monotonic, NodeId, PartitionId, Sequence, SessionId};
+use tidelog_types::{Address, FixedMap, Index, Monotonic, NodeId, PartitionId, Sequence, SessionId};
 
 /// Most connects in flight.
 const DIALS_MAX: usize = 64;
@@ -209,9 +208,11 @@ pub struct ClientCore {
     seeds: seeds::Seeds,
     cluster: Option<u32>,
     partitions: Option<NonZeroU64>,
-    addresses: Vec<SocketAddr>,
-    sites: BTreeMap<SocketAddr, Site>,
-    nodes: BTreeMap<NodeId, SocketAddr>,
+    met: Addresses,
+    /// The addresses that the client tries when it knows no leader.
+    addresses: Vec<SiteId>,
+    sites: BTreeMap<SiteId, Site>,
+    nodes: BTreeMap<NodeId, SiteId>,
     routes: FixedMap<RouteKey, Route>,
     /// The newest version of the partition map that came with routes, and when it came.
     map: (u64, Monotonic),
@@ -221,11 +222,11 @@ pub struct ClientCore {
     /// Routes on which requests wait.
     waiting: BTreeSet<RouteKey>,
     links: Slab<Link>,
-    by_place: BTreeMap<(SocketAddr, u32), Key>,
+    by_place: BTreeMap<(SiteId, u32), Key>,
     to_dial: VecDeque<Key>,
     dials: BTreeMap<u64, Key>,
     /// Connects that were given up and have not ended yet.
-    abandoned: BTreeMap<u64, SocketAddr>,
+    abandoned: BTreeMap<u64, SiteId>,
     attempts: u64,
     dirty: Vec<Key>,
     requests: Slab<Asked>,
@@ -250,11 +251,13 @@ pub struct ClientCore {
 impl ClientCore {
     /// A client without connections. It connects when the first request comes.
     pub fn new(options: ClientOptions) -> ClientCore {
+        let mut met = Addresses::default();
         ClientCore {
             seeds: seeds::Seeds::default(),
             cluster: None,
             partitions: None,
-            addresses: options.addresses.clone(),
+            addresses: options.addresses.iter().map(|address| met.id(address.clone())).collect(),
+            met,
             sites: BTreeMap::new(),
             nodes: BTreeMap::new(),
             routes: FixedMap::default(),
@@ -314,8 +317,8 @@ impl ClientCore {
     }
 
     /// The nodes of the cluster and their addresses, as far as the client has learned them.
-    pub fn nodes(&self) -> &BTreeMap<NodeId, SocketAddr> {
-        &self.nodes
+    pub fn nodes(&self) -> BTreeMap<NodeId, Address> {
+        self.nodes.iter().map(|(node, site)| (*node, self.met[*site].clone())).collect()
     }
 
     /// Number of partitions of the cluster; none before a node has said it.
@@ -357,7 +360,7 @@ impl ClientCore {
                 }
                 RouteKey::Node(node)
             }
-            (Target::Address(address), _) => RouteKey::Address(address),
+            (Target::Address(address), _) => RouteKey::Address(self.met.id(address)),
         };
         // A node closes the connection at a frame that is longer than its kind allows.
         let (size, limit) = match &asked.request {
@@ -459,12 +462,12 @@ impl ClientCore {
     }
 
     /// The address to try for a route now; none: the route has to wait.
-    fn choose(&mut self, io: &mut dyn Io, key: RouteKey, now: Monotonic) -> Option<SocketAddr> {
+    fn choose(&mut self, io: &mut dyn Io, key: RouteKey, now: Monotonic) -> Option<SiteId> {
         let back_off = self.options.back_off;
         let route = self.routes.entry(key).or_default();
         let (sites, known) = (&self.sites, self.addresses.len());
-        let dial_at = |a: &SocketAddr| sites.get(a).map_or(Monotonic(0), |s| s.dial_at(now, back_off, known));
-        let trusted = |a: &SocketAddr| sites.get(a).is_none_or(|s| !s.doubted);
+        let dial_at = |a: &SiteId| sites.get(a).map_or(Monotonic(0), |s| s.dial_at(now, back_off, known));
+        let trusted = |a: &SiteId| sites.get(a).is_none_or(|s| !s.doubted);
         if let Some(leader) = route.leader
             && trusted(&leader)
             && dial_at(&leader) <= now
@@ -476,7 +479,7 @@ impl ClientCore {
             RouteKey::Address(address) => Some(address),
             RouteKey::Node(node) => self.nodes.get(&node).copied(),
         };
-        let mut candidates: Vec<SocketAddr> = match named {
+        let mut candidates: Vec<SiteId> = match named {
             Some(address) => vec![address],
             None => route.candidates(&self.addresses).collect(),
         };
@@ -506,7 +509,7 @@ impl ClientCore {
     }
 
     /// The connection of a lane to an address. A new one is made if there is none.
-    fn link(&mut self, io: &mut dyn Io, address: SocketAddr, lane: u32, now: Monotonic) -> Key {
+    fn link(&mut self, io: &mut dyn Io, address: SiteId, lane: u32, now: Monotonic) -> Key {
         if let Some(key) = self.by_place.get(&(address, lane)) {
             return *key;
         }
@@ -525,7 +528,10 @@ impl ClientCore {
             link.state = State::Dialling;
             link.since = io.clock().now;
             self.dials.insert(self.attempts, key);
-            io.submit(token(NetOp::Connect, Key(self.attempts)), Op::Connect { address: link.address });
+            io.submit(
+                token(NetOp::Connect, Key(self.attempts)),
+                Op::Connect { address: self.met[link.address].clone() },
+            );
         }
     }
 

@@ -1,14 +1,13 @@
 //! The ends of requests: answered, refused, tried again, unknown.
 
-use super::routing::as_meant;
 use super::{ClientCore, Done, Place};
 use crate::ClientError;
 use crate::link::State;
 use crate::request::awaits_news;
 use crate::route::RouteKey;
+use crate::route::SiteId;
 use core::time::Duration;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use tidelog_connection::Key;
 use tidelog_io::Io;
 use tidelog_protocol::frame::Answer;
@@ -83,14 +82,14 @@ impl ClientCore {
         };
         let what = match (out, named) {
             (Some(address), Some(_)) => {
-                format!("{address} received the request and did not answer within {within} ms")
+                format!("{} received the request and did not answer within {within} ms", self.met[address])
             }
             (Some(address), None) => {
-                let others = self.tried(Some(address), now);
+                let (others, address) = (self.tried(Some(address), now), &self.met[address]);
                 format!("it had {within} ms; {address} received the request and has not answered; {others}")
             }
             (None, Some(address)) => {
-                let last = self.last_of(address, now);
+                let (last, address) = (self.last_of(address, now), &self.met[address]);
                 format!("it had {within} ms; {address}: {last}")
             }
             (None, None) => format!("it had {within} ms; {}", self.tried(None, now)),
@@ -150,17 +149,19 @@ impl ClientCore {
                     && let Ok(at) = at.parse() =>
             {
                 asked.redirects += 1;
-                route.leader = Some(as_meant(at, address));
+                route.leader = Some(self.met.meant(at, address));
                 self.wait(key);
             }
             Err(RequestError::NotLeader { hint, address: at }) if leads => {
                 let leader = at
-                    .and_then(|a| a.parse::<SocketAddr>().ok())
-                    .map(|a| as_meant(a, address))
+                    .and_then(|a| a.parse().ok())
+                    .map(|a| self.met.meant(a, address))
                     .or_else(|| hint.and_then(|n| self.nodes.get(&n).copied()))
                     .filter(|a| *a != address);
                 let said = match (leader, hint) {
-                    (Some(leader), _) => format!("does not lead, and names {leader} as the leader"),
+                    (Some(leader), _) => {
+                        format!("does not lead, and names {} as the leader", self.met[leader])
+                    }
                     (None, Some(hint)) => {
                         format!("does not lead, and names node {hint}, whose address is not known")
                     }
@@ -169,12 +170,12 @@ impl ClientCore {
                     }
                 };
                 let sites = &self.sites;
-                let doubted = |a: &SocketAddr| sites.get(a).is_some_and(|site| site.doubted);
+                let doubted = |a: &SiteId| sites.get(a).is_some_and(|site| site.doubted);
                 // Nodes that have no replica may name each other for ever: then every address has its turn.
                 match leader.filter(|a| !doubted(a) && asked.redirects < REDIRECTS_MAX) {
                     Some(leader) => {
                         // An earlier leader that cannot be reached now does not stand in the way.
-                        let away = |known: &SocketAddr| sites.get(known).is_some_and(|s| s.retry_at > now);
+                        let away = |known: &SiteId| sites.get(known).is_some_and(|s| s.retry_at > now);
                         route.leader = route.leader.filter(|known| !away(known));
                         route.redirected(address, leader);
                         asked.redirects += 1;
@@ -223,7 +224,7 @@ impl ClientCore {
             }
             Err(RequestError::Unknown) => {
                 if asked.is_plain_append() {
-                    let why = format!("{address} stopped leading before it was committed");
+                    let why = format!("{} stopped leading before it was committed", self.met[address]);
                     return self.give_up(key, &why);
                 }
                 asked.ambiguous = true;
@@ -235,7 +236,8 @@ impl ClientCore {
             // An earlier try may be in the log, or still get there. Only a reused sequence settles that.
             Err(error) if asked.ambiguous && asked.is_write() && !asked.settles(&error) => {
                 let why = format!(
-                    "the outcome of an earlier attempt is unknown; the next one, at {address}, failed: {error}"
+                    "the outcome of an earlier attempt is unknown; the next one, at {}, failed: {error}",
+                    self.met[address]
                 );
                 self.give_up(key, &why);
             }
@@ -245,7 +247,8 @@ impl ClientCore {
                 });
                 if !earlier && asked.ambiguous {
                     let why = format!(
-                        "the outcome of an earlier attempt is unknown; the next one, at {address}, failed: {error}"
+                        "the outcome of an earlier attempt is unknown; the next one, at {}, failed: {error}",
+                        self.met[address]
                     );
                     return self.give_up(key, &why);
                 }
@@ -299,7 +302,7 @@ impl ClientCore {
             .filter(|(_, a)| matches!(a.place, Place::Queued(l) | Place::Sent(l) if l == key))
             .map(|(k, _)| k)
             .collect();
-        let why = format!("the request was sent to {address}, which did not answer: {why}");
+        let why = format!("the request was sent to {}, which did not answer: {why}", self.met[address]);
         for request in held {
             let Some(asked) = self.requests.get_mut(request) else { continue };
             let sent = matches!(asked.place, Place::Sent(_));

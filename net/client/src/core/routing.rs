@@ -6,12 +6,12 @@
 //! A client that is never redirected asks now and then as well. All nodes that it knew may be replaced meanwhile.
 
 use super::{ClientCore, Place};
+use crate::route::SiteId;
 use crate::route::{RouteKey, Site};
 use core::time::Duration;
-use std::net::SocketAddr;
 use tidelog_connection::Key;
 use tidelog_protocol::{Request, Routes, Way};
-use tidelog_types::{FixedSet, Monotonic, NodeId, PartitionId};
+use tidelog_types::{FixedSet, Monotonic, NodeId};
 
 /// After so many redirects by one shard the client asks it for its routes.
 const REDIRECTS: u32 = 4;
@@ -34,11 +34,6 @@ pub struct Routing {
     pub map_version: u64,
     /// Number of answers that sent a request on to another node or shard.
     pub redirects: u64,
-}
-
-/// The address that the node at `by` means. A node that listens on all its addresses names none of them.
-pub(super) fn as_meant(address: SocketAddr, by: SocketAddr) -> SocketAddr {
-    if address.ip().is_unspecified() { SocketAddr::new(by.ip(), address.port()) } else { address }
 }
 
 impl ClientCore {
@@ -79,14 +74,13 @@ impl ClientCore {
     }
 
     /// Follows the routes that the shard at `from` has sent.
-    pub(super) fn follow(&mut self, routes: &Routes, from: SocketAddr, now: Monotonic) {
+    pub(super) fn follow(&mut self, routes: &Routes, from: SiteId, now: Monotonic) {
         let is_newest = routes.map_version >= self.map.0 || now.since(self.map.1) >= VERSION_HOLDS;
         if is_newest {
             self.map = (routes.map_version, now);
             for host in &routes.hosts {
-                if let Some(address) = host.address(PartitionId(0)) {
-                    self.learn_node(host.node, as_meant(address, from));
-                }
+                let address = self.met.meant(host.address.clone(), from);
+                self.learn_node(host.node, address);
             }
         }
         // A route with requests under way stays as it is: later requests would overtake them.
@@ -95,8 +89,8 @@ impl ClientCore {
         let partitions = self.partitions.map_or(0, u64::from);
         for (partition, way, address) in routes.known().filter(|(partition, ..)| partition.get() < partitions)
         {
-            let (key, address) = (RouteKey::Leader(partition), as_meant(address, from));
-            let is_silent = |address: &SocketAddr| self.sites.get(address).is_some_and(Site::is_silent);
+            let (key, address) = (RouteKey::Leader(partition), self.met.meant(address, from));
+            let is_silent = |address: &SiteId| self.sites.get(address).is_some_and(Site::is_silent);
             if in_use.contains(&key) || is_silent(&address) {
                 continue;
             }
@@ -109,9 +103,9 @@ impl ClientCore {
     }
 
     /// A node has named the address of another one. The client keeps an address that works.
-    pub(super) fn learn_node(&mut self, node: NodeId, address: SocketAddr) {
-        let is_silent = |address: &SocketAddr| self.sites.get(address).is_some_and(Site::is_silent);
-        let is_given = |address: &SocketAddr| self.options.addresses.contains(address);
+    pub(super) fn learn_node(&mut self, node: NodeId, address: SiteId) {
+        let is_silent = |address: &SiteId| self.sites.get(address).is_some_and(Site::is_silent);
+        let is_given = |address: &SiteId| self.options.addresses.contains(&self.met[*address]);
         let known = self.nodes.entry(node).or_insert(address);
         if is_silent(known) && !is_silent(&address) {
             *known = address;

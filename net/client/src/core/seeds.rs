@@ -8,11 +8,11 @@
 use super::ClientCore;
 use crate::ClientError;
 use crate::link::State;
-use std::net::SocketAddr;
+use crate::route::SiteId;
 use tidelog_io::Io;
 use tidelog_protocol::frame::ServerHello;
 use tidelog_protocol::{InvalidReason, RequestError};
-use tidelog_types::Monotonic;
+use tidelog_types::{Address, Monotonic};
 
 /// The state of the comparison.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ pub(super) enum Seeds {
 
 impl Seeds {
     /// Takes the hello of the seed at `address`.
-    pub(super) fn meet(&mut self, address: SocketAddr, hello: &ServerHello) {
+    pub(super) fn meet(&mut self, address: &Address, hello: &ServerHello) {
         let Some(theirs) = hello.cluster else { return };
         let met =
             || format!("{address} is node {} of cluster {:?} ({theirs:08x})", hello.node, hello.cluster_name);
@@ -74,18 +74,18 @@ impl ClientCore {
         };
         let now = io.clock().now;
         let until = until.unwrap_or_else(|| {
-            for seed in self.options.addresses.clone() {
+            for seed in self.given().to_vec() {
                 if self.states_of(seed).next().is_none() {
                     self.link(io, seed, 0, now);
                 }
             }
             now.after(self.greeting_patience(self.sweep_at.unwrap_or(now), now))
         });
-        let is_awaited = |seed: &SocketAddr| {
+        let is_awaited = |seed: &SiteId| {
             let mut states = self.states_of(*seed).peekable();
             states.peek().is_some() && states.all(|state| state != State::Up) && !self.is_doubted(*seed)
         };
-        let waits = now < until && self.options.addresses.iter().any(is_awaited);
+        let waits = now < until && self.given().iter().any(is_awaited);
         match &mut self.seeds {
             Seeds::Comparing { until: end, .. } if waits => *end = Some(until),
             seeds => {
@@ -95,8 +95,13 @@ impl ClientCore {
         }
     }
 
+    /// The addresses of the options. They stay at the head of those that the client tries.
+    pub(super) fn given(&self) -> &[SiteId] {
+        &self.addresses[..self.options.addresses.len()]
+    }
+
     /// The states of the connections to an address.
-    fn states_of(&self, address: SocketAddr) -> impl Iterator<Item = State> {
+    fn states_of(&self, address: SiteId) -> impl Iterator<Item = State> {
         let lanes = self.by_place.range((address, 0)..=(address, u32::MAX));
         lanes.filter_map(|(_, key)| Some(self.links.get(*key)?.state))
     }

@@ -79,6 +79,8 @@ pub(crate) struct Node {
     pub(crate) remembered: PeerOpenings,
     /// Peers whose processes have ended, as it has seen.
     pub(crate) ended: Vec<u64>,
+    /// News for its address book, which nobody keeps here.
+    pub(crate) learned: Vec<tidelog::internal::transport::Learned>,
     /// Refusals that would bar its data directory.
     pub(crate) verdicts: Vec<tidelog::internal::transport::Expelled>,
     address: SocketAddr,
@@ -132,14 +134,14 @@ impl Stranger {
 
     pub(crate) fn dial(&mut self, address: SocketAddr) -> u64 {
         self.dialled += 1;
-        self.io.submit(Token::net(1 << 32 | self.dialled), Op::Connect { address });
+        self.io.submit(Token::net(1 << 32 | self.dialled), Op::Connect { address: address.into() });
         self.dialled
     }
 
     /// Accepts one connection at this address.
     pub(crate) fn listen(&mut self, address: SocketAddr) -> u64 {
         self.dialled += 1;
-        self.io.submit(Token::net(self.dialled), Op::Listen { address });
+        self.io.submit(Token::net(self.dialled), Op::Listen { address: address.into() });
         self.dialled
     }
 
@@ -290,6 +292,7 @@ impl Cluster {
             gone: 0,
             remembered: Default::default(),
             ended: vec![],
+            learned: vec![],
             verdicts: vec![],
             address,
         };
@@ -431,7 +434,7 @@ impl Node {
         for event in events {
             match event {
                 Event::Hello { hello, .. } => self.hellos.push(hello),
-                Event::Sought { node, found } => self.sought.push((node.0, found)),
+                Event::Sought { node, found } => self.sought.push((node.0, found.map(|found| found.waits))),
                 Event::Up(node) => {
                     assert!(!self.up.contains(&node.node.0), "up is said once");
                     self.up.push(node.node.0);
@@ -456,6 +459,7 @@ impl Node {
                     self.heard.push((from.node.0, message));
                 }
                 Event::Request { client, request } => self.answer(client, &request),
+                Event::Learned(learned) => self.learned.push(learned),
                 Event::Remember(openings) => self.remembered = openings,
                 Event::Ended(peer) => {
                     assert!(!self.up.contains(&peer.node.0), "no process ends while its channel is up");

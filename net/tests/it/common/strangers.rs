@@ -37,8 +37,16 @@ pub(crate) fn client_hello() -> Vec<u8> {
 /// The hello of a peer that has heard of this process of the other one; 0: of none.
 pub(crate) fn said_to(to_process: u64, hello: Hello) -> Vec<u8> {
     let mut bytes = Vec::new();
-    PeerHello { hello, attempt: 1, to_shard: 0, to_process, admitted: false, introduces: false }
-        .put(&mut bytes);
+    PeerHello {
+        hello,
+        attempt: 1,
+        to_shard: 0,
+        to_process,
+        admitted: false,
+        introduces: false,
+        ..PeerHello::default()
+    }
+    .put(&mut bytes);
     bytes
 }
 

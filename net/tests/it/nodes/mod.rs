@@ -3,7 +3,6 @@
 use crate::loopback::free_address;
 use crate::waiting::LONG;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::config::{Config, Founder};
 use tidelog::{Engine, Partition};
@@ -56,16 +55,18 @@ impl Nodes {
         self.nodes.remove(&id).unwrap().close().unwrap();
     }
 
-    /// Starts a node again at another address, with wrong ones for the others: no channel comes up. Returns a client
+    /// Starts a node again at another address, with wrong ones for the others and no memory of the right ones: no channel comes up. Returns a client
     /// that asks this node first.
     pub(crate) fn open_cut_off(&mut self, id: u64) -> Client {
         let elsewhere = founders(self.founders.len() as u64);
-        let first = elsewhere[id as usize - 1].addresses[0];
+        let first = elsewhere[id as usize - 1].addresses[0].clone();
+        std::fs::remove_file(self.dir.path().join(format!("n{id}/addresses"))).unwrap();
         let real = std::mem::replace(&mut self.founders, elsewhere);
         self.open(id);
         self.founders = real;
-        let seeds = std::iter::once(first).chain(self.founders.iter().map(|founder| founder.addresses[0]));
-        Client::connect(ClientOptions::new(seeds.collect()).timeout(LONG)).unwrap()
+        let seeds =
+            std::iter::once(first).chain(self.founders.iter().map(|founder| founder.addresses[0].clone()));
+        Client::connect(ClientOptions::at(seeds.collect()).timeout(LONG)).unwrap()
     }
 
     pub(crate) fn partition(&self, id: u64) -> Partition {
@@ -83,8 +84,8 @@ impl Nodes {
     }
 
     pub(crate) fn client(&self) -> Client {
-        let seeds: Vec<SocketAddr> = self.founders.iter().map(|founder| founder.addresses[0]).collect();
-        Client::connect(ClientOptions::new(seeds).cluster("reads").timeout(LONG)).unwrap()
+        let seeds: Vec<_> = self.founders.iter().map(|founder| founder.addresses[0].clone()).collect();
+        Client::connect(ClientOptions::at(seeds).cluster("reads").timeout(LONG)).unwrap()
     }
 
     pub(crate) fn close(self) {

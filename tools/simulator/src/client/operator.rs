@@ -58,16 +58,12 @@ impl Client {
 
 fn draw_command(random: &mut Random, partition: PartitionId, nodes: &[u64]) -> Command {
     let node = NodeId(random.pick(nodes).copied().unwrap_or(1));
-    match random.below(16) {
+    match random.below(14) {
         0 | 1 => Command::Drain { node, drained: true },
         // Where most nodes are drained, no operator can move anything.
         2 | 3 => Command::Drain { node, drained: false },
-        4 | 5 => {
-            let zone = random.pick(&["", "a", "b", "c"]).copied().unwrap_or_default().into();
-            Command::SetZone { node, zone }
-        }
-        6 => Command::Cancel(partition),
-        7 => Command::Freeze(random.below(3) == 0),
+        4 => Command::Cancel(partition),
+        5 => Command::Freeze(random.below(3) == 0),
         _ => {
             let to = NodeId(random.pick(nodes).copied().unwrap_or(1));
             Command::Move { partition, from: node, to }

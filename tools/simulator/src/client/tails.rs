@@ -52,7 +52,7 @@ impl Ask for Asking {
             _ => TIME,
         };
         let slot = Slot::default();
-        self.asked = Some((ClientRequest::new(request).at(self.target).within(time), slot.clone()));
+        self.asked = Some((ClientRequest::new(request).at(self.target.clone()).within(time), slot.clone()));
         slot
     }
 }

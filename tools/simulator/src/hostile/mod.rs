@@ -89,7 +89,7 @@ impl Hostile {
         random: Random,
     ) -> Hostile {
         let mut io = world.node(id);
-        io.submit(token(LISTEN, 0), Op::Listen { address: world.address(id, PORT) });
+        io.submit(token(LISTEN, 0), Op::Listen { address: world.address(id, PORT).into() });
         world.wake(id);
         Hostile {
             world: world.clone(),
@@ -195,7 +195,7 @@ impl Hostile {
         }
         let number = self.number();
         self.lines.insert(number, Line::dialled(to));
-        self.io.submit(token(CONNECT, number), Op::Connect { address });
+        self.io.submit(token(CONNECT, number), Op::Connect { address: address.into() });
     }
 
     /// The first words on a connection that it dialled.
@@ -223,6 +223,7 @@ impl Hostile {
             to_process: line.theirs,
             admitted: false,
             introduces: false,
+            ..PeerHello::default()
         };
         if self.habits.hellos && self.random.below(4) == 0 {
             words::spoil_hello(&mut self.random, &mut said, line.to, self.habits.other_names);

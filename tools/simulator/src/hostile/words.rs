@@ -10,8 +10,8 @@ use tidelog_net::internal::wire::{
 use tidelog_sim::Random;
 use tidelog_types::record::Extension;
 use tidelog_types::{
-    ClusterId, Generation, Incarnation, Index, PartitionId, Position, RecordHeader, RecordKind, ReplicatedMs,
-    WallMs,
+    ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind,
+    ReplicatedMs, WallMs,
 };
 
 /// Messages of one frame at most, mostly.
@@ -204,7 +204,7 @@ pub(super) fn garbage(random: &mut Random) -> Bytes {
 /// Makes a hello lie in one point.
 pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<u64>, other_names: bool) {
     let hello = &mut said.hello;
-    match random.below(12) {
+    match random.below(14) {
         0 => hello.incarnation = Incarnation(random.bits()),
         1 => hello.formed = None,
         2 => hello.barred = true,
@@ -224,6 +224,15 @@ pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<
             }
         }
         10 => hello.cluster_name = "another".into(),
+        11 => {
+            let statement = hello.statement.iter_mut();
+            statement.for_each(|it| (it.number, it.address) = (random.bits(), it.address.with_port(9)));
+        }
+        12 => {
+            said.holds = random.bits();
+            let nowhere = |node| Some((NodeId(node), format!("nowhere{}:9", random.below(9)).parse().ok()?));
+            said.known = (1..9).filter_map(nowhere).collect();
+        }
         _ => {
             let members = hello.formed.as_ref().map_or_else(Vec::new, |formed| formed.members.clone());
             let others: Vec<_> =

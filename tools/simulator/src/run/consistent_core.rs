@@ -84,7 +84,6 @@ impl Run {
         let map = self.leading_map().ok_or("the core has no leader")?;
         let marked: Vec<NodeId> = map.marked().map(|(node, _)| node).collect();
         for node in &marked {
-            self.workload.command_core(&Command::SetZone { node: *node, zone: String::new() });
             self.workload.command_core(&Command::Drain { node: *node, drained: false });
         }
         if map.is_frozen() {

@@ -8,6 +8,7 @@
 
 mod client;
 
+mod addresses;
 mod behind;
 mod keys;
 mod leases;

@@ -20,7 +20,7 @@ const SETTLE_MAX: Duration = Duration::from_secs(60);
 /// The state of a node, or nothing if it does not answer.
 pub(super) fn status(client: &Client, cluster: &LocalCluster, node: u64) -> Option<NodeStatus> {
     let address = *cluster.addresses().get(node as usize - 1)?;
-    client.status(Target::Address(address)).wait().ok()
+    client.status(Target::Address(address.into())).wait().ok()
 }
 
 /// Waits until `enough` holds for the status of every node.

@@ -8,13 +8,12 @@ use super::{Cluster, HowArgs, LOOK, Nodes, REQUEST, Refused, View, asked, foreca
 use crate::failure::{Exit, Failure};
 use crate::output::count;
 use crate::{flag, logging};
-use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::request::{Level, Reply, RequestError};
 use tidelog_bench::clock;
-use tidelog_metadata::{Answer, Command, NodeProgress, Outcome, Query};
+use tidelog_metadata::{Answer, Command, NodeProgress, Outcome, Query, Stated, Statement};
 use tidelog_net::{ClientError, ClientRequest};
-use tidelog_types::{Incarnation, NodeId, PartitionId};
+use tidelog_types::{Address, Incarnation, NodeId, PartitionId};
 
 /// A request has this long, however little of `--timeout` is left. So `--timeout 0s` still asks once.
 const REQUEST_MIN: Duration = Duration::from_secs(1);
@@ -28,7 +27,7 @@ pub(crate) struct AdmitArgs {
     node: u64,
     /// The address at which the node waits, after `tidelog serve --join`
     #[arg(long, value_name = "ADDR", value_parser = flag::address)]
-    address: Option<SocketAddr>,
+    address: Option<Address>,
     #[command(flatten)]
     how: HowArgs,
 }
@@ -162,15 +161,22 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
     let watch = Watch::new(&cluster, args.how.timeout);
     let nodes = cluster.nodes()?;
     let waits = nodes.iter().find(|it| it.node == node && it.cluster.is_empty());
-    let address = args.address.or_else(|| waits?.address.parse().ok());
+    let address = args.address.clone().or_else(|| waits?.address.parse().ok());
     let address =
-        address.or_else(|| cluster.client.nodes().get(&NodeId(node)).copied()).ok_or_else(|| {
+        address.or_else(|| cluster.client.nodes().get(&NodeId(node)).cloned()).ok_or_else(|| {
             Failure::failed(format!("node {node} is not known here"))
                 .advise("say with --address where it waits")
         })?;
     if args.how.dry_run {
-        let directory = Some(Incarnation(1)).filter(|_| replace);
-        let command = Command::Admit { node: NodeId(node), directory, address };
+        // The forecast needs only to know that the directory is another one.
+        let zone = nodes
+            .iter()
+            .find(|it| it.address == address.to_string())
+            .map(|it| it.zone.clone())
+            .unwrap_or_default();
+        let statement = Statement { number: 1, address, zone };
+        let stated = Stated { node: NodeId(node), incarnation: Incarnation(1), joined: replace, statement };
+        let command = Command::Admit { stated, replaces: None };
         return forecast::show(&cluster, &args.how.output, command, Some(node));
     }
     let progress = watch.until(|| {

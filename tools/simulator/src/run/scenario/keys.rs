@@ -33,7 +33,7 @@ fn clients_write_to_the_core_by_its_commands_only() {
             ] {
                 // Shard 1 hands requests for the core over to shard 0.
                 for port in [PORT, PORT + 1] {
-                    let at = Target::Address(s.world.address(s.leader(CORE), port));
+                    let at = Target::Address(s.world.address(s.leader(CORE), port).into());
                     let refused = refusal(request.clone().at(at));
                     let is_invalid =
                         matches!(refused, RequestError::Invalid { reason: InvalidReason::NotPermitted, .. });

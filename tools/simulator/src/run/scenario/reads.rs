@@ -16,7 +16,9 @@ fn every_node_serves_every_level() {
             let levels = [Level::Linearizable, Level::Lease, Level::Session(token), Level::Stale(ms(0))];
             let mut reads = Vec::new();
             for node in s.nodes().into_iter().map(|node| Target::Node(NodeId(node))) {
-                reads.extend(levels.map(|level| (node, level, client.read(P0, at.index, level, node))));
+                reads.extend(
+                    levels.map(|level| (node.clone(), level, client.read(P0, at.index, level, node.clone()))),
+                );
             }
             s.pass(ms(100));
             s.heal();
@@ -27,7 +29,7 @@ fn every_node_serves_every_level() {
             }
         }
         for node in s.nodes().into_iter().map(|node| Target::Node(NodeId(node))) {
-            let old = s.wait(client.read(P0, Index(1), Level::Stale(secs(3600)), node)).unwrap();
+            let old = s.wait(client.read(P0, Index(1), Level::Stale(secs(3600)), node.clone())).unwrap();
             assert!(old.staleness.is_some(), "{node:?} says how old its answer is");
         }
     });

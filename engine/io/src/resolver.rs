@@ -1,0 +1,202 @@
+//! Host names in [`Op::Connect`] and [`Op::Listen`], for the back-ends of the real system.
+//!
+//! The system's resolver blocks, so each lookup runs on a thread of its own. Nothing is cached: every operation gets
+//! the present addresses of its name. A connect tries them one after the other, until one works.
+
+use crate::sys::misuse;
+use crate::{Completion, IoError, Op, Token, Waker};
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use tidelog_types::Address;
+
+/// Most names that are looked up at the same time. Operations with the same name share a lookup.
+const LOOKUPS_MAX: usize = 128;
+/// Most operations that wait for one lookup.
+const WAITING_MAX: usize = 256;
+
+/// A name, and its addresses or the reason why it has none.
+type Answer = (String, Result<Vec<SocketAddr>, String>);
+
+/// An operation whose address is a host name.
+struct Named {
+    token: Token,
+    listens: bool,
+    address: Address,
+    /// The addresses that were not tried yet, the next one last.
+    untried: Vec<SocketAddr>,
+}
+
+impl Named {
+    fn failure(&self, message: String) -> Completion {
+        let operation = if self.listens { "listen" } else { "connect" };
+        Completion { token: self.token, result: Err(misuse(operation, &self.address, message)) }
+    }
+}
+
+/// See the module.
+pub(crate) struct Resolver {
+    look_up: fn(&str) -> std::io::Result<Vec<SocketAddr>>,
+    answers: (Sender<Answer>, Receiver<Answer>),
+    waiting: BTreeMap<String, Vec<Named>>,
+    /// Operations that the back-end carries out, and that have further addresses.
+    trying: Vec<Named>,
+    /// Connects so far. They begin at different addresses, so that a silent one does not hold up all of them.
+    connects: usize,
+}
+
+impl Default for Resolver {
+    fn default() -> Resolver {
+        Resolver {
+            look_up: |name| Ok((name, 0).to_socket_addrs()?.collect()),
+            answers: channel(),
+            waiting: BTreeMap::new(),
+            trying: Vec::new(),
+            connects: 0,
+        }
+    }
+}
+
+impl Resolver {
+    /// The IP address of an operation. None: it has a host name, and [`Self::advance`] returns it later.
+    ///
+    /// # Errors
+    /// If too many lookups are under way.
+    pub(crate) fn socket(
+        &mut self,
+        token: Token,
+        listens: bool,
+        address: Address,
+        waker: impl FnOnce() -> Waker,
+    ) -> Result<Option<SocketAddr>, IoError> {
+        let Some(name) = address.name() else { return Ok(address.socket()) };
+        let refuse = |why: String| misuse("look up", &address, why);
+        let waiting = self.waiting.get(name).map_or(0, Vec::len);
+        if waiting >= WAITING_MAX || waiting == 0 && self.waiting.len() >= LOOKUPS_MAX {
+            return Err(refuse("too many lookups wait for the name service".into()));
+        }
+        if waiting == 0 {
+            let (name, look_up, answers, waker) =
+                (name.to_owned(), self.look_up, self.answers.0.clone(), waker());
+            let work = move || {
+                crate::cores::unpin();
+                let found = look_up(&name).map_err(|error| error.to_string());
+                // The back-end may be gone.
+                if answers.send((name, found)).is_ok() {
+                    waker.wake();
+                }
+            };
+            let thread = std::thread::Builder::new().name("tidelog-resolve".into());
+            thread.spawn(work).map_err(|error| refuse(error.to_string()))?;
+        }
+        let waiting = self.waiting.entry(name.to_owned()).or_default();
+        waiting.push(Named { token, listens, address, untried: Vec::new() });
+        Ok(None)
+    }
+
+    /// Whether no operation with a host name is under way.
+    #[inline]
+    pub(crate) fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.trying.is_empty()
+    }
+
+    /// The operations to submit next, with IP addresses. Failures that are followed by another try are taken out of
+    /// `ready`, and lookups that failed are added.
+    pub(crate) fn advance(&mut self, ready: &mut Vec<Completion>) -> Vec<(Token, Op)> {
+        let mut next = Vec::new();
+        for named in std::mem::take(&mut self.trying) {
+            match ready.iter().position(|done| done.token == named.token) {
+                None => self.trying.push(named),
+                Some(at) if ready[at].result.is_err() => {
+                    ready.remove(at);
+                    next.push(named);
+                }
+                Some(_) => {}
+            }
+        }
+        while let Ok((name, found)) = self.answers.1.try_recv() {
+            for mut named in self.waiting.remove(&name).unwrap_or_default() {
+                match &found {
+                    Ok(found) if found.is_empty() => {
+                        ready.push(named.failure("the name has no address".into()))
+                    }
+                    Ok(found) => {
+                        named.untried.clone_from(found);
+                        // A listener takes the same address at every start, and prefers IPv4.
+                        named.untried.sort_unstable_by(|a, b| b.cmp(a));
+                        if !named.listens {
+                            named.untried.rotate_right(self.connects % found.len());
+                            self.connects = self.connects.wrapping_add(1);
+                        }
+                        next.push(named);
+                    }
+                    Err(why) => ready.push(named.failure(why.clone())),
+                }
+            }
+        }
+        next.into_iter().filter_map(|named| self.try_next(named)).collect()
+    }
+
+    fn try_next(&mut self, mut named: Named) -> Option<(Token, Op)> {
+        let address = Address::from(named.untried.pop()?).with_port(named.address.port());
+        if named.listens {
+            // An address in use must be reported: another one of the name would hide the process that holds it.
+            return Some((named.token, Op::Listen { address }));
+        }
+        let token = named.token;
+        if !named.untried.is_empty() {
+            self.trying.push(named);
+        }
+        Some((token, Op::Connect { address }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TOKEN: Token = Token::net(1);
+
+    /// Submits a connect to a name with two addresses, and waits for the lookup.
+    fn connect(resolver: &mut Resolver, name: &str) {
+        let (woken, wakes) = channel();
+        let waker = || Waker::new(move || woken.send(()).expect("the test waits"));
+        resolver.look_up = |name| match name {
+            "two" => Ok(vec![([10, 0, 0, 2], 0).into(), ([10, 0, 0, 1], 0).into()]),
+            _ => Err(std::io::Error::other("not known")),
+        };
+        assert_eq!(resolver.socket(TOKEN, false, format!("{name}:7").parse().unwrap(), waker), Ok(None));
+        wakes.recv().unwrap();
+    }
+
+    fn dialled(resolver: &mut Resolver, ready: &mut Vec<Completion>) -> Vec<String> {
+        let address = |(_, op)| match op {
+            Op::Connect { address } => address.to_string(),
+            other => panic!("{other:?}"),
+        };
+        resolver.advance(ready).into_iter().map(address).collect()
+    }
+
+    #[test]
+    fn each_address_of_a_name_is_tried_and_the_last_failure_is_reported() {
+        let mut resolver = Resolver::default();
+        let failed = || vec![Completion { token: TOKEN, result: Err(misuse("connect", "", "refused")) }];
+        for [first, second] in [["10.0.0.1:7", "10.0.0.2:7"], ["10.0.0.2:7", "10.0.0.1:7"]] {
+            connect(&mut resolver, "two");
+            assert_eq!(dialled(&mut resolver, &mut Vec::new()), [first]);
+            let mut ready = failed();
+            assert_eq!((dialled(&mut resolver, &mut ready), ready.len()), (vec![second.to_owned()], 0));
+            let mut ready = failed();
+            assert_eq!((dialled(&mut resolver, &mut ready).len(), ready.len()), (0, 1));
+            assert!(resolver.is_idle());
+        }
+    }
+
+    #[test]
+    fn a_name_that_is_not_known_fails_the_operation() {
+        let (mut resolver, mut ready) = (Resolver::default(), Vec::new());
+        connect(&mut resolver, "none");
+        assert!(dialled(&mut resolver, &mut ready).is_empty() && resolver.is_idle());
+        assert_eq!(ready[0].result.as_ref().unwrap_err().to_string(), "connect none:7: not known");
+    }
+}

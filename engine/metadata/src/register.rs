@@ -1,0 +1,219 @@
+//! The register of nodes: the data directory that each node id stands for, and the address that the node has stated.
+//!
+//! The register decides which directory is admitted. It only records addresses: a node owns its [`Statement`].
+//!
+//! A directory is called replaced only if the register lists it as such. That never becomes untrue, so a node whose
+//! copy of the register is old cannot expel a directory that was admitted since.
+
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use tidelog_types::{Address, Incarnation, NodeId};
+
+/// Most nodes in the register. Nodes that have left make room for others.
+const NODES_MAX: usize = 1024;
+/// Most replaced directories that are remembered.
+const REPLACED_MAX: usize = 1024;
+
+/// A node's statement about itself.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Statement {
+    /// Rises when the node states something else. Only numbers of the same data directory are compared.
+    pub number: u64,
+    /// The address of its shard 0, for peers and clients.
+    pub address: Address,
+    /// Its zone; empty: it shares none.
+    pub zone: String,
+}
+
+impl Statement {
+    /// Most by which a number rises at once, so that no message can use the numbers up.
+    pub const STEP_MAX: u64 = 1 << 16;
+
+    /// The statement to keep when this one arrives. `held`: the one that is kept of the same data directory. None:
+    /// this one is older, or changes nothing.
+    pub fn after(&self, held: Option<&Statement>) -> Option<Statement> {
+        let before = held.map_or(0, |held| held.number);
+        let number = self.number.min(before.saturating_add(Statement::STEP_MAX));
+        let is_new = number >= before && held != Some(self);
+        is_new.then(|| Statement { number, ..self.clone() })
+    }
+
+    /// Whether other nodes can connect to its address.
+    pub fn is_dialable(&self) -> bool {
+        !self.address.is_wildcard() && self.address.port() != 0
+    }
+}
+
+/// A node in the register. The zone of its statement is among its [marks](crate::NodeMarks).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Registered {
+    /// Its data directory.
+    pub incarnation: Incarnation,
+    /// The cluster was not formed with this directory.
+    pub joined: bool,
+    /// The node has left the cluster. It must be admitted again.
+    pub left: bool,
+    /// The number of its statement.
+    pub number: u64,
+    /// The address of its statement.
+    pub address: Address,
+}
+
+/// See the module.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Register {
+    nodes: BTreeMap<NodeId, Registered>,
+    /// Directories that had joined and were replaced, the oldest first.
+    replaced: VecDeque<(NodeId, Incarnation)>,
+}
+
+impl Register {
+    /// A node, also one that has left.
+    pub fn get(&self, node: NodeId) -> Option<&Registered> {
+        self.nodes.get(&node)
+    }
+
+    /// All nodes in ascending order, also those that have left.
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Registered)> {
+        self.nodes.iter().map(|(node, registered)| (*node, registered))
+    }
+
+    /// The data directory of a node of the cluster. None: it is a founder's first one, or the node is no member.
+    pub fn directory(&self, node: NodeId) -> Option<Incarnation> {
+        self.get(node).filter(|it| it.joined && !it.left).map(|it| it.incarnation)
+    }
+
+    /// Whether another directory has taken the place of this one. `joined`: the cluster was not formed with it.
+    pub fn is_replaced(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
+        match joined {
+            true => self.replaced.contains(&(node, incarnation)),
+            false => self.get(node).is_some_and(|it| it.joined),
+        }
+    }
+
+    /// Whether a statement of this directory is recorded. A founder needs no admission.
+    pub(crate) fn takes(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
+        match self.get(node) {
+            Some(it) => it.incarnation == incarnation && !it.left,
+            None => !joined,
+        }
+    }
+
+    /// Whether the node is in the register, or can be added.
+    pub(crate) fn has_room_for(&self, node: NodeId) -> bool {
+        self.nodes.len() < NODES_MAX
+            || self.nodes.contains_key(&node)
+            || self.nodes.values().any(|it| it.left)
+    }
+
+    /// The node has this directory from now on. There must be room for it.
+    pub(crate) fn put(&mut self, node: NodeId, registered: Registered) {
+        if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
+            let left = self.iter().find(|(_, it)| it.left).map(|(left, _)| left);
+            self.nodes.retain(|other, _| Some(*other) != left);
+        }
+        let incarnation = registered.incarnation;
+        let before = self.nodes.insert(node, registered);
+        if let Some(before) = before.filter(|before| before.joined && before.incarnation != incarnation) {
+            self.replaced.drain(..self.replaced.len().saturating_sub(REPLACED_MAX - 1));
+            self.replaced.push_back((node, before.incarnation));
+        }
+    }
+
+    /// The node has left the cluster.
+    pub(crate) fn leave(&mut self, node: NodeId) {
+        self.nodes.get_mut(&node).into_iter().for_each(|it| it.left = true);
+    }
+}
+
+/// A statement, and the data directory that made it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Stated {
+    /// The node.
+    pub node: NodeId,
+    /// Its data directory.
+    pub incarnation: Incarnation,
+    /// The cluster was not formed with this directory.
+    pub joined: bool,
+    /// Its statement.
+    pub statement: Statement,
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::{Command, Map, Outcome};
+
+    const NODE: NodeId = NodeId(4);
+
+    fn stated(incarnation: u64, number: u64, port: u16) -> Stated {
+        let statement =
+            Statement { number, address: format!("db:{port}").parse().unwrap(), zone: "a".into() };
+        Stated { node: NODE, incarnation: Incarnation(incarnation), joined: true, statement }
+    }
+
+    /// A node states that it is in this zone. The register takes it for a founder if it does not know it.
+    pub(crate) fn set_zone(map: &mut Map, node: NodeId, zone: &str) {
+        map.apply(in_zone(map, node, zone));
+    }
+
+    /// The command for that.
+    pub(crate) fn in_zone(map: &Map, node: NodeId, zone: &str) -> Command {
+        let (incarnation, joined) =
+            map.register().get(node).map_or((Incarnation(1), false), |it| (it.incarnation, it.joined));
+        let held = map.statement(node).unwrap_or(stated(1, 1, 1).statement);
+        Command::Record(vec![Stated {
+            node,
+            incarnation,
+            joined,
+            statement: Statement { zone: zone.into(), ..held },
+        }])
+    }
+
+    /// The admission of a node without a zone. `directory`: none for a founder's.
+    pub(crate) fn admission(map: &Map, node: NodeId, directory: Option<u64>) -> Command {
+        let mut stated = Stated { node, joined: directory.is_some(), ..stated(directory.unwrap_or(1), 1, 1) };
+        stated.statement.zone.clear();
+        Command::Admit { stated, replaces: map.register().get(node).map(|it| it.incarnation) }
+    }
+
+    fn admit(map: &mut Map, stated: Stated, replaces: u64) -> bool {
+        let replaces = (replaces != 0).then_some(Incarnation(replaces));
+        matches!(map.apply(Command::Admit { stated, replaces }), Outcome::Done { .. })
+    }
+
+    fn map() -> Map {
+        Map::founded(vec![vec![NodeId(1)]], 1)
+    }
+
+    #[test]
+    fn the_newest_statement_of_the_admitted_directory_wins() {
+        let mut map = map();
+        let record = |map: &mut Map, stated| {
+            map.apply(Command::Record(vec![stated]));
+            map.statement(NODE).map(|statement| (statement.number, statement.address.port()))
+        };
+        assert_eq!(record(&mut map, stated(7, 5, 50)), None, "it is not admitted");
+        assert!(admit(&mut map, stated(7, 5, 50), 0));
+        assert_eq!(map.marks(NODE).unwrap().zone, "a", "the zone comes with the admission");
+        assert_eq!(record(&mut map, stated(7, 6, 40)), Some((6, 40)), "the order of addresses is no matter");
+        assert_eq!(record(&mut map, stated(7, 5, 50)), Some((6, 40)));
+        assert_eq!(record(&mut map, stated(8, 9, 60)), Some((6, 40)));
+        assert_eq!(record(&mut map, stated(7, u64::MAX, 70)), Some((6 + Statement::STEP_MAX, 70)));
+        assert!(admit(&mut map, stated(3, 1, 80), 7));
+        assert_eq!(record(&mut map, stated(7, 1 << 20, 90)), Some((1, 80)), "a new directory counts anew");
+    }
+
+    #[test]
+    fn a_late_admission_replaces_nothing() {
+        let mut map = map();
+        assert!(admit(&mut map, stated(9, 1, 1), 0) && admit(&mut map, stated(2, 1, 1), 9));
+        assert!(admit(&mut map, stated(2, 1, 1), 9), "given again, it changes nothing");
+        assert!(!admit(&mut map, stated(5, 1, 1), 9), "its sender did not know of directory 2");
+        assert!(!admit(&mut map, stated(9, 1, 1), 2), "a replaced directory never comes back");
+        assert!(!admit(&mut map, Stated { joined: false, ..stated(1, 1, 1) }, 2), "nor does a founder's");
+        assert_eq!(map.directory(NODE), Some(Incarnation(2)));
+        let is_replaced = |incarnation| map.register().is_replaced(NODE, Incarnation(incarnation), true);
+        assert_eq!([9, 2, 5].map(is_replaced), [true, false, false]);
+    }
+}

@@ -1,0 +1,165 @@
+//! The address of a node: an IP address or a host name, and a port.
+
+use core::fmt;
+use core::net::SocketAddr;
+use core::str::FromStr;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Most bytes of a host name (RFC 1035).
+const NAME_BYTES_MAX: usize = 253;
+
+/// An IP address or a host name, and a port. A name is kept as it is written, and is resolved at each connect.
+///
+/// # Examples
+/// ```
+/// use tidelog_types::Address;
+/// let address: Address = "db1.example.org:7101".parse()?;
+/// assert_eq!((address.name(), address.port()), (Some("db1.example.org"), 7101));
+/// assert!("[::1]:7101".parse::<Address>()?.socket().is_some());
+/// # Ok::<(), tidelog_types::InvalidAddress>(())
+/// ```
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Address(Form);
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Form {
+    Socket(SocketAddr),
+    Name(Arc<str>, u16),
+}
+
+/// A text that is no [`Address`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("write IP:port or host:port, as in 10.0.0.1:7101, [::1]:7101 or db1.example.org:7101")]
+pub struct InvalidAddress;
+
+impl Address {
+    /// Most bytes of its text.
+    pub const TEXT_BYTES_MAX: usize = NAME_BYTES_MAX + ":65535".len();
+
+    /// The IP address with the port; none for a host name.
+    pub fn socket(&self) -> Option<SocketAddr> {
+        match &self.0 {
+            Form::Socket(socket) => Some(*socket),
+            Form::Name(..) => None,
+        }
+    }
+
+    /// The host name; none for an IP address.
+    pub fn name(&self) -> Option<&str> {
+        match &self.0 {
+            Form::Socket(_) => None,
+            Form::Name(name, _) => Some(name),
+        }
+    }
+
+    /// The port. For listening, 0 stands for any free port.
+    pub fn port(&self) -> u16 {
+        match &self.0 {
+            Form::Socket(socket) => socket.port(),
+            Form::Name(_, port) => *port,
+        }
+    }
+
+    /// The same host with another port.
+    #[must_use]
+    pub fn with_port(&self, port: u16) -> Address {
+        let mut other = self.clone();
+        match &mut other.0 {
+            Form::Socket(socket) => socket.set_port(port),
+            Form::Name(_, own) => *own = port,
+        }
+        other
+    }
+
+    /// Whether it stands for all addresses of a host, as `0.0.0.0` does. Nobody can connect to it from elsewhere.
+    pub fn is_wildcard(&self) -> bool {
+        self.socket().is_some_and(|socket| socket.ip().is_unspecified())
+    }
+}
+
+impl From<SocketAddr> for Address {
+    fn from(socket: SocketAddr) -> Address {
+        Address(Form::Socket(socket))
+    }
+}
+
+impl FromStr for Address {
+    type Err = InvalidAddress;
+
+    fn from_str(text: &str) -> Result<Address, InvalidAddress> {
+        if let Ok(socket) = text.parse() {
+            return Ok(Address(Form::Socket(socket)));
+        }
+        let (name, port) = text.rsplit_once(':').ok_or(InvalidAddress)?;
+        let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+        let is_label = |label: &str| {
+            !label.is_empty()
+                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        };
+        let mut labels = name.strip_suffix('.').unwrap_or(name).rsplit('.');
+        // A name that ends in a number is a mistyped IP address. The system's resolver would complete it.
+        let is_name = labels.clone().all(is_label) && labels.next().is_some_and(|last| !is_number(last));
+        match port.parse() {
+            Ok(number) if is_name && is_number(port) && name.len() <= NAME_BYTES_MAX => {
+                Ok(Address(Form::Name(name.to_ascii_lowercase().into(), number)))
+            }
+            _ => Err(InvalidAddress),
+        }
+    }
+}
+
+impl TryFrom<String> for Address {
+    type Error = InvalidAddress;
+
+    fn try_from(text: String) -> Result<Address, InvalidAddress> {
+        text.parse()
+    }
+}
+
+impl From<Address> for String {
+    fn from(address: Address) -> String {
+        address.to_string()
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Form::Socket(socket) => write!(f, "{socket}"),
+            Form::Name(name, port) => write!(f, "{name}:{port}"),
+        }
+    }
+}
+
+impl fmt::Debug for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_comes_back_from_its_text() {
+        let longest = format!("{}:65535", "a".repeat(NAME_BYTES_MAX));
+        for text in ["10.0.0.1:7101", "[::1]:0", "localhost:1", "db-0.db_a.svc.:7101", "1a:2", &longest] {
+            assert_eq!(text.parse::<Address>().map(|address| address.to_string()).as_deref(), Ok(text));
+        }
+        assert_eq!(longest.len(), Address::TEXT_BYTES_MAX);
+        assert_eq!("DB1:7".parse::<Address>(), "db1:7".parse());
+    }
+
+    #[test]
+    fn other_texts_are_refused() {
+        let long = format!("{}:1", "a".repeat(NAME_BYTES_MAX + 1));
+        for text in
+            ["", "db", "db:", ":1", "db:+1", "db:65536", "a..b:1", "10.0.1:7", "::1:7", "d b:1", &long]
+        {
+            assert_eq!(text.parse::<Address>(), Err(InvalidAddress), "{text}");
+        }
+    }
+}
