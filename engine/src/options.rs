@@ -98,6 +98,9 @@ pub struct Options {
     /// The highest [feature level](crate::internal::feature_level) that the node speaks: that of this program.
     /// Tests of clusters with programs of several versions set a higher one.
     pub feature_level: u32,
+    /// A function that is called with each command of the consistent core, after it was applied. Tests panic in it, as a bug
+    /// of the state machine would. No configuration sets it.
+    pub core_fault: Option<fn(&[u8])>,
     /// The parts of the logs that are kept.
     pub keep: Keep,
 }
@@ -220,6 +223,7 @@ impl From<&Config> for Options {
             fences_kept: FENCES_MAX / 4 * 3,
             inbox_max: config.limits.inbox,
             feature_level: crate::node::feature_level::SPOKEN,
+            core_fault: None,
             keep: Keep {
                 snapshot_every: config.snapshot.every,
                 snapshot_interval: some(config.snapshot.interval),

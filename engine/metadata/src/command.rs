@@ -7,7 +7,7 @@ use crate::map::Members;
 use crate::plan::Planned;
 use crate::register::Stated;
 use serde::{Deserialize, Serialize};
-use tidelog_types::{Incarnation, NodeId, PartitionId, ResourceId};
+use tidelog_types::{Incarnation, Index, NodeId, PartitionId, ResourceId};
 
 /// Most items of a command's list that are carried out. A longer [`Command::Keep`] is refused. Of the nodes' own commands the
 /// rest is left out: their senders look at the state, and send again what is missing.
@@ -126,6 +126,8 @@ pub enum Command {
     },
     /// Leaders of partitions ask for consent to the last steps of the orders with these numbers. Only nodes send it.
     Confirm(Vec<(PartitionId, u64)>),
+    /// The state machine has failed at this entry. It is to go on here, without that entry and those in between.
+    Skip(Index),
 }
 
 impl Command {
@@ -148,6 +150,15 @@ impl Command {
     /// Whether any node may send it to the core's leader.
     pub fn is_report(&self) -> bool {
         matches!(self, Command::Report(_) | Command::ReportDisk { .. } | Command::Confirm(_))
+    }
+
+    /// The entry that a payload skips, if it is a [`Command::Skip`].
+    pub fn skipped_by(payload: &[u8]) -> Option<Index> {
+        // Its two numbers take 20 bytes at most, so longer commands need not be decoded.
+        match Command::decode(Some(payload).filter(|payload| payload.len() <= 20)?) {
+            Some(Command::Skip(index)) => Some(index),
+            _ => None,
+        }
     }
 
     /// The part of the command that is carried out: see [`ITEMS_MAX`].

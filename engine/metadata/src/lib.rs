@@ -64,7 +64,7 @@ use keys::Keys;
 use leases::Leases;
 use pages::Pages;
 use std::io::{self, Cursor, Read};
-use tidelog_types::{Generation, NodeId, PartitionId, Position};
+use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
 /// The version of a snapshot's format.
 const SNAPSHOT_VERSION: u8 = 1;
@@ -75,13 +75,20 @@ pub struct Core {
     map: Map,
     keys: Keys,
     leases: Leases,
+    /// The entry at which the last skip began; 0: there was none.
+    skipped: Index,
 }
 
 impl Core {
     /// The state before the first command. It follows from the cluster's formation: `placement` names the nodes that
     /// each partition was formed with.
     pub fn founded(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Core {
-        Core { map: Map::founded(placement, replication), keys: Keys::default(), leases: Leases::default() }
+        Core {
+            map: Map::founded(placement, replication),
+            keys: Keys::default(),
+            leases: Leases::default(),
+            skipped: Index::ZERO,
+        }
     }
 
     /// The partition map.
@@ -108,6 +115,16 @@ impl Core {
     /// What its leader is to do next about the tasks of groups.
     pub fn assignments(&self) -> Vec<Assignment> {
         self.leases.assignments()
+    }
+
+    /// The entry at which the last [`Command::Skip`] began; 0: there was none.
+    pub fn skipped(&self) -> Index {
+        self.skipped
+    }
+
+    /// Notes that the entries from this one up to the next that is applied are left out.
+    pub fn skip(&mut self, first: Index) {
+        self.skipped = first;
     }
 
     /// Carries out a command, and returns what came of it. `at`: of its entry in the core's log.
@@ -144,6 +161,7 @@ impl Core {
                 self.expire(at, &over);
                 Outcome::Done { version: self.keys.version }
             }
+            Some(Command::Skip(_)) => Outcome::Done { version: self.keys.version },
             Some(Command::Tick) => {
                 self.leases.seconds.tick(at);
                 Outcome::Done { version: self.keys.version }
@@ -209,7 +227,7 @@ impl Core {
     pub fn save(&self) -> impl Read + Send + use<> {
         let mut head = vec![SNAPSHOT_VERSION];
         add_piece(&mut head, &self.map);
-        add_piece(&mut head, &self.keys.version);
+        add_piece(&mut head, &(self.skipped, self.keys.version));
         let history = self.keys.history.clone();
         let leases = &self.leases;
         let numbers = (leases.granted.last(), leases.granted.since(), leases.seconds);
@@ -243,7 +261,7 @@ impl Core {
                 self.map.partitions()
             )));
         }
-        let version = take_piece(saved)?.ok_or_else(none)?;
+        let (skipped, version) = take_piece(saved)?.ok_or_else(none)?;
         let mut keys = Keys::at(version, take_piece(saved)?.ok_or_else(none)?);
         while let Some(page) = take_piece(saved)? {
             if !keys.restore(page) {
@@ -256,7 +274,7 @@ impl Core {
         leases.groups = take_pages(saved)?;
         leases.granted = Granted::from_pages(take_pages(saved)?, last, since);
         leases.derive();
-        (self.map, self.keys, self.leases) = (map, keys, leases);
+        *self = Core { map, keys, leases, skipped };
         Ok(())
     }
 }

@@ -491,6 +491,18 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
     ]
 }
 
+/// Payloads of entries. A short list of small bytes is often a command, also of a kind that the lists above lack.
+fn payloads() -> impl Strategy<Value = Vec<u8>> {
+    let sound = || prop_oneof![commands(), extreme_commands()].prop_map(|command| command.encode());
+    let changed = (sound(), any::<prop::sample::Index>(), any::<u8>()).prop_map(|(mut bytes, at, byte)| {
+        *at.get_mut(&mut bytes) = byte;
+        bytes
+    });
+    let short = (0..32u8, proptest::collection::vec(0..3u8, 0..6))
+        .prop_map(|(kind, rest)| [vec![kind], rest].concat());
+    prop_oneof![3 => sound(), 1 => changed, 1 => short]
+}
+
 fn extreme_queries() -> impl Strategy<Value = Query> {
     prop_oneof![
         extreme().prop_map(|first| Query::Partitions(PartitionId(first))),
@@ -515,6 +527,35 @@ proptest! {
             log.apply(&command);
             log.0.answer(&query);
             log.0.assignments();
+        }
+    }
+
+    /// Commands and questions of every kind, sound or with changed bytes, under leaders and recoveries that come and go. A
+    /// node that restarts from a snapshot now and then has the same outcomes and answers as one that never does.
+    #[test]
+    fn a_restart_changes_nothing_that_follows(
+        steps in proptest::collection::vec((payloads(), extreme_queries(), 0..16u8), 1..80),
+    ) {
+        let (mut steady, mut restarted, mut at) = (core(), core(), Position::new(Index(0), Generation(1)));
+        for (payload, query, event) in steps {
+            at.index = at.index.next();
+            at.generation.0 += match event { 0 => 1 << 16, 1 => 1, _ => 0 };
+            let payload = if event == 2 { Command::Assign(steady.assignments()).encode() } else { payload };
+            if event >= 12 {
+                let mut saved = restarted.save();
+                restarted = core();
+                restarted.restore(&mut saved).unwrap();
+            }
+            let (outcome, mut result) = (steady.apply(at, &payload), Vec::new());
+            outcome.encode(&mut result);
+            prop_assert!(result.len() <= ANSWER_BYTES_MAX);
+            prop_assert_eq!(Outcome::decode(&result), Some(restarted.apply(at, &payload)));
+            let answer = steady.answer(&query).map(|answer| answer.encode());
+            prop_assert_eq!(answer.and_then(|answer| Answer::decode(&answer)), restarted.answer(&query));
+            prop_assert_eq!(&steady, &restarted);
+            if let Some(command) = Command::decode(&payload) {
+                prop_assert_eq!(Command::decode(&command.encode()), Some(command));
+            }
         }
     }
 

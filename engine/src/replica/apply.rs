@@ -9,12 +9,15 @@
 //! do not wait for it: they are answered as on a partition without one.
 
 use super::apply_share::Pace;
+use super::stall::Stall;
 use super::{Context, LocalReplica};
+use crate::core_machine::CoreMachine;
 use crate::error::Error;
 use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
 use crate::shard::reads::ReadFor;
 use crate::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use bytes::Bytes;
+use std::any::Any;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{Index, PartitionId, RecordHeader, RecordKind, record};
 use tidelog_wal::Run;
@@ -31,6 +34,8 @@ pub(crate) struct Machine {
     told_of_long: bool,
     /// It cannot go on, and is given nothing more.
     failed: bool,
+    /// It is the consistent core's, and has failed at an entry.
+    pub(super) stall: Option<Box<Stall>>,
     /// It was attached to a running partition and has not applied everything committed yet.
     catches_up: bool,
 }
@@ -57,6 +62,7 @@ impl Machine {
             pace: Pace::default(),
             told_of_long: false,
             failed: false,
+            stall: None,
             catches_up: true,
         }
     }
@@ -124,8 +130,28 @@ impl Machine {
         self.machine.as_ref()?.query(query, &mut answer).then_some(answer)
     }
 
+    /// The last entry that it has seen.
+    fn seen_to(&self) -> Index {
+        self.stall.as_ref().map_or(self.applied, |stall| stall.scanned)
+    }
+
+    /// Shows a stalled state machine the next entry. True if it goes on with that one.
+    #[cold]
+    fn resumes_at(&mut self, header: &RecordHeader, payload: &[u8]) -> bool {
+        let Some(stall) = self.stall.take_if(|stall| stall.ends_with(header, payload)) else { return false };
+        tracing::warn!(first = %stall.index, last = %header.index.prev(), "the consistent core skips these entries");
+        let core = self.inner().and_then(|machine| (machine as &mut dyn Any).downcast_mut::<CoreMachine>());
+        core.expect("only the consistent core stalls").skip(stall.index);
+        // A snapshot is due at once: after an update, a start could apply the skipped entries.
+        (self.applied, self.bytes) = (header.index.prev(), u64::MAX / 2);
+        true
+    }
+
     /// Gives it the next entry. True if the entry is one that it answers: the answer is in `result`.
     fn take(&mut self, header: &RecordHeader, payload: &[u8], result: &mut Vec<u8>) -> Result<bool, Fatal> {
+        if self.stall.is_some() && !self.resumes_at(header, payload) {
+            return Ok(false);
+        }
         assert!(header.index == self.applied.next(), "applied without a gap (invariant 5)");
         result.clear();
         let answers = header.kind == RecordKind::Data;
@@ -189,14 +215,14 @@ impl LocalReplica {
     }
 
     fn apply_more(&mut self, cx: &mut Context<'_>) {
-        let applied = self.machine.as_ref().map_or(self.applied, |machine| machine.applied);
+        let applied = self.machine.as_ref().map_or(self.applied, |machine| machine.seen_to());
         let limit = self.replica.applicable_behind(applied);
         if self.machine.is_none() {
             self.applied = self.applied.max(limit);
             return self.answer_unapplied(cx);
         }
         while let Some((first, pace)) =
-            self.machine.as_ref().filter(|m| m.may_apply()).map(|m| (m.applied.next(), m.pace))
+            self.machine.as_ref().filter(|m| m.may_apply()).map(|m| (m.seen_to().next(), m.pace))
             && first <= limit
             && !self.apply_reading
             && cx.shared.applying.may(self.id, cx.io.moment())
@@ -223,7 +249,7 @@ impl LocalReplica {
     pub(crate) fn apply_read(&mut self, cx: &mut Context<'_>, run: Option<Run>) {
         self.apply_reading = false;
         if let Some(run) = run {
-            if self.machine.as_ref().is_some_and(|m| m.may_apply() && run.first == m.applied.next()) {
+            if self.machine.as_ref().is_some_and(|m| m.may_apply() && run.first == m.seen_to().next()) {
                 self.apply_run(cx, &run);
             }
             self.apply(cx);
@@ -241,6 +267,10 @@ impl LocalReplica {
             let (_, header, payload) = record.expect("runs hold verified records");
             let answers = match machine.take(&header, payload, &mut result) {
                 Ok(answers) => answers,
+                Err(why) if id == PartitionId::CORE => {
+                    machine.stall = Some(Box::new(Stall::begin(header.index, &why, cx.clock.now)));
+                    false
+                }
                 Err(why) => {
                     machine.fail();
                     let why = why.to_string();

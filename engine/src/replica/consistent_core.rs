@@ -33,8 +33,8 @@ impl LocalReplica {
 
     /// A node has a command for the leader.
     pub(super) fn hear_command(&mut self, cx: &mut Context<'_>, command: Bytes) {
-        let is_report = Command::decode(&command).is_some_and(|command| command.is_report());
-        if is_report && self.replica.is_leader() {
+        let is_taken = |command: Command| command.is_report() && self.refusal_of(&command).is_none();
+        if Command::decode(&command).is_some_and(is_taken) && self.replica.is_leader() {
             // If there is no room, it comes again.
             drop(self.request(cx, Origin::Node, Request::append(self.id, AppendOptions::new(), command)));
         }

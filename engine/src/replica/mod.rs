@@ -29,6 +29,7 @@ mod requests;
 mod retention;
 mod serve;
 mod snapshots;
+pub(crate) mod stall;
 mod transfer;
 pub(crate) mod waiters;
 pub(crate) mod waits;
@@ -303,6 +304,7 @@ impl LocalReplica {
         }
         self.settle(cx, Source::None);
         self.look_after_transfer(cx);
+        self.hand_over_if_stalled(cx);
         self.end_reads(cx);
         self.seek_repair(cx);
         self.seek_base(cx);

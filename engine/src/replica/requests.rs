@@ -120,6 +120,12 @@ impl LocalReplica {
                 let wanted = Wanted { from: from.max(Index(1)), to, ..wanted(cx, origin, level, patience) };
                 self.read(cx, Wanted { bytes_max: bytes_max as usize, ..wanted });
             }
+            Request::Query { level, .. }
+                if level != Level::Local
+                    && let Some(stall) = self.stall() =>
+            {
+                cx.respond(origin, Err(stall.refusal()));
+            }
             Request::Query { level, patience, query, .. } => {
                 let awaits = if patience.until == Until::Answered { Until::Answered } else { Until::Applied };
                 self.read(cx, Wanted { awaits, query: Some(query), ..wanted(cx, origin, level, patience) });

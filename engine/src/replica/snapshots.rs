@@ -48,6 +48,9 @@ impl LocalReplica {
         if self.replica.needs_snapshot() {
             return Some(self.replica.marks().high_water.next());
         }
+        if let Some(stall) = self.stall() {
+            return Some(stall.index);
+        }
         // No replica has what the state machine needs next.
         let machine = self.machine.as_ref().filter(|_| self.is_damaged())?;
         self.hopeless().filter(|lost| machine.applied < lost.last).map(|lost| lost.last)

@@ -154,8 +154,16 @@ pub(super) fn newcomer_in(map: &Map, node: NodeId) -> Option<Newcomer> {
 impl Shard {
     /// The partition map, if the replica of the core is in this shard: for checkers.
     pub fn partition_map(&self) -> Option<&Map> {
-        let replica = self.life.as_ref()?.replicas.partitions.get(PartitionId::CORE)?;
-        replica.core().map(tidelog_metadata::Core::map)
+        self.core_replica()?.core().map(tidelog_metadata::Core::map)
+    }
+
+    /// Why the core's state machine stands still, if it does and is in this shard: for checkers.
+    pub fn core_failure(&self) -> Option<&str> {
+        Some(&self.core_replica()?.stall()?.why)
+    }
+
+    pub(super) fn core_replica(&self) -> Option<&LocalReplica> {
+        self.life.as_ref()?.replicas.partitions.get(PartitionId::CORE)
     }
 
     /// The changes of members that wait, as far as this shard sees them.
@@ -502,7 +510,7 @@ impl Shard {
                 Some(Command::Move { .. } | Command::Remove { .. }) if self.options.replication == 1 => {
                     SINGLE_VOTERS
                 }
-                Some(_) => return None,
+                Some(command) => return self.core_replica()?.refusal_of(&command),
             },
             _ => return None,
         };

@@ -261,7 +261,9 @@ impl Shard {
 
     /// The state machine of a partition, if it has one.
     pub(super) fn machine_of(&mut self, founding: &Founding, id: PartitionId) -> Option<Machine> {
-        let core = || Box::new(CoreMachine::new(founding.metadata())) as Box<dyn StateMachine>;
+        let core = || {
+            Box::new(CoreMachine::new(founding.metadata(), self.options.core_fault)) as Box<dyn StateMachine>
+        };
         let machine = match id == PartitionId::CORE {
             true => Some(core()),
             false => (self.machines)(id),

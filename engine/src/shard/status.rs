@@ -152,6 +152,9 @@ impl Shard {
                 })
             }));
         }
+        waits.extend(
+            self.core_replica().and_then(|core| core.stall()).map(|stall| stall.wait(self.clock.now)),
+        );
         for replica in &status.partitions {
             let local = self
                 .life

@@ -9,7 +9,7 @@ use core::time::Duration;
 use tidelog_io::wait_on_this_thread;
 use tidelog_metadata::{Answer, Command, NodeProgress, NodeView, Outcome, PartitionView, Query};
 use tidelog_protocol::{InvalidReason, Level, Outcome as Effect, Reply, RequestError, UnavailableReason};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::{Index, NodeId, PartitionId};
 
 /// A command whose outcome is unknown is sent again so often. All of them may take effect twice.
 const TRIES: usize = 4;
@@ -157,6 +157,14 @@ impl ConsistentCore {
         self.command(Command::Freeze(!balances))
     }
 
+    /// Has the core go on without an entry that its state machine fails at, and without the commands behind it so far. The
+    /// [waits](crate::NodeStatus::waits) of the nodes name the entry. The command is refused unless the leader has failed there.
+    ///
+    /// Use it only if no node has applied the entry. Such a node gives up its state for that of the others.
+    pub fn skip_entry(&self, entry: Index) -> Steps<u64> {
+        self.command(Command::Skip(entry))
+    }
+
     /// All parts of a list. `part`: what an answer has of it, and the question for the rest; none: it is no such answer.
     pub(crate) fn all<T: Send + 'static>(
         &self,
@@ -220,8 +228,7 @@ impl ConsistentCore {
         Err(ClientError::Unknown { why: why.into() })
     }
 
-    /// A command that is sent once. None: it was carried out, and another node leads since, which does not know what came
-    /// of it.
+    /// A command that is sent once. None: it is in the log, and the node does not know what came of it.
     pub(crate) fn once(&self, command: Command) -> Steps<Option<Outcome>> {
         let client = self.client.clone();
         Steps::new(async move {
@@ -261,10 +268,10 @@ pub(crate) fn refused(why: String) -> ClientError {
     ClientError::Refused(RequestError::invalid(InvalidReason::NotPermitted, why))
 }
 
-/// A command was carried out, and nobody can say with what outcome.
+/// A command is in the log, and nobody can say with what outcome.
 pub(crate) fn unknown() -> ClientError {
     ClientError::Unknown {
-        why: "another node leads the consistent core since, and does not know what came of the command: look at the state".into(),
+        why: "the command is in the log of the consistent core, but its outcome is not known: another node leads since, or the command could not be applied. Look at the state, and at `tidelog status`".into(),
     }
 }
 

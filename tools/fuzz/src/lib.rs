@@ -6,10 +6,11 @@
 use bytes::Bytes;
 use tidelog::config::Config;
 use tidelog::internal::identity::{Found, Identity};
+use tidelog_metadata::{ANSWER_BYTES_MAX, Answer, Command, Core, Outcome, Query};
 use tidelog_net::internal::wire::{self, FrameHeader};
-use tidelog_types::RecordHeader;
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::record::HEADER_BYTES;
+use tidelog_types::{Generation, Index, NodeId, Position, RecordHeader};
 use tidelog_wal::format::{BATCH_HEADER_BYTES, BatchHeader, Footer, SegmentHeader, footer_bytes};
 
 /// A target: its name, and what it does.
@@ -24,6 +25,7 @@ pub const TARGETS: &[Target] = &[
     ("segment_header", segment_header),
     ("identity", identity),
     ("config", config),
+    ("consistent_core", consistent_core),
 ];
 
 /// The bytes with the checksum of `covered` at `at`; none if they are too few.
@@ -128,6 +130,39 @@ pub fn identity(data: &[u8]) {
         assert_eq!(Identity::decode(&identity.encode()), Ok(identity.clone()));
         assert_eq!(Found::decode(&identity.encode_file()), Ok(Found { identity, flaw: None }));
     });
+}
+
+/// A log of the consistent core. Each entry has a byte for an event, one for its length, and its bytes, which also serve as a
+/// question. A node that restarts from snapshots must agree with one that never does. The whole input is also read as a snapshot.
+pub fn consistent_core(data: &[u8]) {
+    let founded = || Core::founded(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3);
+    let _ = founded().restore(&mut &data[..]);
+    let (mut steady, mut restarted, mut rest) = (founded(), founded(), data);
+    let mut at = Position::new(Index(0), Generation(1));
+    while let [event, length, more @ ..] = rest {
+        let (bytes, later) = more.split_at(more.len().min(usize::from(*length)));
+        let mut payload = bytes.to_vec();
+        (rest, at.index) = (later, at.index.next());
+        match event % 8 {
+            1 => at.generation.0 += 1,
+            2 => at.generation.0 += 1 << 16,
+            3 => payload = Command::Assign(steady.assignments()).encode(),
+            4 => {
+                let mut saved = std::mem::replace(&mut restarted, founded()).save();
+                restarted.restore(&mut saved).expect("a saved state is taken");
+            }
+            _ => {}
+        }
+        let mut result = Vec::new();
+        steady.apply(at, &payload).encode(&mut result);
+        assert_eq!(Outcome::decode(&result), Some(restarted.apply(at, &payload)));
+        if let Some(query) = Query::decode(bytes) {
+            let answer = steady.answer(&query).map(|answer| answer.encode());
+            assert!(answer.as_ref().is_none_or(|answer| answer.len() <= ANSWER_BYTES_MAX));
+            assert_eq!(answer.and_then(|answer| Answer::decode(&answer)), restarted.answer(&query));
+        }
+    }
+    assert_eq!(steady, restarted);
 }
 
 /// A configuration: what is taken is written as one that says the same.

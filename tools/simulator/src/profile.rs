@@ -34,6 +34,19 @@ const DRIFT_PPM: u32 = 1000;
 /// The largest step of a wall clock that nodes adopt. The world's clocks jump by up to an hour, and by a year.
 pub(crate) const TIME_STEP_MAX: Duration = Duration::from_secs(20 * 60);
 
+/// The message of a panic that the simulator has caused.
+pub(crate) const INJECTED: &str = "an injected bug";
+
+/// A bug of the consistent core: it cannot apply a command that has the word `poison`.
+fn fail_at_poison(command: &[u8]) {
+    assert!(!command.windows(6).any(|word| word == b"poison"), "{INJECTED}");
+}
+
+/// The same at one of 64 commands. Those that are always the same are spared: the node would never catch up.
+fn fail_now_and_then(command: &[u8]) {
+    assert!(command.len() < 8 || !crc32c::crc32c(command).is_multiple_of(64), "{INJECTED}");
+}
+
 /// What a seed's cluster is like.
 #[derive(Clone, Debug)]
 pub(crate) struct Profile {
@@ -92,6 +105,9 @@ pub(crate) struct Profile {
     pub(crate) leases: Option<u32>,
     /// By how much clocks run wrong, in millionths, if that is beyond all bounds.
     pub(crate) wild_clocks: Option<u64>,
+    /// Nodes whose consistent core panics at the commands that `core_fault` picks.
+    pub(crate) failing_cores: Vec<u64>,
+    core_fault: fn(&[u8]),
     /// Shards of each node, if any has several.
     shards: Vec<u32>,
     /// Bytes of each node's disk, if they are few: what its configuration says that it needs, and a little.
@@ -137,6 +153,8 @@ impl Profile {
             // Long enough for crashes, checkpoints and compaction to meet such a log.
             removed_age: Duration::from_secs(2),
             fences_kept: 0,
+            failing_cores: Vec::new(),
+            core_fault: fail_at_poison,
             patience_with_peers: Profile::draw_patience_with_peers(random, replication),
             // Short enough that idle sessions expire within a run, in every third one; in half of these
             // within a fail-over, between two tries of an append.
@@ -187,6 +205,16 @@ impl Profile {
         profile.wild_clocks = wild.then(|| random.between((10_000, 100_000)));
         profile.fences_kept = [0, 1, 1024][random.below(3) as usize];
         profile
+    }
+
+    /// In some clusters the consistent core of one node fails now and then.
+    pub(crate) fn draw_failing_core(&mut self, random: &mut Random) {
+        // The node needs a peer that has applied the entry, and that has room for a snapshot.
+        let has_peers = self.replication >= 3 && !self.liar && !self.can_lose_a_majority();
+        if has_peers && self.disk_bytes.is_none() && random.below(4) == 0 {
+            self.failing_cores.extend(random.pick(&self.nodes));
+            self.core_fault = fail_now_and_then;
+        }
     }
 
     /// Shards of a node.
@@ -279,6 +307,8 @@ impl Profile {
             scrub_every: Duration::from_secs(3600),
             session_expiry: Duration::from_secs(3600),
             fences_kept: 1024,
+            failing_cores: Vec::new(),
+            core_fault: fail_at_poison,
             rivals: false,
             sessions_per_connection: 256,
             log_bytes_target: u64::MAX,
@@ -491,6 +521,7 @@ impl Profile {
             fences_kept: self.fences_kept,
             inbox_max: 16,
             feature_level: tidelog::internal::feature_level::SPOKEN,
+            core_fault: self.failing_cores.contains(&node).then_some(self.core_fault),
             keep: self.keep(),
         }
     }

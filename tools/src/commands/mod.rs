@@ -15,6 +15,7 @@ pub(crate) mod node;
 pub(crate) mod read;
 pub(crate) mod serve;
 pub(crate) mod sim;
+pub(crate) mod skip_entry;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod tail;

@@ -61,6 +61,8 @@ fn leases_are_granted_kept_listed_and_revoked() {
     assert!(cluster.done(&["lease", "list"]).is_empty());
 
     append(&cluster, &json!("scanner:1")).refused(1, &["does not know a resource \"scanner\""]);
+    cluster.command(&["recover", "skip-entry", "2"]).refused(1, &["is past entry 2"]);
+    cluster.command(&["recover", "skip-entry", "99999"]).refused(1, &["has not failed at entry 99999"]);
     cluster.command(&["lease", "grant", "17", "--ttl", "5s"]).refused(2, &["is no number"]);
     cluster.command(&["lease", "grant", "x", "--ttl", "5ms"]).refused(2, &["from 1 second to 1 hour"]);
     cluster.stop();

@@ -1,5 +1,5 @@
 //! Writes the inputs of the corpus that no document has an example of: frames of each
-//! kind, and an identity file.
+//! kind, an identity file, and a log of the consistent core.
 
 use bytes::Bytes;
 use core::time::Duration;
@@ -8,6 +8,7 @@ use tidelog::internal::formation::{Formed, Member};
 use tidelog::internal::identity::Identity;
 use tidelog::internal::openings::Opening;
 use tidelog::internal::request::{Request, RequestError, UnavailableReason};
+use tidelog_metadata::Command;
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, HEADER_BYTES, encode_answer, encode_request};
 use tidelog_types::{AppendOptions, ClusterId, Fence, Incarnation, Index, NodeId, PartitionId, ResourceId};
 
@@ -59,6 +60,26 @@ fn main() {
         openings: vec![Opening { epoch: 1, name: 9, taken: 0 }],
     };
     write("identity/formed".into(), &identity.encode());
+    let (name, holder, time_ms) = (|| "jobs065-OqDsqVvp".to_owned(), || "a".to_owned(), 1000);
+    let put = |lease| Command::Put { key: b"k".to_vec(), value: vec![1], expected: None, lease };
+    let log = [
+        (0, Command::Grant { resource: name(), holder: holder(), time_ms }),
+        (0, Command::Join { group: name(), tasks: 1024, holder: holder(), time_ms }),
+        (3, Command::Tick),
+        (0, put(1)),
+        (4, Command::GiveBack { group: name(), task: 1023, token: 3 }),
+        (1, Command::Keep(vec![1, 2])),
+        (0, Command::Tick),
+        (0, Command::Expire(vec![(1, 1)])),
+        (2, put(0)),
+        (4, Command::Revoke(2)),
+        (0, Command::Drain { node: NodeId(2), drained: true }),
+    ];
+    let entry = |(event, command): (u8, Command)| {
+        let bytes = command.encode();
+        [vec![event, u8::try_from(bytes.len()).expect("short")], bytes].concat()
+    };
+    write("consistent_core/log".into(), &log.map(entry).concat());
 }
 
 fn frame(kind: FrameKind, meta: &[u8], payload_len: u32) -> Vec<u8> {

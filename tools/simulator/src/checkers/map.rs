@@ -43,6 +43,11 @@ impl Maps {
 
     /// After a turn of a node.
     pub(super) fn observe(&mut self, node: &Node) -> Verdict {
+        // The core catches its own panics.
+        let failure =
+            node.process.as_ref().and_then(|process| process.shards().find_map(Shard::core_failure));
+        let bug = failure.filter(|why| why.contains("panicked") && !why.contains(crate::profile::INJECTED));
+        ensure(17, bug.is_none(), || format!("the consistent core of node {} has failed: {bug:?}", node.id))?;
         let Some(map) = Maps::of(node) else { return Ok(()) };
         let (life, version) = (node.life_of(0), map.version());
         let before = self.seen.insert(node.id, (life, version));

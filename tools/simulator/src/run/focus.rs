@@ -54,6 +54,7 @@ impl Focus {
             let (count, tasks) = (random.between((2, 3)), random.between((1, 8)) as u32);
             profile.programs = Programs { count, tasks, flood: self == Focus::Flood };
         }
+        profile.draw_failing_core(&mut Random::new(random.clone().bits() ^ 0xC04E));
         profile
     }
 

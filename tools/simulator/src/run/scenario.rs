@@ -10,6 +10,7 @@ mod client;
 
 mod addresses;
 mod behind;
+mod core_failures;
 mod keys;
 mod leases;
 mod members;

@@ -50,6 +50,9 @@ pub(crate) enum Command {
     /// Recover partitions that have lost their majority, or wait for an entry that nobody has
     #[command(after_help = APPLY_EXAMPLES)]
     Apply(ApplyArgs),
+    /// Get the consistent core past an entry that no node can apply
+    #[command(after_help = crate::commands::skip_entry::EXAMPLES)]
+    SkipEntry(crate::commands::skip_entry::Args),
 }
 
 #[derive(clap::Args, Debug)]
@@ -93,6 +96,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Plan(args) => plan(&args),
         Command::Apply(args) => apply(&args),
+        Command::SkipEntry(args) => crate::commands::skip_entry::run(&args),
     }
 }
 

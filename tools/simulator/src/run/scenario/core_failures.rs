@@ -1,0 +1,174 @@
+//! Commands that the state machine of the consistent core cannot apply.
+
+use super::*;
+use tidelog_metadata::{Command, Query};
+use tidelog_net::Target;
+use tidelog_net::client::Level;
+use tidelog_types::Index;
+
+/// The entry that the status of a node says to skip.
+fn stalled_at(s: &Scenario, node: u64) -> Option<Index> {
+    let wait = s.status(node).waits.into_iter().find(|wait| wait.kind == "core_entry")?;
+    Some(Index(wait.command.strip_prefix("tidelog recover skip-entry ")?.parse().ok()?))
+}
+
+/// Every node has exactly these keys, in a state of its own that is up to date.
+#[track_caller]
+fn all_have(s: &Scenario, client: &Client, expected: &[&str]) {
+    for node in s.nodes() {
+        let list = Query::List { prefix: Vec::new(), behind: None };
+        let tidelog_metadata::Answer::Keys { keys, .. } = answer_of(s, client, node, &list) else { panic!() };
+        let keys: Vec<_> = keys.into_iter().map(|view| String::from_utf8(view.key).unwrap()).collect();
+        assert_eq!(keys, expected, "node {node}");
+    }
+}
+
+#[track_caller]
+fn answer_of(s: &Scenario, client: &Client, node: u64, query: &Query) -> tidelog_metadata::Answer {
+    let request = ClientRequest::query(CORE, query.encode(), Level::Linearizable);
+    let reply = s.wait(client.request(request.at(Target::Node(NodeId(node))).within(PATIENCE / 2)));
+    let Ok(Reply::Answer { answer }) = reply else { panic!("node {node}: {reply:?}") };
+    tidelog_metadata::Answer::decode(&answer).unwrap()
+}
+
+#[test]
+fn an_operator_skips_an_entry_that_no_node_can_apply() {
+    scenario_with(
+        |profile| profile.failing_cores = vec![1, 2, 3],
+        |s| {
+            let client = s.client();
+            let core = client.core();
+            s.wait(core.put("before", "1")).unwrap();
+            let refused = s.wait(core.skip_entry(Index(1))).unwrap_err();
+            assert!(refused.to_string().contains("has not failed at entry 1"), "{refused}");
+            let put = |key: &str| client.spawn(core.put(key, "1"));
+            for failed in [put("poison"), put("poison too"), put("lost")] {
+                assert!(s.wait(failed).is_err());
+            }
+            let entry = stalled_at(s, 1).unwrap();
+
+            // The partitions go on, also after a start of all nodes.
+            s.wait(client.handle.append(P0, "a")).unwrap();
+            s.kill_all();
+            s.start_all();
+            s.until(PATIENCE, "all nodes stall", || (1..=3).all(|node| stalled_at(s, node) == Some(entry)));
+            s.leader(P0);
+            s.wait(s.client().handle.append(P0, "b")).unwrap();
+            let refused = s.wait(core.get("before")).unwrap_err();
+            assert!(refused.to_string().contains("recover skip-entry"), "{refused}");
+
+            // One node misses the command.
+            s.stop(3);
+            s.leader(CORE);
+            assert!(s.wait(core.skip_entry(entry.next())).is_err(), "it is another entry");
+            s.wait(core.skip_entry(entry)).unwrap();
+            s.wait(core.put("later", "1")).unwrap();
+            s.start(3);
+            all_have(s, &client, &["before", "later"]);
+            s.kill_all();
+            s.start_all();
+            all_have(s, &client, &["before", "later"]);
+        },
+    );
+}
+
+#[test]
+fn a_single_node_skips_an_entry() {
+    scenario_with(
+        |profile| (profile.nodes, profile.replication, profile.failing_cores) = (vec![1], 1, vec![1]),
+        |s| {
+            let client = s.client();
+            assert!(s.wait(client.core().put("poison", "1")).is_err());
+            s.wait(client.core().skip_entry(stalled_at(s, 1).unwrap())).unwrap();
+            s.wait(client.core().put("later", "1")).unwrap();
+            all_have(s, &client, &["later"]);
+        },
+    );
+}
+
+#[test]
+fn a_node_that_fails_alone_gets_the_state_of_a_peer() {
+    for leader in [1, 2] {
+        scenario_with(
+            |profile| profile.failing_cores = vec![1],
+            |s| {
+                let client = s.client();
+                s.make_leader(leader, CORE);
+                let put = client.spawn(client.core().put("poison", "1"));
+                s.until(secs(1), "the node stalls", || stalled_at(s, 1).is_some());
+                s.wait(put).unwrap();
+                s.until(secs(5), "the node goes on", || stalled_at(s, 1).is_none());
+                s.wait(client.core().put("later", "1")).unwrap();
+                all_have(s, &client, &["later", "poison"]);
+            },
+        );
+    }
+}
+
+/// The only node that can apply the entry is away while the others skip it.
+#[test]
+fn a_node_that_has_applied_a_skipped_entry_takes_the_state_of_the_others() {
+    scenario_with(
+        |profile| profile.failing_cores = vec![1, 2],
+        |s| {
+            let client = s.client();
+            s.make_leader(3, CORE);
+            s.wait(client.core().put("poison", "1")).unwrap();
+            s.pause(3);
+            s.until(PATIENCE, "the others stall", || stalled_at(s, 1).and(stalled_at(s, 2)).is_some());
+            s.leader(CORE);
+            let operator = s.client_with(s.options(&[1, 2])).core();
+            s.wait(operator.skip_entry(stalled_at(s, 1).unwrap())).unwrap();
+            s.wait(operator.put("later", "1")).unwrap();
+            s.resume(3);
+            s.until(PATIENCE, "the node finds the skip", || stalled_at(s, 3).is_some());
+            all_have(s, &client, &["later"]);
+        },
+    );
+}
+
+/// A command of a client, with names and numbers that are right, or at and beyond their limits.
+fn any_command(random: &mut Random, leases: &[u64]) -> Command {
+    let lease = random.pick(leases).copied().unwrap_or(u64::MAX);
+    let names = ["a".into(), "jobs065-OqDsqVvp".into(), "a#0".into(), "é".repeat(128), "x".repeat(40_000)];
+    let [name, holder] = [(); 2].map(|()| names[random.below(5) as usize].clone());
+    let number = [0, 1, 1024, u32::MAX][random.below(4) as usize];
+    let time_ms = if random.below(8) == 0 { u32::MAX } else { 3_600_000 };
+    match random.below(8) {
+        0 => Command::Grant { resource: name, holder, time_ms },
+        1 | 2 => Command::Join { group: name, tasks: number, holder, time_ms },
+        3 => Command::Keep(vec![lease; number.min(2000) as usize]),
+        4 => Command::Revoke(lease),
+        5 => Command::GiveBack { group: name, task: number, token: lease.saturating_add(1) },
+        6 => Command::Put { key: name.into(), value: holder.into(), expected: None, lease },
+        _ => Command::Delete { key: name.into(), expected: random.coin().then_some(number.into()) },
+    }
+}
+
+/// One node starts from a snapshot, and the others apply all commands again.
+#[test]
+fn any_commands_lead_to_the_same_state_after_a_start() {
+    scenario(|s| {
+        let (client, mut random, mut leases) = (s.client(), Random::new(s.world.seed()), vec![0]);
+        for round in 0..400 {
+            let request = ClientRequest::command(&any_command(&mut random, &leases));
+            let reply = s.wait(client.request(request));
+            let Ok(Reply::Appended { result: Some(result), .. }) = reply else { panic!("{reply:?}") };
+            if let tidelog_metadata::Outcome::Granted { lease, .. } =
+                tidelog_metadata::Outcome::decode(&result).unwrap()
+            {
+                leases.push(lease);
+            }
+            if round == 300 {
+                s.wait(client.request(ClientRequest::snapshot(CORE, Target::Node(NodeId(1))))).unwrap();
+            }
+        }
+        assert!(leases.len() > 5, "{leases:?}");
+        let queries = [Query::Leases(0), Query::List { prefix: Vec::new(), behind: None }];
+        let state_of = |node| queries.each_ref().map(|query| answer_of(s, &client, node, query));
+        let before = state_of(1);
+        s.kill_all();
+        s.start_all();
+        (1..=3).for_each(|node| assert_eq!(state_of(node), before, "node {node}"));
+    });
+}

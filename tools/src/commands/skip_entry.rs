@@ -1,0 +1,57 @@
+//! `tidelog recover skip-entry`: gets the consistent core past an entry that no node can apply.
+
+use super::ClusterArgs;
+use super::status::nodes_of;
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, OutputArgs, Printer};
+use serde::Serialize;
+use tidelog_net::Client;
+use tidelog_net::client::NodeStatus;
+use tidelog_types::{Index, PartitionId};
+
+pub(crate) const EXAMPLES: &str = "Example:
+  tidelog recover skip-entry 812 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+
+`tidelog status` names the entry. The core leaves it out, together with the commands that followed it. Their clients were told \
+that the outcome is unknown. Start every node that can run first: the command refuses if one of them has applied the entry, \
+because the others then fetch that node's state by themselves.";
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Args {
+    /// The index of the entry in the log of the consistent core
+    #[arg(value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
+    entry: u64,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct Skipped {
+    outcome: &'static str,
+    entry: u64,
+}
+
+pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failure> {
+    let client = Client::connect(cluster.options()).map_err(Failure::failed)?;
+    let is_past = |node: &&NodeStatus| {
+        let core = node.partitions.iter().find(|replica| replica.partition == PartitionId::CORE.get());
+        core.is_some_and(|core| core.applied >= Some(*entry))
+    };
+    if let Some(past) = nodes_of(&client, &cluster.cluster)?.iter().find(is_past) {
+        return Err(Failure::failed(format!(
+            "node {} is past entry {entry} of the consistent core",
+            past.node
+        ))
+        .advise("nodes that have failed there fetch its state by themselves: see `tidelog status`"));
+    }
+    client.consistent_core().skip_entry(Index(*entry)).wait().map_err(Failure::failed)?;
+    let mut out = Printer::new();
+    match output.output {
+        Output::Json => out.object(&Skipped { outcome: "skipped", entry: *entry })?,
+        Output::Text => out.line(format!("the consistent core goes on without entry {entry}"))?,
+    }
+    out.flush()?;
+    Ok(Exit::Done)
+}
