@@ -1,7 +1,7 @@
 //! The consistent core: nodes join and leave as a whole, and partitions follow them.
 
 use crate::clock::wait_for;
-use crate::cluster::{CORE, Cluster, Shape};
+use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, judge, last_acked, read_local};
 use serde_json::{Value, json};

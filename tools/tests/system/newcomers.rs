@@ -114,7 +114,7 @@ fn a_founder_states_its_new_address() {
 #[test]
 fn what_cannot_join_says_why() {
     let mut cluster = Cluster::start(&Shape::default());
-    let leader = cluster.wait_leader(tidelog::PartitionId::CORE.get());
+    let leader = cluster.wait_leader(CORE);
     let follower = leader % 3 + 1;
     let add = |cluster: &Cluster, node: u64, address: &str| {
         cluster.command(&["member", "add", &node.to_string(), "--address", address, "--timeout", "5s"])

@@ -441,7 +441,6 @@ fn two_hundred_small_partitions_have_all_their_copies_again_within_three_seconds
             let began = s.now();
             s.admit(3, true).unwrap();
             wait_replaced(s, 3);
-            println!("replaced in {:?}", s.now() - began);
             assert!(s.now() - began < secs(3), "{:?}", s.now() - began);
             assert!(s.partitions().into_iter().all(|partition| voters(s, partition) == [1, 2, 3]));
         },
