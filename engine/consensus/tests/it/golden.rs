@@ -149,10 +149,10 @@ fn the_payload_of_a_configuration() {
 
     let bytes = example(RECORD, 2);
     let numbers: Vec<u64> = (0..bytes.len() / 8).map(|at| number(&bytes, 8 * at, 8)).collect();
-    assert_eq!(numbers[..5], [1, 0, 0, 7, 2], "version, no recovery, map version, the configuration before");
-    assert_eq!(numbers[5..13], [3, 2, 3, 4, 3, 1, 2, 3], "voters, outgoing voters");
-    assert_eq!(numbers[13..16], [2, 1, 5], "learners");
-    assert_eq!(numbers[16..], [2, 4, 9, 2, 5, 9, 2, 0], "who was added by which entry; no newcomers");
+    assert_eq!(numbers[..4], [1, 0, 7, 2], "version, no recovery, the configuration before");
+    assert_eq!(numbers[4..12], [3, 2, 3, 4, 3, 1, 2, 3], "voters, outgoing voters");
+    assert_eq!(numbers[12..15], [2, 1, 5], "learners");
+    assert_eq!(numbers[15..], [2, 4, 9, 2, 5, 9, 2, 0], "who was added by which entry; no newcomers");
     assert_eq!(Reconfiguration::decode(&bytes), Ok(change));
 }
 
