@@ -1,21 +1,25 @@
 //! The partition map of the consistent core, as the nodes have it (invariant 24).
 //!
 //! The same version of the map says the same on every node. On one node, the version never goes back while the log
-//! stays open, and the map never says that a partition is on nodes that were never its members.
+//! stays open and the core's replica is the same one, and the map never says that a partition is on nodes that were never its members.
 
 use super::{Verdict, ensure};
 use crate::cluster::Node;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
 use tidelog_metadata::{Map, Reason};
+use tidelog_types::{PartitionId, Position};
+
+/// The life of a node's log, and the entry that added its replica of the core. A new replica begins with an empty map.
+type Life = ((u64, u64), Option<Position>);
 
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Maps {
     /// What each version says, and on which node it was seen first.
     versions: BTreeMap<u64, (Map, u64)>,
-    /// The life of the log, and the version, at the last look.
-    seen: BTreeMap<u64, ((u64, u64), u64)>,
+    /// The life of the core's replica, and the version, at the last look.
+    seen: BTreeMap<u64, (Life, u64)>,
     /// Orders, by partition and number.
     orders: BTreeSet<(u64, u64)>,
     /// Those that operators gave.
@@ -49,7 +53,8 @@ impl Maps {
         let bug = failure.filter(|why| why.contains("panicked") && !why.contains(crate::profile::INJECTED));
         ensure(17, bug.is_none(), || format!("the consistent core of node {} has failed: {bug:?}", node.id))?;
         let Some(map) = Maps::of(node) else { return Ok(()) };
-        let (life, version) = (node.life_of(0), map.version());
+        let core = node.process.as_ref().and_then(|process| process.shard().replica(PartitionId::CORE));
+        let (life, version) = ((node.life_of(0), core.map(|core| core.member().added)), map.version());
         let before = self.seen.insert(node.id, (life, version));
         if before == Some((life, version)) {
             return Ok(());
