@@ -115,6 +115,11 @@ impl Run {
             ensure(20, kept, || {
                 format!("{}: it promised {:?}, and is opened with {promise:?}", here(), log.promise)
             })?;
+            // The record that begins a later replica was on its way to the disk. That replica owes no earlier entry.
+            let (added, (index, generation)) = (replica.member().added, log.replica.0);
+            if (added.generation.0, added.index.0) > (generation, index) {
+                continue;
+            }
             let marks = replica.marks();
             for (index, entry) in log.live().filter(|(index, _)| *index >= marks.low_water.0) {
                 if self.checkers.committed_generation(partition, index) != Some(entry.generation) {
