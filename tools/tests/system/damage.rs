@@ -41,7 +41,7 @@ pub(crate) fn batch_of(dir: &Path, index: u64) -> Batch {
         if line["event"] == "batch" {
             let file = PathBuf::from(line["file"].as_str().expect("a path"));
             batch = Some(Batch { file, offset: number("offset"), bytes: number("bytes"), record: 0 });
-        } else if line["kind"] == "data" && line["index"] == index {
+        } else if line["partition"] == 0 && line["kind"] == "data" && line["index"] == index {
             return Batch { record: number("offset"), ..batch.expect("a record lies in a batch") };
         }
     }

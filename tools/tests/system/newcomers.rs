@@ -38,8 +38,11 @@ fn a_wiped_node_is_replaced_by_itself() {
     cluster
         .command(&["member", "add", "3", "--address", &address])
         .refused(1, &["node 3 is a member with another data directory", "tidelog member replace 3"]);
-    let plan = done(&cluster, &["member", "replace", "3", "--dry-run"]);
-    assert_eq!(plan["replicas_copied"], 2, "{plan}");
+    // The plan follows the core's map, and a partition that has just elected its leader may not have reported to it yet.
+    wait_for("a plan that copies both replicas", || {
+        let plan = done(&cluster, &["member", "replace", "3", "--dry-run"]);
+        (plan["replicas_copied"] == 2).then_some(())
+    });
 
     // It gives up at once, and is given again.
     wait_for("the replacement", || {
