@@ -46,11 +46,11 @@ impl Token {
     pub const fn peers() -> Token {
         Token { class: TokenClass::Peers, value: 0 }
     }
-    /// Of the file with the addresses of other nodes, which is written in the same way.
+    /// The token of the file with the addresses of other nodes.
     pub const fn addresses() -> Token {
         Token { class: TokenClass::Peers, value: 2 }
     }
-    /// Of the file with a shard's time, which is written in the same way.
+    /// The token of the file with a shard's time.
     pub const fn time() -> Token {
         Token { class: TokenClass::Peers, value: 1 }
     }

@@ -2,7 +2,7 @@
 //!
 //! How far they go back is a function of the changes alone, so every node can serve the same watch, and a snapshot has them.
 //!
-//! Of the changes that are not kept, a summary stays: ranges of keys, each with the version of its last dropped change. A
+//! A summary stands for the dropped changes: ranges of keys, each with the version of its last dropped change. A
 //! watch whose prefix meets no range with a later version has missed nothing, however many other keys have changed.
 
 use serde::{Deserialize, Serialize};

@@ -88,7 +88,7 @@ impl Configuration {
     ///
     /// `newcomers` describes members on nodes that the cluster was not formed with. It is needed for those
     /// that are no members yet, and for learners that give way to another data directory of their node.
-    /// What it says of a voter's directory has no effect.
+    /// A directory that is named for a voter has no effect.
     pub fn changed_with(
         &self,
         at: Position,
