@@ -168,6 +168,7 @@ fn rounds(trace: &str, first_thread_counts: bool) -> Result<Vec<Round>> {
             rounds.push(Round::default());
         } else if let Some(round) = rounds.last_mut()
             && !call.starts_with("<...") // the end of a call that was counted at its beginning
+            && !call.starts_with("brk(") // depends on the gaps that the set-up has left in the heap
             && (first_thread_counts || Some(thread) != first_thread)
         {
             round.system_calls += 1;
@@ -201,6 +202,7 @@ mod tests {
         let trace = r#"7     io_uring_enter(3, 9, 0, 0, NULL, 8) = 9
 7     write(1, "round\n", 6) = 6
 8     io_uring_enter(4, 2, 1, IORING_ENTER_GETEVENTS, 0x7f, 24 <unfinished ...>
+7     brk(0x55e63b19c000) = 0x55e63b19c000
 7     poll([{fd=5, events=POLLIN}], 1, 10) = 1
 8     <... io_uring_enter resumed>) = 2
 7     write(1, "round\n", 6) = 6
