@@ -104,8 +104,7 @@ impl Keeper {
                 Some(wait) => wait,
                 None => {
                     let _known = core.client.keeper();
-                    // Nobody but this thread has it, and nobody can get it now.
-                    if Arc::strong_count(&keeper) == 1 {
+                    if keeper.is_finished() {
                         drop(keeper);
                         return;
                     }
@@ -116,6 +115,13 @@ impl Keeper {
                 if keeper.take_news(&mut said, cx) { Poll::Ready(()) } else { Poll::Pending }
             });
         }
+    }
+
+    /// Whether the thread may end. The caller holds the client's lock on the keeper, so no new handle can appear.
+    ///
+    /// A lease may have been granted and dropped since the last turn. It has no handle, and must still be revoked.
+    fn is_finished(self: &Arc<Keeper>) -> bool {
+        Arc::strong_count(self) == 1 && self.lock().is_empty()
     }
 
     /// Takes the answers that have come. Returns whether there were any, or the leases have changed.
@@ -424,5 +430,20 @@ impl Drop for Lease {
             (lease.released, lease.next) = (true, Monotonic(0));
             self.keeper.wake();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The thread ended after a turn without leases, although a lease had been granted and dropped since that turn.
+    #[test]
+    fn the_thread_stays_for_a_lease_that_was_dropped_before_its_first_turn() {
+        let keeper = Arc::new(Keeper::default());
+        assert!(keeper.is_finished());
+        let (time, until, next) = (Duration::from_secs(3600), Monotonic(u64::MAX), Monotonic(0));
+        keeper.lock().insert(7, Keeping { time, until, next, ended: Vec::new(), released: true });
+        assert!(!keeper.is_finished());
     }
 }
