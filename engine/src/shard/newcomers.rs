@@ -206,16 +206,10 @@ impl Shard {
             )));
         }
         let connected = self.newcomers.directory(node);
-        let adopted = connected.and_then(|runs| self.addresses.statement(node, runs));
-        let Introduced { waits, statement } = match adopted.filter(|it| it.address == *address) {
-            Some(statement) => Introduced { waits: None, statement: statement.clone() },
-            None => {
-                let (transport, now) = (&mut self.transport, self.clock.now);
-                let found =
-                    self.newcomers.at(now, node, address, || transport.seek(io, node, address.clone()));
-                found.map_err(refused)?
-            }
-        };
+        // A connected node is dialled too: the connection to a machine that has lost its power looks alive for a while.
+        let (transport, now) = (&mut self.transport, self.clock.now);
+        let found = self.newcomers.at(now, node, address, || transport.seek(io, node, address.clone()));
+        let Introduced { waits, statement } = found.map_err(refused)?;
         if let Some(found) = waits
             && connected.is_none()
             && self.addresses.admits(node, found)

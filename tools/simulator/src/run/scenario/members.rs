@@ -52,11 +52,6 @@ fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64], force: bool) -> R
 /// A node is killed, and is back at once with an empty disk.
 fn empty(s: &Scenario, node: u64) {
     s.kill(node);
-    s.until(PATIENCE, "its connections are closed", || {
-        s.others(node)
-            .into_iter()
-            .all(|other| !s.world.is_up(other) || !s.status(other).connected.contains(&node))
-    });
     s.wipe(node);
     s.start(node);
 }
@@ -255,6 +250,28 @@ fn a_replacement_is_carried_out_after_its_command_is_gone() {
             s.wait(s.client().append(P0)).unwrap();
         },
     );
+}
+
+/// The connection to the lost directory still looked alive. The leader took it for the new one, and reported success.
+#[test]
+fn a_replacement_right_after_a_power_cut_admits_the_new_directory() {
+    scenario(|s| {
+        frozen(s);
+        s.make_leader(1, CORE);
+        s.pass(secs(2));
+        let operator = s.client_with(s.options(&[1]));
+        s.wait(operator.core().nodes()).unwrap();
+        s.isolate(3);
+        s.crash(3);
+        s.wipe(3);
+        s.start(3);
+        let early = s.wait(operator.request(ClientRequest::admit(NodeId(3), s.address(3), true)));
+        assert!(early.is_err() && s.status(1).connected.contains(&3), "{early:?}");
+        s.heal();
+        s.admit(3, true).unwrap();
+        assert!(s.map(|map| map.directory(NodeId(3)).is_some()));
+        wait_replaced(s, 3);
+    });
 }
 
 /// The directory that was just admitted is lost as well, at ever later steps.
