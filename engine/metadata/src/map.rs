@@ -579,6 +579,10 @@ impl Map {
         self.nodes.remove(&node);
         self.full.remove(&node);
         self.register.leave(node);
+        // The register is bounded, so the set is too. Operators can remove ids that no node ever had.
+        if self.gone.len() >= MARKED_MAX {
+            self.gone.retain(|gone| self.register.get(*gone).is_some());
+        }
         self.gone.insert(node);
         true
     }
@@ -598,6 +602,17 @@ mod tests {
     fn members(index: u64, voters: &[u64], learners: &[u64]) -> Members {
         let at = Position::new(Index(index), Generation(2));
         Members { at, voters: nodes(voters), learners: nodes(learners), directories: vec![] }
+    }
+
+    #[test]
+    fn removals_of_unknown_ids_do_not_fill_the_map() {
+        let mut map = map();
+        crate::register::tests::set_zone(&mut map, NodeId(4), "a");
+        for node in (4..3 * MARKED_MAX as u64).map(NodeId) {
+            map.apply(Command::Remove { node, force: false });
+            map.apply(Command::Left(node));
+            assert!(map.is_gone(node) && map.is_gone(NodeId(4)) && map.gone.len() <= MARKED_MAX);
+        }
     }
 
     fn map() -> Map {
