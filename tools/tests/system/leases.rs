@@ -92,7 +92,9 @@ fn a_thread_keeps_the_leases_of_a_program() {
     let mut cluster = Cluster::start(&Shape::default());
     let core = client(&cluster).consistent_core();
     drop(core.lease("printer", HOUR).wait().expect("an answer").expect("free"));
-    wait_for("the lease that was dropped to end", || core.leases().wait().expect("an answer").is_empty().then_some(()));
+    wait_for("the lease that was dropped to end", || {
+        core.leases().wait().expect("an answer").is_empty().then_some(())
+    });
 
     let hold = || core.lease_when_free("printer", Duration::from_secs(1)).wait().expect("an answer");
     let (mut lease, mut last) = (hold(), HOUR);

@@ -83,6 +83,7 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     cluster
         .command(&["recover", "apply", "--lost", "4,5", "--plan", "0"])
         .refused(1, &["has changed since the plan"]);
+    cluster.command(&["recover", "apply", "--lost", "4,5"]).refused(1, &["name its id with --plan"]);
     let stranger = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let stranger = stranger.local_addr().expect("an address");
     tidelog(&[

@@ -279,7 +279,7 @@ impl PartitionPlan {
 pub struct Consent {
     /// The nodes that never come back. Records that only they have are given up.
     pub lost: Nodes,
-    /// The [id](RecoveryPlan::id) of the plan that the operator has read. It is needed to drop an entry although no voter is lost.
+    /// The [id](RecoveryPlan::id) of the plan that the operator has read. It is needed if a partition may lose entries.
     pub plan: Option<String>,
 }
 
@@ -373,14 +373,11 @@ impl RecoveryPlan {
                 let advice = "start them, and give the command again; or name them with --lost, too. A barred node counts as lost";
                 return Err(RecoveryError::new(why, advice));
             }
-            if p.outcome == Prospect::Undecidable && p.missing.is_disjoint(lost) && plan.is_none() {
-                let why =
-                    format!("partition {partition} can go on only without its entries behind {}", p.kept_to);
-                return Err(RecoveryError::new(
-                    why,
-                    "read `tidelog recover plan`, and name its id with --plan",
-                ));
-            }
+        }
+        if let Some(p) = self.partitions.iter().find(|p| plan.is_none() && p.goes_on_alone()) {
+            let (partition, kept_to) = (PartitionId(p.partition), p.kept_to);
+            let why = format!("partition {partition} can go on only without its entries behind {kept_to}");
+            return Err(RecoveryError::new(why, "read `tidelog recover plan`, and name its id with --plan"));
         }
         Ok(Recovery::new(&self.partitions, nodes, lost))
     }

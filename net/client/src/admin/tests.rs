@@ -44,8 +44,10 @@ fn torn(id: u64, voters: &[u64]) -> NodeStatus {
     torn
 }
 
-fn losing(lost: impl Into<Nodes>) -> Consent {
-    Consent { lost: lost.into(), plan: None }
+impl RecoveryPlan {
+    fn accept_losing(&self, lost: impl Into<Nodes>) -> Result<Recovery, RecoveryError> {
+        self.accept(&Consent { lost: lost.into(), plan: Some(self.id.clone()) })
+    }
 }
 
 /// Lets the nodes make the promises that a recovery asks for. Returns its request to go on.
@@ -196,7 +198,7 @@ fn an_entry_that_nobody_has_or_can_deny_is_named() {
             .why
             .contains("the members 3 do not answer")
     );
-    let mut recovery = plan_among(&nodes).accept(&losing([3])).unwrap();
+    let mut recovery = plan_among(&nodes).accept_losing([3]).unwrap();
     assert!(
         matches!(prepare(&mut recovery, &mut nodes), Request::Recover { kept, .. } if kept == [NodeId(1)])
     );
@@ -243,7 +245,7 @@ fn nothing_is_asked_before_every_survivor_has_been_without_a_leader_for_long() {
     let voters = [1, 2, 3, 4, 5];
     let mut nodes = [survivor(1, &voters, 95), survivor(2, &voters, 90)];
     nodes[1].partitions[0].leaderless = false;
-    let mut recovery = plan_among(&nodes).accept(&losing([3, 4, 5])).unwrap();
+    let mut recovery = plan_among(&nodes).accept_losing([3, 4, 5]).unwrap();
     assert!(recovery.next(&nodes).unwrap().unwrap().requests.is_empty());
     assert!(recovery.next(&nodes[..1]).unwrap().unwrap().requests.is_empty());
     nodes[1].partitions[0].leaderless = true;
@@ -255,7 +257,7 @@ fn nothing_is_asked_before_every_survivor_has_been_without_a_leader_for_long() {
 fn no_more_replicas_are_kept_than_a_configuration_has_learners() {
     let voters = [101, 102, 103, 104, 105];
     let mut nodes: Vec<_> = (1..=64).chain([101, 102]).map(|id| survivor(id, &voters, 90)).collect();
-    let mut recovery = plan_among(&nodes).accept(&losing([103, 104, 105])).unwrap();
+    let mut recovery = plan_among(&nodes).accept_losing([103, 104, 105]).unwrap();
     let Request::Recover { kept, .. } = prepare(&mut recovery, &mut nodes) else { panic!() };
     assert!(kept.len() == 64 && kept.contains(&NodeId(101)), "{kept:?}");
 }
@@ -265,9 +267,9 @@ fn a_node_that_was_not_asked_holds_a_recovery_up() {
     let mut left = survivor(1, &[1, 2, 3], 90);
     let nameless =
         Survey { answered: vec![left.clone()], nameless: vec!["10.0.0.4:7101".into()], ..Survey::default() };
-    let refused = RecoveryPlan::new(nameless, None).unwrap().accept(&losing([2, 3])).unwrap_err();
+    let refused = RecoveryPlan::new(nameless, None).unwrap().accept_losing([2, 3]).unwrap_err();
     assert!(refused.why.contains("nobody answers at 10.0.0.4:7101"), "{refused}");
     left.connected = vec![4];
-    let refused = plan_among(&[left]).accept(&losing([2, 3])).unwrap_err();
+    let refused = plan_among(&[left]).accept_losing([2, 3]).unwrap_err();
     assert!(refused.why.contains("node 4 is connected to node 1"), "{refused}");
 }

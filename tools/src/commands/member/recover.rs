@@ -22,7 +22,7 @@ const LOOK: Duration = Duration::from_millis(100);
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
-  tidelog recover apply --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
+  tidelog recover apply --plan ID --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const PLAN_EXAMPLES: &str = "Example:
   tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
@@ -30,12 +30,12 @@ Start every node that can still run first, and give the addresses of all nodes. 
 A partition needs this only if a majority of its voters is lost for good, or if nobody has the bytes of an entry that may have \
 been committed. Nothing changes until `tidelog recover apply`. The last line is the command for this plan. Exit code 1 if a partition does not work, has two logs, or has an unfinished recovery.";
 const APPLY_EXAMPLES: &str = "Example:
-  tidelog recover apply --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  tidelog recover apply --plan ID --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
 Give the addresses of all nodes: one that was away may not know the others. \
 Every node must answer or be named with --lost, also one that seems to have no replica of the partition. \
-The command waits until every replica that is left has had no leader for ten election time-outs. With --plan it refuses any other \
-plan than the one that you have read; without, it prints the plan that it carries out. \
+The command waits until every replica that is left has had no leader for ten election time-outs. It refuses any other \
+plan than the one that you have read and name with --plan. \
 The replica with the newest log goes on without the lost nodes, and the other replicas follow it. \
 Give the command again if it was interrupted. If the missing nodes have come back instead, the command ends the wait of \
 replicas that were prepared; it needs no --lost if all nodes answer. Records that only the lost nodes had are lost, also \
@@ -71,7 +71,7 @@ pub(crate) struct ApplyArgs {
     /// The nodes that never come back, by their ids; none if all nodes answer
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     lost: Vec<u64>,
-    /// The id of the plan that `tidelog recover plan` has shown; needed to drop an entry although no voter is lost
+    /// The id of the plan that `tidelog recover plan` has shown; needed if a partition may lose entries
     #[arg(long, value_name = "ID")]
     plan: Option<String>,
     /// Print the plan and check the arguments, and change nothing
@@ -121,7 +121,8 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
 fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let until = clock::now().after(args.timeout);
     let (admin, plan) = survey(&args.of)?;
-    let consent = Consent { lost: args.lost.iter().copied().collect(), plan: args.plan.clone() };
+    let shown = args.plan.clone().or_else(|| args.dry_run.then(|| plan.id.clone()));
+    let consent = Consent { lost: args.lost.iter().copied().collect(), plan: shown };
     let mut recovery = plan.accept(&consent).map_err(refused)?;
     let (mut out, changed) = (Printer::new(), recovery.partitions());
     for p in plan.partitions.iter().filter(|p| changed.contains(&p.partition) || p.is_beyond_recovery()) {

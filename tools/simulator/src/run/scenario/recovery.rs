@@ -3,7 +3,7 @@
 use super::*;
 use crate::platter::{self, Item, kind};
 use tidelog_net::client::admin::{
-    Admin, Consent, Nodes, PartitionPlan, Prospect, RecoveryError, RecoveryPlan,
+    Admin, Consent, Nodes, PartitionPlan, Prospect, Recovery, RecoveryError, RecoveryPlan,
 };
 use tidelog_net::client::{Generation, Index, PartitionStatus, Sequence, SessionKey, SessionRef};
 
@@ -45,9 +45,15 @@ fn first_partition(s: &Scenario) -> PartitionPlan {
     plan(s).partitions.remove(0)
 }
 
-/// Does what `tidelog recover apply --lost` does.
+/// Accepts the present plan.
+fn accept(s: &Scenario, lost: impl Into<Nodes>) -> Result<Recovery, RecoveryError> {
+    let plan = plan(s);
+    plan.accept(&Consent { lost: lost.into(), plan: Some(plan.id.clone()) })
+}
+
+/// Does what `tidelog recover apply` does.
 fn apply(s: &Scenario, lost: impl Into<Nodes>) -> Result<(), RecoveryError> {
-    let mut recovery = plan(s).accept(&Consent { lost: lost.into(), plan: None })?;
+    let mut recovery = accept(s, lost)?;
     let operator = s.client_with(s.options(&running(s)));
     let (admin, limit) = (Admin::new(operator.handle), s.now() + PATIENCE);
     while let Some(step) = recovery.next(&s.wait(admin.statuses(recovery.nodes())).unwrap())? {
@@ -267,7 +273,7 @@ fn the_other_survivor_keeps_its_log() {
         until_committed(s, &s.nodes(), P0, before.0);
         s.pass(secs(2));
         (3..=5).for_each(|node| s.kill(node));
-        let mut recovery = plan(s).accept(&Consent { lost: [3, 4, 5].into(), plan: None }).unwrap();
+        let mut recovery = accept(s, [3, 4, 5]).unwrap();
         let admin = Admin::new(s.client_with(s.options(&[1, 2])).handle);
         while s.leading(P0).is_none() {
             let step = recovery.next(&s.wait(admin.statuses([1, 2])).unwrap()).unwrap();
