@@ -49,15 +49,6 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
         Some(Loaded { found: Found { mut identity, flaw }, place }) => {
             check(&identity, options)?;
             stands(&identity, place, options)?;
-            if options.joins && !identity.joined {
-                return refuse(
-                    options,
-                    format!(
-                        "it is the data directory of node {} already, and --join is for a new or an emptied node. Start the node without --join. If it is to be replaced, move this directory away first",
-                        identity.node
-                    ),
-                );
-            }
             // A process that ended between the file's renaming and its directory's sync left a name that a
             // power loss may still take back, and with it who the members are. Nothing may rest on it before.
             fg.run(Op::SyncDir { path: options.data_dir.clone() })?;

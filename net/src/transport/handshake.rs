@@ -225,6 +225,11 @@ impl NetTransport {
                 "node {other} is looked for at {}, but node {node} answers there. If this lasts, correct [cluster] nodes",
                 conn.remote
             );
+            // The nodes may have got each other's addresses.
+            if heard.hello.shard == 0 && heard.hello.cluster_name == own.cluster_name {
+                let lead = channel.address.clone().map(|address| (node, address));
+                self.note_leads(lead.into_iter().collect(), events);
+            }
             return self.refuse(io, key, other, RefusalCode::Identity, &reason, events);
         }
         if heard.to_shard != own.shard {

@@ -152,13 +152,6 @@ fn what_cannot_join_says_why() {
         .refused(1, &["belongs to the cluster", "\"other\""]);
     cluster.take(fifth).kill();
 
-    // A directory that has a node already.
-    cluster.take(follower).kill();
-    let config = cluster.place(follower).config_name().to_owned();
-    let join = cluster.address(leader).to_string();
-    tidelog(&["serve", "--config", &config, "--join", &join])
-        .refused(1, &["--join is for a new or an emptied node"]);
-    cluster.start_node(follower);
     cluster.append_all("here\n", &[]);
     assert_eq!(done(&cluster, &["member", "list"])["configuration"], 0, "nothing was changed");
 }

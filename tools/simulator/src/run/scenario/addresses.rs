@@ -93,6 +93,39 @@ fn one_seed_is_enough_when_all_nodes_were_replaced_and_all_addresses_change() {
     });
 }
 
+/// A node that answered at the address of another one was only refused, so nobody connected.
+#[test]
+fn nodes_that_get_each_others_addresses_find_each_other() {
+    scenario_with(named, |s| {
+        settle(s);
+        s.nodes().into_iter().for_each(|node| s.stop(node));
+        for node in s.nodes() {
+            let old = statements(s, |it| it.address(&s.world, node)).to_string();
+            rename(s, node);
+            s.world.name(old.split_once(':').unwrap().0, Some(node % 3 + 1));
+        }
+        s.start_all();
+        settle(s);
+        s.wait(s.client().append(P0)).unwrap();
+    });
+}
+
+/// `--join` was the documented way to name a seed, and every initial member refused to start with it.
+#[test]
+fn an_initial_member_takes_a_seed_from_join() {
+    scenario_with(named, |s| {
+        settle(s);
+        s.nodes().into_iter().for_each(|node| s.stop(node));
+        s.nodes().into_iter().for_each(|node| rename(s, node));
+        statements(s, |it| it.seeds = [2, 3].map(|node| (node, vec![it.address(&s.world, 1)])).into());
+        s.run.borrow_mut().cluster.joined.extend([2, 3]);
+        s.start_all();
+        s.run.borrow_mut().cluster.joined.clear();
+        settle(s);
+        s.wait(s.client().append(P0)).unwrap();
+    });
+}
+
 /// The cluster kept the directory with the larger number.
 #[test]
 fn a_node_id_that_joins_again_and_again_gets_replicas() {
