@@ -253,7 +253,7 @@ fn a_refusal_says_nothing_of_an_earlier_try_without_an_answer() {
         RequestError::SessionExpired,
         RequestError::SequenceTooOld,
         RequestError::TokenTooOld { newest: 7 },
-        RequestError::NoSuchPartition(P),
+        RequestError::NoSuchPartition(PartitionId(8)),
         RequestError::invalid(InvalidReason::Other, "a reason"),
         RequestError::SequenceReused { index: Index(7) },
     ];

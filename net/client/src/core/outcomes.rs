@@ -12,7 +12,7 @@ use tidelog_connection::Key;
 use tidelog_io::Io;
 use tidelog_protocol::frame::Answer;
 use tidelog_protocol::{Reply, Request, RequestError};
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, PartitionId};
 
 /// So many redirects of a request are followed at once. Further ones wait.
 const REDIRECTS_MAX: u32 = 3;
@@ -212,11 +212,17 @@ impl ClientCore {
                 self.wait(key);
             }
             // This node has no replica of the partition; another one may, which the client may not know yet.
-            Err(error @ RequestError::NoSuchPartition(_))
-                if leads && (asked.redirects as usize) < self.addresses.len() =>
+            Err(error @ RequestError::NoSuchPartition(partition))
+                if leads
+                    && self
+                        .partitions
+                        .is_some_and(|count| partition.0 < count.get() || partition == PartitionId::CORE) =>
             {
                 asked.redirects += 1;
                 route.not_there(address, &self.addresses);
+                if asked.redirects as usize >= self.addresses.len() {
+                    route.hold(now, back_off, Duration::ZERO, random);
+                }
                 let route = asked.route;
                 self.ask_routes(link, route, now);
                 self.note(address, error.to_string());

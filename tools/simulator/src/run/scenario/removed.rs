@@ -42,6 +42,19 @@ impl Scenario {
     }
 }
 
+/// The node without a replica was asked a few times in a row, and the read then failed as if the partition did not exist.
+#[test]
+fn a_local_read_waits_while_only_a_node_without_a_replica_answers() {
+    after_a_removal(|s, removed, last| {
+        s.others(removed).into_iter().for_each(|node| s.kill(node));
+        let client = s.client();
+        let read = client.read(P0, last, Level::Local, Target::Leader);
+        s.pass(secs(1));
+        s.others(removed).into_iter().for_each(|node| s.start(node));
+        s.wait(read).unwrap();
+    });
+}
+
 #[test]
 fn the_log_of_a_removed_replica_is_kept_and_serves_nobody_until_its_time_is_over() {
     after_a_removal(|s, removed, last| {
