@@ -229,11 +229,6 @@ impl Cluster<'_> {
         Ok(nodes)
     }
 
-    /// Replicas that each partition is to have.
-    pub(crate) fn replication(&self) -> Result<usize, Failure> {
-        Ok(self.nodes()?.iter().map(|node| node.replication).max().unwrap_or(0) as usize)
-    }
-
     /// The newest version of the partition map that a node knows.
     fn map_version(&self) -> Result<u64, Failure> {
         Ok(self.nodes()?.iter().filter_map(|node| node.map_version).max().unwrap_or(0))

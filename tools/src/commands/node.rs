@@ -182,7 +182,7 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
         );
     }
     let (watch, node) = (Watch::new(&cluster, args.timeout), args.node);
-    let nodes = cluster.nodes()?;
+    let nodes = watch.nodes()?;
     let replication = nodes.iter().map(|node| node.replication).max().unwrap_or(0) as usize;
     let moves = !keep_replicas && replication > 1;
     let others = match moves {

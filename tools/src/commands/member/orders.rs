@@ -4,12 +4,12 @@
 //! the same order again changes nothing, so an interrupted command is simply repeated.
 
 use super::partitions::said;
-use super::{Cluster, HowArgs, LOOK, Nodes, REQUEST, Refused, View, asked, forecast, names};
+use super::{Cluster, HowArgs, LOOK, Nodes, REQUEST, Refused, View, asked, forecast, names, nodes_of};
 use crate::failure::{Exit, Failure};
 use crate::output::count;
 use crate::{flag, logging};
 use std::time::Duration;
-use tidelog::internal::request::{Level, Reply, RequestError};
+use tidelog::internal::request::{Level, NodeStatus, Reply, RequestError};
 use tidelog_bench::clock;
 use tidelog_metadata::{Answer, Command, NodeProgress, Outcome, Query, Stated, Statement};
 use tidelog_net::{ClientError, ClientRequest};
@@ -75,6 +75,14 @@ impl<'a> Watch<'a> {
             }
             std::thread::park_timeout(LOOK);
         }
+    }
+
+    /// The statuses of the nodes that answer, as soon as there is one.
+    pub(crate) fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
+        self.until(|| match nodes_of(&self.cluster.client, &self.cluster.args.cluster) {
+            Ok(nodes) if nodes.is_empty() => Err(Refused::Later("no node of the cluster answers".into())),
+            found => Ok(found),
+        })?
     }
 
     /// Sends one request.
@@ -159,7 +167,7 @@ fn of_core(error: ClientError) -> Refused {
 pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
     let (cluster, node) = (Cluster::connect(&args.how.cluster)?, args.node);
     let watch = Watch::new(&cluster, args.how.timeout);
-    let nodes = cluster.nodes()?;
+    let nodes = watch.nodes()?;
     let waits = nodes.iter().find(|it| it.node == node && it.cluster.is_empty());
     let address = args.address.clone().or_else(|| waits?.address.parse().ok());
     let address =
@@ -200,7 +208,7 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
 pub(super) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
     let (cluster, node, output) = (Cluster::connect(&args.how.cluster)?, args.node, &args.how.output);
     let watch = Watch::new(&cluster, args.how.timeout);
-    let replication = cluster.replication()?;
+    let replication = watch.nodes()?.iter().map(|node| node.replication).max().unwrap_or(0) as usize;
     let (others, before) = watch.until(|| Ok((watch.others(node)?, watch.progress(node)?)))?;
     let Some(others) = others else {
         return said(
