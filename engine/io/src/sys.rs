@@ -159,13 +159,13 @@ pub fn random() -> u64 {
 
 /// Random bits from the kernel, fetched by the page.
 pub(crate) struct Entropy {
-    words: [u64; 64],
+    words: [u64; 32],
     left: usize,
 }
 
 impl Entropy {
     pub(crate) fn new() -> Entropy {
-        Entropy { words: [0; 64], left: 0 }
+        Entropy { words: [0; 32], left: 0 }
     }
 
     pub(crate) fn next(&mut self) -> u64 {
@@ -175,7 +175,7 @@ impl Entropy {
                 // SAFETY: `words` is valid for writing `bytes` bytes, and any bits are valid words.
                 check_size(unsafe { libc::getrandom(self.words.as_mut_ptr().cast(), bytes, 0) })
             });
-            assert_eq!(got, Ok(bytes), "a request of 512 bytes or less is always met in full");
+            assert_eq!(got, Ok(bytes), "a request of 256 bytes or less is always met in full");
             self.left = self.words.len();
         }
         self.left -= 1;
