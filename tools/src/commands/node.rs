@@ -30,7 +30,8 @@ A node refuses to start on a data directory that was copied, because two nodes w
 records. This command declares that the directory was moved: the original is gone for good, and the copy was made after the \
 node had stopped. The node must be stopped now, too.\n\n\
 Do not adopt an older copy: it lacks records that the node has confirmed since, and acknowledged records may be lost. \
-The partitions of the node begin a new era at its next start: all leases end, and watches must read their keys again.\n\n\
+The partitions of the node begin a new era at its next start: all leases end, and watches must read their keys again. \
+Take a new backup afterwards: the restore of an older one could begin the same era again.\n\n\
 Exit code 1 if the directory does not belong to a node, or is in use.";
 
 const DRAIN_EXAMPLES: &str = "Examples:
