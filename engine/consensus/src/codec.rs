@@ -1,16 +1,15 @@
-//! Numbers as bytes: little-endian, eight bytes each. Checkpoints and snapshots are made of them.
+//! The encoding of numbers in checkpoints and snapshots: little-endian, eight bytes each.
 
-/// Generations and indexes of peers above this are not believed: no log gets there, and arithmetic below it
-/// cannot overflow.
+/// The highest generation or index accepted from a peer. No log reaches it, and arithmetic below it cannot overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
-/// Why bytes are not the state of a replica, or of a log's beginning.
+/// An error in decoding the state of a replica or the base of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     /// Too few bytes, or too many.
     #[error("a replica's state has another length than it says")]
     Length,
-    /// A newer program wrote it.
+    /// The bytes have an unknown format version.
     #[error("version {0} of a replica's state is not known to this program")]
     Version(u64),
     /// A part contradicts the others.
@@ -18,7 +17,7 @@ pub enum DecodeError {
     Contradiction(&'static str),
 }
 
-/// Reads numbers one behind the other.
+/// A reader of consecutive numbers.
 pub(crate) struct Input<'a> {
     rest: &'a [u8],
 }
@@ -32,7 +31,6 @@ impl<'a> Input<'a> {
         self.rest.is_empty()
     }
 
-    /// All that is left.
     pub(crate) const fn rest(&self) -> &'a [u8] {
         self.rest
     }
@@ -43,7 +41,7 @@ impl<'a> Input<'a> {
         Ok(u64::from_le_bytes(*number))
     }
 
-    /// A number that is 0 or 1. `part` names the owner of the flag in the error.
+    /// Reads a number that must be 0 or 1. `part` names the owner of the flag in the error.
     pub(crate) fn flag(&mut self, part: &'static str) -> Result<bool, DecodeError> {
         match self.number()? {
             0 => Ok(false),
@@ -52,7 +50,7 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// A count of things that take at least `bytes` each: never more than there can be.
+    /// Reads a count of items of at least `bytes` each. Fails if the remaining input is too short for them.
     pub(crate) fn count(&mut self, bytes: usize) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.number()?).map_err(|_| DecodeError::Length)?;
         let fits = count.checked_mul(bytes).is_some_and(|bytes| bytes <= self.rest.len());

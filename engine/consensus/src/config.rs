@@ -11,12 +11,12 @@ pub struct Config {
     pub node: NodeId,
     /// The partition.
     pub partition: PartitionId,
-    /// The configuration that the partition was formed with. A node that is no voter of it never campaigns.
+    /// The partition's initial configuration. A node that is not a voter never campaigns.
     pub configuration: Configuration,
     /// Shortest time without a leader before a campaign; the actual time is drawn from [1, 2) of it.
     pub election_timeout: Duration,
-    /// Age of the oldest write from which on a disk counts as stalled. A peer's disk whose oldest write has
-    /// half of this age is not steady.
+    /// A disk counts as stalled once its oldest pending write has this age. At half this age, a peer's disk no longer
+    /// counts as steady.
     pub stall_timeout: Duration,
     /// Time between heartbeats of a leader.
     pub heartbeat: Duration,
@@ -26,13 +26,12 @@ pub struct Config {
     pub in_flight_bytes_max: u64,
     /// Most entries proposed and not yet committed; above it proposals are refused as busy.
     pub uncommitted_entries_max: u64,
-    /// Most bytes of the same.
+    /// Most bytes proposed and not yet committed.
     pub uncommitted_bytes_max: u64,
-    /// A session that this replica opens as a leader expires when it was not used for this long, by
-    /// replicated time. Zero: never.
+    /// The idle time, in replicated time, after which a session opened by this leader expires. Zero means never.
     pub session_expiry: Duration,
-    /// Resources whose tokens this replica remembers. If there are more, it forgets tokens of the consistent core's. At most
-    /// [`crate::FENCES_MAX`].
+    /// The number of resources whose fencing tokens this replica keeps. Beyond it, tokens issued by the consistent core
+    /// are evicted. At most [`crate::FENCES_MAX`].
     pub fences_kept: usize,
     /// Seed of the replica's own randomness (election jitter only).
     pub seed: u64,

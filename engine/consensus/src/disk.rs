@@ -1,22 +1,22 @@
-//! The state of the disk under a log, as its shard measures it and as heartbeats tell it to other nodes.
+//! The state of the disk under a WAL. The shard measures it, and heartbeats report it to other nodes.
 
-/// How well a disk takes writes.
+/// The health of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Health {
-    /// It takes writes as they come.
+    /// The disk keeps up with its writes.
     #[default]
     Steady,
-    /// It stalled not long ago: others, whose disks did not, come first.
+    /// The disk stalled recently. Nodes whose disks did not are preferred.
     Behind,
-    /// Its oldest write has been under way for the stall time-out or longer.
+    /// The oldest write has been pending for the stall time-out or longer.
     Stalled,
 }
 
-/// A disk under a log, as its shard sees it.
+/// The state of a WAL's disk, as measured by its shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Disk {
     /// Age of the oldest write that is not durable, in milliseconds.
     pub oldest_ms: u64,
-    /// How well it takes writes.
+    /// The disk's health.
     pub health: Health,
 }

@@ -5,17 +5,17 @@ use crate::message::{Asserting, Free};
 use crate::no_transfer::NoTransfer;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, Ticket};
 
-/// A message and whom it is for.
+/// A message and its recipient.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outgoing<M> {
-    /// The replica that it is for: another one of the same node does not hear it.
+    /// The recipient. Another replica on the same node ignores the message.
     pub to: Member,
     /// The message.
     pub message: M,
 }
 
-/// One durable step, to be put into the shard's log in the order given. The log reports `ticket` when it is
-/// durable, after all tickets before it.
+/// One durable step, to be written to the shard's WAL in the given order. The WAL reports `ticket` when the step is
+/// durable, after all earlier tickets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogOp {
     /// Strictly increasing within the replica's life.
@@ -24,19 +24,18 @@ pub struct LogOp {
     pub kind: LogOpKind,
 }
 
-/// A step of the log.
+/// The kind of a durable step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LogOpKind {
-    /// The entries `first ..= last`: their bytes are the proposal's or the append message's.
+    /// Append the entries `first ..= last`. Their bytes come from the proposal or the append message.
     Append {
         /// First index.
         first: Index,
         /// Last index.
         last: Index,
     },
-    /// Write the bytes of the entries `first ..= last` back: they are damaged, and those of the message that
-    /// was stepped, or of the call of `repair`, are good. This changes where entries lie, never which there
-    /// are.
+    /// Rewrite the damaged entries `first ..= last` with the bytes from the stepped message or the call of `repair`.
+    /// This changes where entries are stored, never which entries exist.
     Repair {
         /// First index.
         first: Index,
@@ -52,11 +51,11 @@ pub enum LogOpKind {
         /// Its payload.
         payload: Vec<u8>,
     },
-    /// Generation and vote.
+    /// Persist the hard state: generation and vote.
     Promise {
         /// The generation adopted.
         generation: Generation,
-        /// Voted for, in it.
+        /// The vote in that generation.
         vote: Option<NodeId>,
     },
     /// Remove every entry above `keep`.
@@ -64,23 +63,23 @@ pub enum LogOpKind {
         /// The last entry kept.
         keep: Position,
     },
-    /// A snapshot's commit point: it is durable and covers everything up to here.
+    /// Commit a snapshot that is durable and covers all entries up to `covered`.
     SnapshotMark {
         /// The last entry covered.
         covered: Position,
     },
-    /// Entries below this one are not kept any more.
+    /// Raise the low-water mark: entries below `first` are no longer kept.
     LowWater {
         /// First index kept.
         first: Index,
     },
-    /// The log begins behind this entry.
+    /// Install a base: the log begins after `start`.
     Base {
-        /// The entry.
+        /// The last entry before the log.
         start: Position,
-        /// The log has that entry, and the entries behind it stay. Otherwise nothing stays.
+        /// Whether the log contains `start`, so that later entries are kept. Otherwise all entries are dropped.
         keeps: bool,
-        /// A snapshot that covers this entry lies on this node's disk. It counts from this step on.
+        /// Whether this node's disk has a snapshot that covers `start`. The snapshot is valid from this step on.
         snapshot: bool,
         /// The bytes of the [`crate::Base`].
         base: Vec<u8>,
@@ -90,17 +89,17 @@ pub enum LogOpKind {
 /// The answer to a read-index request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadOutcome {
-    /// Linearizable at this index: read once applied up to it.
+    /// The read is linearizable once this index is applied.
     At(Index),
-    /// Not the leader any more (or yet).
+    /// This replica is not the leader.
     NotLeader,
 }
 
-/// Events that an operator is told of; the shard acts on some of them.
+/// An event to report to the operator. The shard also acts on some of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Trouble {
-    /// A leader wants other entries where this replica knows its own to be committed. It is not followed:
-    /// some replica has broken a promise, and going along would lose what was acknowledged.
+    /// A leader's entries conflict with entries that this replica knows to be committed. The replica does not follow
+    /// it: some replica has violated the protocol, and following would lose acknowledged entries.
     Contradicted {
         /// The leader.
         leader: NodeId,
@@ -108,33 +107,33 @@ pub enum Trouble {
         generation: Generation,
         /// The first entry found to differ.
         index: Index,
-        /// This replica's mark.
+        /// This replica's high-water mark.
         high_water: Index,
     },
-    /// A follower lacks what it had confirmed to this leader, and is not counted any more.
+    /// A follower has lost entries that it had confirmed to this leader, and is no longer counted.
     PeerLost {
         /// The follower.
         node: NodeId,
         /// The last entry that it had confirmed.
         confirmed: Position,
-        /// Where its log agrees with the leader's at most.
+        /// The highest index at which its log can still match the leader's.
         end: Index,
     },
-    /// This replica lacks what it had confirmed: the node is to take no part any more, and to remember that.
+    /// This replica has lost entries that it had confirmed. The node must exclude itself, durably.
     Barred {
-        /// The entry.
+        /// The entry that it had confirmed.
         confirmed: Position,
     },
-    /// The partition does not have this replica any more: it is to be stopped, and its data may go.
+    /// This replica was removed from the partition. It must be stopped, and its data may be deleted.
     Removed {
-        /// A committed entry: the configuration that holds there does not have this replica.
+        /// A committed entry whose configuration does not include this replica.
         by: Position,
     },
-    /// A peer speaks of a generation that no election explains.
+    /// A peer reports a generation that no election can explain.
     Jump {
         /// The peer.
         from: NodeId,
-        /// The generation that it speaks of.
+        /// The reported generation.
         generation: Generation,
     },
 }
@@ -142,33 +141,33 @@ pub enum Trouble {
 /// Effects of steps, gathered over a turn. The shard drains it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Effects {
-    /// Leave at once.
+    /// Messages to send at once.
     pub send_now: Vec<Outgoing<Free>>,
-    /// Into the log, in this order.
+    /// Steps to write to the WAL, in this order.
     pub append: Vec<LogOp>,
-    /// Leave once the ticket is durable here, in this order; dropped by the shard if the replica's generation
-    /// has moved on by then. Ticket 0 is always durable.
+    /// Messages to send, in this order, once their ticket is durable. The shard drops them if the replica's generation
+    /// has changed by then. Ticket 0 is always durable.
     pub send_when_durable: Vec<(Ticket, Outgoing<Asserting>)>,
-    /// The high-water mark is now here: apply and answer up to it.
+    /// The new high-water mark. The shard applies entries and answers requests up to it.
     pub committed: Option<Index>,
     /// Answers to read-index requests, by the caller's number.
     pub reads: Vec<(u64, ReadOutcome)>,
-    /// The role, leader or generation changed; look at the replica. When leadership was lost, every waiter of
-    /// it resolves now.
+    /// Whether the role, leader or generation changed. If leadership was lost, all requests that wait on it are
+    /// resolved now.
     pub role_changed: bool,
-    /// A read waits for the next beats to be answered: they are to leave now, and the replica is to be told of the
-    /// answers ([`crate::Replica::read_by_beats`]).
+    /// Whether a read waits for the next shard heartbeats. The shard must send them now and report the answers to the
+    /// replica ([`crate::Replica::read_by_beats`]).
     pub beat_wanted: bool,
-    /// Leadership was lost in this turn: the generation that it was held in.
+    /// The generation of a leadership that was lost in this turn.
     pub deposed: Option<Generation>,
-    /// A planned transfer of the leadership was aborted, and this replica leads on.
+    /// The reason why a planned leadership transfer was aborted. This replica remains the leader.
     pub transfer_aborted: Option<NoTransfer>,
     /// Events that an operator should know of.
     pub trouble: Vec<Trouble>,
 }
 
 impl Effects {
-    /// Whether everything asked for has been taken out.
+    /// Whether all effects have been drained.
     pub fn is_empty(&self) -> bool {
         let Effects {
             send_now,

@@ -16,44 +16,44 @@
 //! **A proposal**
 //! 1. `replica/admission.rs` compares it with the end of the log (`state/sessions/`), and refuses it or gives
 //!    it the next index.
-//! 2. `replica/leader.rs` stamps the entry (`replica/replicated_time.rs`); the shard writes it, and asks for
-//!    the appends that each peer may get (`replica/progress.rs`).
-//! 3. The own disk's ticket (`replica/tickets.rs`) and the peers' replies come in;
-//!    `membership/configuration.rs` says what a majority has.
+//! 2. `replica/leader.rs` timestamps the entry (`replica/replicated_time.rs`). The shard writes it, and asks which
+//!    appends each peer may get (`replica/progress.rs`).
+//! 3. The local disk's ticket (`replica/tickets.rs`) and the peers' replies arrive. `membership/configuration.rs`
+//!    computes the index that a majority has.
 //! 4. `replica/leader.rs` raises the high-water mark, and the shard answers the client.
 //!
 //! **An append at a follower**
-//! 1. `replica/follower.rs` compares the entry before it with the own log (`state/log.rs`), and refuses it
-//!    with a hint where to go on.
-//! 2. It cuts entries that conflict, and orders the log step that appends the new ones.
-//! 3. The reply waits for the ticket of that step (`replica/tickets.rs`); [`Replica::release`] looks whether
-//!    it still holds.
+//! 1. `replica/follower.rs` compares the preceding entry with the local log (`state/log.rs`). On a mismatch it refuses
+//!    the append, with a hint where to continue.
+//! 2. It truncates conflicting entries, and emits the log step that appends the new ones.
+//! 3. The reply waits for the ticket of that step (`replica/tickets.rs`). [`Replica::release`] checks that the reply is
+//!    still valid.
 //!
 //! **An election**
-//! 1. `replica/election.rs` asks for pre-votes when no leader was heard for a wait, then promises a
+//! 1. `replica/election.rs` asks for pre-votes after an election time-out without a leader. It then persists a new
 //!    generation and asks for votes.
-//! 2. Its own vote counts when the promise is durable; `membership/configuration.rs` says whether a majority
-//!    granted.
+//! 2. The candidate's own vote counts once the hard state is durable. `membership/configuration.rs` decides whether a
+//!    majority has granted its vote.
 //! 3. `replica/leader.rs` opens the generation with a no-op. A candidate with damaged entries goes through
 //!    `replica/nack.rs` first.
 //!
 //! **A change of the members**
-//! 1. `replica/reconfigure.rs` judges the request, and makes an entry with the next configuration.
-//! 2. Each replica counts by it as soon as the entry is in its log (`state/configurations.rs`).
+//! 1. `replica/reconfigure.rs` checks the request, and creates an entry with the next configuration.
+//! 2. Each replica uses that configuration as soon as the entry is in its log (`state/configurations.rs`).
 //! 3. When a joint configuration is committed, the leader makes the entry that ends it.
 //!
 //! **A replica that is too far behind**
 //! 1. `replica/progress.rs` notices that a peer needs entries which the leader has removed, and
 //!    `replica/catch_up.rs` makes a base for it (`state/base.rs`).
-//! 2. The peer begins its log behind the base. It answers when that is durable, and appends go on.
+//! 2. The peer restarts its log after the base. It answers when that is durable, and appends resume.
 //!
 //! **A denial**
 //! 1. An elected candidate has damaged entries: the shard asks the other voters for them
 //!    ([`Replica::repair_wanted`]).
-//! 2. A voter gives the bytes back, and they are written again (`replica/repair.rs`). Or it denies the entry
+//! 2. A voter returns the bytes, and they are rewritten (`replica/repair.rs`). Or it denies the entry
 //!    ([`Replica::denies`]).
-//! 3. `replica/nack.rs` collects the denials. When no majority can have the entry, it is cut, and the
-//!    candidate leads.
+//! 3. `replica/nack.rs` collects the denials. When no majority can have the entry, it is truncated, and the candidate
+//!    leads.
 //!
 //! # Words
 //! | Word | Means |
@@ -66,8 +66,7 @@
 //! | *base* | the entry before the first one that is kept, and what a replica must know to begin behind it |
 //!
 //! # Example
-//! A single voter, from its election to its first commit; the loop that reports tickets is what a shard's log
-//! does:
+//! A single voter, from its election to its first commit. The loop that reports tickets stands in for the shard's WAL.
 //! ```
 //! use core::time::Duration;
 //! use tidelog_consensus::{Admitted, Config, Configuration, Effects, Proposal, Replica, Restored};

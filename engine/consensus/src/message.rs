@@ -1,19 +1,18 @@
 //! The messages between the replicas of a partition.
 //!
-//! Messages for the replica come in two types, so that the compiler keeps the most important rule of the
-//! protocol: [`Free`] ones may leave at once, [`Asserting`] ones only when a ticket is durable here.
-//! [`Repair`] asks for the bytes of damaged entries and answers that; the shard handles it, because it has
-//! the bytes.
+//! Messages for the replica have two types, so that the compiler enforces the protocol's most important rule: [`Free`]
+//! messages may be sent at once, and [`Asserting`] messages only when a ticket is durable locally. [`Repair`] messages
+//! request and return the bytes of damaged entries. The shard handles them, because it has the bytes.
 
 use crate::disk::Disk;
 use crate::membership::Reconfiguration;
 use crate::state::base::Base;
 use tidelog_types::{EntryMeta, Generation, Index, Position, WallMs};
 
-/// May leave at once: it asserts nothing that is not durable already.
+/// A message that may be sent at once, because it asserts nothing that is not durable already.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Free {
-    /// Would you vote for me in `generation`? Changes nothing at either side.
+    /// Asks whether the receiver would vote for the sender in `generation`. Changes no state on either side.
     PreVote {
         /// The generation that the sender would campaign in (its own plus one).
         generation: Generation,
@@ -22,71 +21,71 @@ pub enum Free {
     },
     /// Answer to a pre-vote.
     PreVoteReply {
-        /// Granted: the generation asked about. Refused: the answerer's own durable generation.
+        /// The requested generation if granted, otherwise the responder's durable generation.
         generation: Generation,
-        /// Whether it would.
+        /// Whether the responder would vote for the sender.
         granted: bool,
     },
     /// Entries, from a leader; see [`Append`].
     Append(Append),
-    /// The receiver needs entries that the leader does not keep any more: it is to begin behind the base that
-    /// travels beside this ([`Entries::base`]). Without one it needs a snapshot.
+    /// Tells the receiver to restart its log after the attached base ([`Entries::base`]), because the leader no longer
+    /// keeps the entries that it needs. Without a base, the receiver needs a snapshot.
     Base {
         /// The leader's generation.
         generation: Generation,
         /// Number of the leader's round.
         round: u64,
     },
-    /// The receiver has confirmed this entry to the sender, and lacks it now. It is counted no more, and must
-    /// take no part.
+    /// Tells the receiver that it has lost an entry that it had confirmed. It is no longer counted, and must exclude
+    /// itself.
     Lost {
         /// The leader's generation.
         generation: Generation,
         /// The last entry that the receiver had confirmed.
         confirmed: Position,
     },
-    /// The leader is there.
+    /// The leader's heartbeat.
     Heartbeat {
         /// The leader's generation (durable since its election).
         generation: Generation,
         /// The leader's high-water mark.
         high_water: Index,
-        /// Number of the leader's round, from 1 in each generation: what the reply gives evidence for.
+        /// The number of the leader's round, from 1 in each generation. The reply confirms this round.
         round: u64,
     },
-    /// The partition does not have the receiver any more.
+    /// Tells the receiver that it was removed from the partition.
     Removed {
-        /// A committed entry: the configuration that holds there does not have the receiver.
+        /// A committed entry whose configuration does not include the receiver.
         by: Position,
     },
-    /// A replica that does not lead has linearizable reads to serve: how far must its log be committed?
+    /// Asks the leader for a read index, so that a follower can serve linearizable reads.
     ReadIndex {
-        /// Names the life of the asking replica. A later one never has the same name.
+        /// Identifies this run of the asking replica. A later run never has the same value.
         life: u64,
-        /// Number of the question in that life, from 1.
+        /// The number of the request in that run, from 1.
         number: u64,
     },
     /// The answer to [`Free::ReadIndex`].
     ReadIndexReply {
-        /// The leader's generation; zero: the answerer does not lead.
+        /// The leader's generation, or zero if the responder is not the leader.
         generation: Generation,
-        /// As in the question.
+        /// Copied from the request.
         life: u64,
-        /// As in the question.
+        /// Copied from the request.
         number: u64,
-        /// This index covers everything that was acknowledged before the question came, and is committed. Zero:
-        /// the answerer does not lead.
+        /// A committed index that covers everything acknowledged before the request arrived. Zero if the responder is
+        /// not the leader.
         index: Index,
     },
-    /// The leader hands its leadership over to the receiver, which stands for election at once. The leader
-    /// goes on until it receives the vote request that names this.
+    /// Transfers leadership to the receiver, which campaigns at once. The sender remains leader until it receives the
+    /// vote request that refers to this transfer.
     HandOver {
         /// The leader's generation (durable since its election).
         generation: Generation,
-        /// The number of the planned transfer in that generation; 0: the leader's disk has stalled.
+        /// The number of the planned transfer in that generation, or 0 if the cause is a stall of the leader's disk.
         transfer: u64,
     },
-    /// The receiver has asked the sender to stand, in a planned transfer, and the sender does not.
+    /// Refuses a planned leadership transfer: the sender does not campaign.
     HandOverRefused {
         /// The generation of the request.
         generation: Generation,
@@ -95,73 +94,72 @@ pub enum Free {
     },
 }
 
-/// Leaves only when its ticket is durable here.
+/// A message that is sent only when its ticket is durable locally.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Asserting {
-    /// Vote for me: sent once the candidate's own promise is durable.
+    /// A vote request. It is sent once the candidate's hard state is durable.
     Vote {
         /// The generation campaigned in.
         generation: Generation,
         /// The candidate's last entry.
         last: Position,
-        /// The leader of the generation before this one has handed over to the candidate: nobody abstains for
-        /// its sake.
+        /// Whether the previous generation's leader transferred leadership to the candidate. If so, no voter withholds
+        /// its vote because of that leader.
         handed_over: bool,
     },
     /// Answer to a vote request.
     VoteReply {
-        /// The answerer's generation.
+        /// The responder's generation.
         generation: Generation,
-        /// Whether it voted for the asker in that generation.
+        /// Whether the responder voted for the candidate in that generation.
         granted: bool,
-        /// The answerer's wall clock: a leader's stamps need a quorum's agreement.
+        /// The responder's wall clock. A leader's timestamps need a quorum's agreement.
         wall: WallMs,
     },
     /// All entries up to `matched` are durable here and are those of the leader of `generation`.
     AppendReply {
-        /// The answerer's generation, the leader's.
+        /// The responder's generation, which equals the leader's.
         generation: Generation,
         /// Last index that is both verified to match the leader and durable.
         matched: Index,
         /// The round of the append answered.
         round: u64,
     },
-    /// The append does not fit behind the answerer's log.
+    /// The append does not match the responder's log.
     AppendRefused {
-        /// The answerer's generation. Higher than the asker's: the asker is deposed.
+        /// The responder's generation. If it is higher than the leader's, the leader is deposed.
         generation: Generation,
         /// `prev.index` of the append refused.
         prev: Index,
-        /// Where the leader may try next: the answerer's last entry at or below `prev` of a generation not
-        /// above `prev.generation` (fast back-tracking by generation).
+        /// The position to try next: the responder's last entry at or below `prev` whose generation is not above
+        /// `prev.generation` (fast back-tracking by generation).
         hint: Position,
-        /// The round of the append answered; 0 if the append was of a lower generation: rounds are numbered
-        /// anew in each, and this one says nothing about the rounds of the answerer's.
+        /// The round of the refused append, or 0 if the append had a lower generation. Rounds restart in each
+        /// generation, so that number would mean nothing in the responder's.
         round: u64,
-        /// It does not fit because bytes before it are damaged at the answerer, whose log has the entries
-        /// nevertheless.
+        /// Whether the cause is damage: the responder's log has the preceding entries, but their bytes are damaged.
         damaged: bool,
     },
     /// Answer to a heartbeat: evidence for `round`, and a refusal if the generation is higher.
     HeartbeatReply {
-        /// The answerer's generation.
+        /// The responder's generation.
         generation: Generation,
         /// The round answered; 0 if the heartbeat was of a lower generation.
         round: u64,
         /// Last index that is both verified to match the leader and durable.
         matched: Index,
-        /// The answerer's wall clock.
+        /// The responder's wall clock.
         wall: WallMs,
-        /// The answerer's disk.
+        /// The state of the responder's disk.
         disk: Disk,
     },
 }
 
-/// Requests for the bytes of damaged entries, and the answers. They assert nothing about leadership, need no
-/// leader, and may leave at once: index and generation fix an entry's bytes, whoever has them (invariant 3).
+/// Requests for the bytes of damaged entries, and the answers. They assert nothing about leadership, need no leader,
+/// and may be sent at once: index and generation determine an entry's bytes on every replica (invariant 3).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Repair {
-    /// The bytes of these entries, please: they are damaged here.
+    /// Requests the bytes of entries that are damaged at the sender.
     Fetch {
         /// Their generation.
         generation: Generation,
@@ -170,35 +168,35 @@ pub enum Repair {
         /// Last index.
         last: Index,
     },
-    /// Some of them that follow each other. If they are not from the first one on, the answerer cannot give
-    /// what lies before. Their bytes travel beside it.
+    /// A consecutive range of the requested entries, with their bytes attached. If the range starts after the first
+    /// requested entry, the responder cannot supply the earlier ones.
     Fetched {
         /// Their generation.
         generation: Generation,
         /// First index.
         first: Index,
-        /// How many.
+        /// The number of entries.
         count: u64,
     },
-    /// A base, please: entries are damaged here that nobody gave back, or were
-    /// removed before they were known.
+    /// Requests a base. The sender has damaged entries that no peer supplied, or entries that were removed before their
+    /// effects were known.
     FetchBase {
-        /// The last entry that the asker has removed already. It was committed.
+        /// The last entry that the sender has already removed. It was committed.
         removed: Index,
     },
-    /// The base. It travels beside this ([`Entries::base`]).
+    /// The answer to a request for a base, which is attached ([`Entries::base`]).
     Base,
-    /// The answerer can give none of them.
+    /// The responder can supply none of the requested entries.
     Missing {
         /// The generation asked for.
         generation: Generation,
         /// The first index asked for.
         first: Index,
-        /// It has the entry or had it, but the bytes are damaged there, too, or not kept. If not, this is a
-        /// denial: the entry is not in the answerer's log ([`crate::Replica::denies`]).
+        /// True if the responder has or had the entry, but its bytes are damaged or no longer kept. False is a denial:
+        /// the entry is not in the responder's log ([`crate::Replica::denies`]).
         damaged: bool,
-        /// Generation promised by the answerer, durable there. A leader of that generation or a lower one
-        /// does not get the answerer's help for an entry that it has denied.
+        /// The generation in the responder's durable hard state. The responder does not help a leader of this or a
+        /// lower generation to commit an entry that it has denied.
         promised: Generation,
     },
 }
@@ -212,7 +210,7 @@ pub enum Message {
     Asserting(Asserting),
 }
 
-/// Entries behind `prev`, or none (a probe). Their bytes travel beside it and are the same on every replica.
+/// The entries after `prev`, or none for a probe. Their bytes are attached, and are the same on every replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Append {
     /// The leader's generation.
@@ -230,16 +228,16 @@ pub struct Append {
 /// The entries that came with a message, verified.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Entries<'a> {
-    /// What the protocol needs of each.
+    /// The metadata of each entry.
     pub metas: &'a [EntryMeta],
-    /// Those among them that change the members: index and content. Few messages have any.
+    /// The index and content of each configuration entry among them. Few messages have any.
     pub changes: &'a [(Index, Reconfiguration)],
     /// The base that came instead of entries.
     pub base: Option<&'a Base>,
 }
 
 impl<'a> Entries<'a> {
-    /// Entries of which none changes the members.
+    /// Wraps entries that include no configuration entry.
     pub const fn plain(metas: &'a [EntryMeta]) -> Entries<'a> {
         Entries { metas, changes: &[], base: None }
     }
@@ -251,7 +249,7 @@ impl<'a> Entries<'a> {
 }
 
 impl Message {
-    /// Whether it counts for a majority of the receiver's configuration, so that only members may say it.
+    /// Whether the message counts towards a majority at the receiver, so that only members may send it.
     pub(crate) fn is_counted(&self) -> bool {
         match self {
             Message::Free(m) => matches!(m, Free::PreVoteReply { .. }),
@@ -259,7 +257,7 @@ impl Message {
         }
     }
 
-    /// The generation that it speaks of.
+    /// The generation that the message refers to.
     pub fn generation(&self) -> Generation {
         match self {
             Message::Free(m) => match m {
@@ -281,7 +279,7 @@ impl Message {
 }
 
 impl Asserting {
-    /// Whether `newer`, to the same peer, says all that this one does, if both leave at the same moment.
+    /// Whether `newer` makes this message redundant, if both are sent to the same peer at the same moment.
     pub fn is_superseded_by(&self, newer: &Asserting) -> bool {
         use Asserting::{AppendRefused, AppendReply, HeartbeatReply, VoteReply};
         let older_is_less = match (self, newer) {
@@ -297,7 +295,7 @@ impl Asserting {
         older_is_less && self.generation() == newer.generation()
     }
 
-    /// The generation that it asserts.
+    /// The generation that the message asserts.
     pub fn generation(&self) -> Generation {
         match self {
             Asserting::Vote { generation, .. }

@@ -2,7 +2,7 @@
 
 use tidelog_types::NodeId;
 
-/// The reason why a leadership is not transferred, or was not.
+/// The reason why a leadership transfer was refused or aborted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NoTransfer {
     /// Only a leader transfers.
@@ -17,7 +17,7 @@ pub enum NoTransfer {
         /// Its target.
         to: NodeId,
     },
-    /// The members are being changed, which makes entries that the target could not be elected without.
+    /// A membership change is in progress. It creates entries that the target would need to be elected.
     #[error("the members of the partition are being changed: try again when that is finished")]
     Changing,
     /// The target has no vote in the partition.
@@ -47,7 +47,7 @@ pub enum NoTransfer {
     /// The target did not come close enough to the end of the log within an election time-out.
     #[error("node {0} does not keep up with the appends: try again under less load")]
     TooSlow(NodeId),
-    /// The last part took an election time-out.
+    /// The final phase of the transfer did not finish within an election time-out.
     #[error("node {0} did not take over within an election time-out")]
     TimedOut(NodeId),
     /// The target does not stand for election.

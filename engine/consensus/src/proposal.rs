@@ -10,13 +10,13 @@ use tidelog_types::{
 pub struct Proposal {
     /// `Data` or `SessionOpen`.
     pub kind: RecordKind,
-    /// For `Data` of a session.
+    /// The session and sequence number, for `Data` in a session.
     pub session: Option<SessionRef>,
-    /// For `Data`: admitted only if the log has no higher token of the resource.
+    /// The fencing token, for `Data`. The proposal is admitted only if the log has no higher token for the resource.
     pub fence: Option<Fence>,
-    /// For `Data`: admitted only behind this entry.
+    /// The expected last entry of the log, for `Data`. The proposal is admitted only directly after it.
     pub expect: Option<Expect>,
-    /// For `SessionOpen`.
+    /// The session's key, for `SessionOpen`.
     pub session_key: Option<SessionKey>,
     /// Bytes of the whole record, padding included.
     pub record_bytes: u32,
@@ -27,44 +27,44 @@ pub struct Proposal {
 /// A proposal that was admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Admitted {
-    /// It is the log's new last entry; its log step is among the effects.
+    /// The proposal is the log's new last entry. Its log step is among the effects.
     New(EntryMeta),
-    /// It was appended before, here: the client waits for that entry.
+    /// The proposal is already in the log at this position. The client waits for that entry.
     Known(Position),
 }
 
 /// Why a request was not admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refused {
-    /// Ask the leader.
+    /// This replica is not the leader.
     #[error("not the leader{}", hint.map(|node| format!("; node {node} is")).unwrap_or_default())]
     NotLeader {
         /// The leader, if it is known here.
         hint: Option<NodeId>,
     },
-    /// Too much waits already; try again later.
+    /// Too many requests are pending. Try again later.
     #[error("busy: too many requests wait")]
     Busy,
-    /// The leadership is being handed over, and whoever takes it over takes appends in a moment.
+    /// A leadership transfer is in progress. The new leader will accept appends shortly.
     #[error("busy: the leadership is being handed over")]
     HandingOver,
     /// The session is not known to this log, or has expired: open another. Definite once
     /// [`crate::Replica::confirm`] says so.
     #[error("the session is not known, or expired")]
     SessionExpired,
-    /// As many sessions are open as may be.
+    /// The limit of open sessions is reached.
     #[error(
         "the partition has {SESSIONS_MAX} sessions, as many as it may have: none expires within {} ms",
         until_ms
     )]
     SessionsFull {
-        /// The first one can expire after so many ms.
+        /// Milliseconds until the first session can expire.
         until_ms: u64,
     },
     /// The sequence is in the log with another payload. Definite once [`crate::Replica::confirm`] says so.
     #[error("the sequence is in the log at {index}, with another payload")]
     SequenceReused {
-        /// Where.
+        /// The index of that entry.
         index: Index,
     },
     /// A request of the session is missing: send that first. Definite once [`crate::Replica::confirm`] says
@@ -74,22 +74,22 @@ pub enum Refused {
         /// The next sequence.
         expected: Sequence,
     },
-    /// The log ends elsewhere than was expected. Definite once [`crate::Replica::confirm`] says so.
+    /// The log does not end at the expected entry. Definite once [`crate::Replica::confirm`] says so.
     #[error("the log ends at {end:?}")]
     Mismatch {
-        /// Its last entry.
+        /// The log's last entry.
         end: Position,
     },
     /// The log has a higher token of the resource. Definite once [`crate::Replica::confirm`] says so.
     #[error("the token of the resource is {newest} by now")]
     TokenTooOld {
-        /// The highest one.
+        /// The resource's highest token.
         newest: u64,
     },
-    /// The partition has fences of as many resources as it may have.
+    /// The limit of fenced resources is reached.
     #[error("the partition has fences of {FENCES_MAX} resources, as many as it may have")]
     FencesFull,
-    /// It was appended, so long ago that it is not known where.
+    /// The request was appended so long ago that its index is no longer known.
     #[error("the request was appended too long ago to know where")]
     SequenceTooOld,
 }

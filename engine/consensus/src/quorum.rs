@@ -1,8 +1,8 @@
-//! Majorities: how many are enough, and what they agree on.
+//! Majority arithmetic.
 //!
-//! Pure arithmetic over one value per voter of one set. Values of voters that have said nothing are the
-//! type's smallest one. It promises that two majorities of a set intersect. It knows neither nodes nor logs,
-//! nor that two sets may decide together: replicas ask their [`crate::Configuration`].
+//! The functions work on one value per voter of one set. A voter that has not reported has the type's smallest value.
+//! Any two majorities of a set intersect. This module knows nothing of nodes, logs or joint configurations; replicas
+//! use their [`crate::Configuration`].
 
 use tidelog_types::limits::VOTERS_MAX;
 
@@ -16,13 +16,13 @@ pub const fn won(granted: usize, voters: usize) -> bool {
     voters > 0 && granted >= majority(voters)
 }
 
-/// Whether so many of `voters` have refused that no majority of them can be of another mind.
+/// Whether `refused` refusals leave no majority of `voters`.
 pub const fn blocked(refused: usize, voters: usize) -> bool {
     refused <= voters && !won(voters - refused, voters)
 }
 
-/// The highest value that a majority of `values`, one a voter, is at or above; none without voters. Sorts
-/// them.
+/// Returns the highest value that a majority of `values` (one per voter) has reached, or `None` without voters. Sorts
+/// `values`.
 pub fn agreed<T: Ord + Copy>(values: &mut [T]) -> Option<T> {
     values.sort_unstable_by(|a, b| b.cmp(a));
     // Sorted downwards, the value at position `majority - 1` has exactly that many at or above it. The

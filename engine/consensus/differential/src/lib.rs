@@ -17,7 +17,7 @@ pub const ELECTION_TICKS: u32 = 10;
 pub struct Entry {
     /// The term, or generation, of the leader that made it.
     pub generation: u64,
-    /// What a client appended, `""` for a new leader's own entry, or `"members"`.
+    /// The client's payload, `""` for a new leader's no-op, or `"members"`.
     pub content: String,
 }
 
@@ -33,7 +33,7 @@ fn start(id: u64, storage: &MemStorage, applied: u64) -> RawNode<MemStorage> {
         applied,
         election_tick: ELECTION_TICKS as usize,
         heartbeat_tick: 1,
-        // Nobody stands before it is told to.
+        // Nodes campaign only when the test tells them to.
         min_election_tick: 1 << 30,
         max_election_tick: (1 << 30) + 1,
         check_quorum: true,
@@ -45,7 +45,7 @@ fn start(id: u64, storage: &MemStorage, applied: u64) -> RawNode<MemStorage> {
 }
 
 impl Cluster {
-    /// Voters 1 to `voters`, with empty logs.
+    /// Creates a cluster of voters 1 to `voters` with empty logs.
     pub fn new(voters: u64) -> Cluster {
         let mut cluster = Cluster { nodes: BTreeMap::new(), wire: Vec::new() };
         let all: Vec<u64> = (1..=voters).collect();
@@ -61,13 +61,13 @@ impl Cluster {
         self.nodes.get_mut(&id)?.1.as_mut()
     }
 
-    /// Ends a process. Its disk stays.
+    /// Crashes a node. Its disk is kept.
     pub fn crash(&mut self, id: u64) {
         self.nodes.get_mut(&id).expect("it exists").1 = None;
         self.wire.retain(|message| message.to != id);
     }
 
-    /// Starts it again.
+    /// Restarts a crashed node.
     pub fn start(&mut self, id: u64) {
         let (storage, node) = self.nodes.get_mut(&id).expect("it exists");
         let applied = storage.rl().hard_state().commit;
@@ -81,12 +81,12 @@ impl Cluster {
         }
     }
 
-    /// False if it does not lead.
+    /// Proposes an entry. Returns false if the proposal is refused.
     pub fn append(&mut self, id: u64, content: &str) -> bool {
         self.node(id).is_some_and(|node| node.propose(vec![], content.into()).is_ok())
     }
 
-    /// A leader is told to hand over.
+    /// Tells a leader to transfer leadership.
     pub fn transfer(&mut self, leader: u64, to: u64) {
         if let Some(node) = self.node(leader) {
             node.transfer_leader(to);
@@ -106,14 +106,14 @@ impl Cluster {
         }
     }
 
-    /// One tick for some nodes.
+    /// Ticks each of `nodes` once.
     pub fn tick(&mut self, nodes: &[u64]) {
         for id in nodes {
             self.node(*id).map(RawNode::tick);
         }
     }
 
-    /// Delivers everything within each group, until nothing is left to do. What leaves a group is lost.
+    /// Delivers messages within each group until none are left. Messages between groups are lost.
     pub fn settle(&mut self, groups: &[Vec<u64>]) {
         loop {
             for (storage, node) in self.nodes.values_mut() {
@@ -136,17 +136,17 @@ impl Cluster {
         }
     }
 
-    /// Whether it leads.
+    /// Whether the node is a leader.
     pub fn leads(&self, id: u64) -> bool {
         self.nodes[&id].1.as_ref().is_some_and(|node| node.raft.state == StateRole::Leader)
     }
 
-    /// The last entry that it knows to be committed.
+    /// Returns the node's commit index.
     pub fn committed(&self, id: u64) -> u64 {
         self.nodes[&id].0.rl().hard_state().commit
     }
 
-    /// The voters by which it counts.
+    /// Returns the voters of the node's current configuration.
     pub fn voters(&self, id: u64) -> Vec<u64> {
         let node = self.nodes[&id].1.as_ref().expect("it runs");
         let mut voters = node.raft.prs().conf().to_conf_state().voters;
@@ -154,7 +154,7 @@ impl Cluster {
         voters
     }
 
-    /// Its log.
+    /// Returns the node's log.
     pub fn log(&self, id: u64) -> Vec<Entry> {
         let storage = &self.nodes[&id].0;
         let (first, last) = (storage.first_index().unwrap(), storage.last_index().unwrap());
@@ -170,7 +170,7 @@ impl Cluster {
     }
 }
 
-/// Writes what a node asks for, applies what is committed, and takes its messages.
+/// Persists the node's pending writes, applies committed entries, and collects its messages.
 fn work(storage: &MemStorage, node: &mut RawNode<MemStorage>, wire: &mut Vec<Message>) {
     let mut ready = node.ready();
     wire.extend(ready.take_messages());

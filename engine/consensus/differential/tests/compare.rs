@@ -2,13 +2,13 @@
 //! others have written. Afterwards both must have the same leaders, the same logs and the same committed
 //! entries.
 //!
-//! **Compared**: who is elected and who is not (pre-votes, votes, and what a voter compares), which entries a
-//! new leader cuts and which ones it spreads, when entries count as committed, leaders that lose their
-//! quorum, restarts, transfers of leadership, the removal of a voter through a joint configuration.
+//! **Compared**: election results (pre-votes, votes and the log comparison), which entries a new leader truncates and
+//! replicates, when entries commit, leaders that lose their quorum, restarts, leadership transfers, and the removal of
+//! a voter through a joint configuration.
 //!
-//! **Not compared**: messages that are lost, doubled or overtaken within an event (`tests/it/random.rs` and
-//! `tests/it/model.rs` of the crate have those); timers: nodes stand when they are told to; everything that
-//! raft-rs does not have: sessions, time stamps, log starts, damaged entries, stalled disks.
+//! **Not compared**: messages that are lost, duplicated or reordered within an event (see the crate's
+//! `tests/it/random.rs` and `tests/it/model.rs`); timers, because nodes campaign on command; and features that raft-rs
+//! lacks: sessions, timestamps, log starts, damaged entries, stalled disks.
 
 #[path = "../../tests/it/world/mod.rs"]
 mod world;
@@ -26,20 +26,19 @@ const WAIT: u32 = 3 * ELECTION_TICKS;
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// The network falls into groups: node n belongs to group `groups[n - 1]`.
+    /// The network splits into groups: node n belongs to group `groups[n - 1]`.
     Splits([u8; NODES as usize]),
-    /// Every leader takes an append, also one whose time is over.
+    /// Every leader takes an append, including stale leaders.
     Appends,
     Waits,
-    /// A node stands, and may win although a leader in another group does not know it. With `appends`, both
-    /// take one.
+    /// A node campaigns, and may win unnoticed by a leader in another group. With `appends`, both then take an append.
     Stands {
         node: u64,
         appends: bool,
     },
     Crashes(u64),
     Starts(u64),
-    /// A leader hands over to a node.
+    /// The leader transfers leadership to this node.
     HandsOver(u64),
     /// A leader removes a voter.
     Removes(u64),
@@ -82,7 +81,7 @@ impl Both {
         for group in &self.groups {
             self.ours.settle(group);
         }
-        self.ours.wire.clear(); // what left a group is lost
+        self.ours.wire.clear(); // messages between groups are lost
         self.theirs.settle(&self.groups);
     }
 
@@ -99,7 +98,7 @@ impl Both {
         }
     }
 
-    /// Time passes. Leaders send heartbeats, and notice when they have lost their quorum. Nobody stands.
+    /// Lets time pass. Leaders send heartbeats and notice a lost quorum. No node campaigns.
     fn wait(&mut self) {
         self.beats(WAIT);
     }
@@ -198,7 +197,7 @@ impl Both {
             Event::HandsOver(to) => {
                 self.wait();
                 let Some(leader) = self.leader().filter(|leader| leader != to) else { return };
-                // Tidelog refuses at once what raft-rs gives up later.
+                // Tidelog refuses at once a transfer that raft-rs would abort later.
                 if self.ours.transfer(leader, Some(*to)).is_some_and(|asked| asked.is_ok()) {
                     self.theirs.transfer(leader, *to);
                     self.seen.handed_over += 1;
@@ -277,16 +276,16 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// Runs in which something happened. A comparison of clusters to which nothing happens would pass as well.
+/// Counts of runs with each kind of event. Without them, runs in which nothing happens would pass unnoticed.
 #[derive(Default, Debug)]
 struct Seen {
     /// Two leaders at once.
     disputed: u32,
-    /// A new leader cut entries of an earlier one.
+    /// A new leader truncated entries of an earlier one.
     cut: u32,
     handed_over: u32,
     removed: u32,
-    /// A node stood and was not elected.
+    /// A node campaigned and was not elected.
     refused: u32,
 }
 

@@ -1,15 +1,14 @@
 //! A partition's configuration: its members, and everything that their majorities decide.
 //!
-//! A configuration is *joint* while a partition passes from one set of voters to another. Then a majority is
-//! one of the incoming voters and, at the same time, one of the outgoing voters, so that neither set decides
-//! anything without the other.
+//! A configuration is *joint* while a partition moves from one set of voters to another. A decision then needs a
+//! majority of the incoming voters and a majority of the outgoing voters, so neither set decides alone.
 //!
 //! | Question | Answered by |
 //! |---|---|
 //! | Up to which entry is the log durable on a majority? | [`Configuration::agreed`] over confirmed indexes |
 //! | Which round has a majority answered? Since when does it follow (check-quorum)? | the same over rounds, over sending times |
 //! | What time is it by a majority's clocks? | the same over clocks |
-//! | Is a candidate elected? Would it be (pre-vote)? Are the steady disks enough to hand over? | [`Configuration::is_won`] |
+//! | Is a candidate elected? Would it be (pre-vote)? Are there enough steady disks to transfer leadership? | [`Configuration::is_won`] |
 //! | Can a candidate still be elected? | [`Configuration::is_lost`] |
 //! | Was a damaged entry certainly never committed? | [`Configuration::is_denied`] |
 //!
@@ -18,8 +17,8 @@
 //! A configuration names each node once. A node that leaves and comes again is another [`Member`]: its log
 //! was deleted in between, and a late confirmation of the earlier replica must not count for the new one.
 //!
-//! A learner whose data directory is lost gives way to another directory of its node in one step: the replica
-//! on the new directory is another member. A voter becomes a learner first.
+//! A learner whose data directory is lost is replaced by a new directory of its node in one step. The replica on the
+//! new directory is another member. A voter must become a learner first.
 
 use super::newcomer::{self, Newcomer};
 use crate::codec::{DecodeError, Input, put};
@@ -32,14 +31,13 @@ use tidelog_types::{Generation, Index, NodeId, Position};
 pub struct Member {
     /// Its node.
     pub node: NodeId,
-    /// The entry that added it; [`Position::ZERO`] for those that the partition was formed
-    /// with. Of two replicas of a node the later one has the higher position, also if the entry
-    /// of the earlier one was cut.
+    /// The entry that added the member, or [`Position::ZERO`] for an initial member. Of two replicas on one node, the
+    /// later one has the higher position, even if the earlier one's entry was truncated.
     pub added: Position,
 }
 
 impl Member {
-    /// One that the partition was formed with.
+    /// Returns the initial member on `node`.
     pub const fn founder(node: NodeId) -> Member {
         Member { node, added: Position::ZERO }
     }
@@ -51,7 +49,7 @@ impl core::fmt::Display for Member {
     }
 }
 
-/// The members of a partition. Each list ascends.
+/// The members of a partition. Each list is in ascending order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Configuration {
     /// The voters; in a joint configuration the incoming ones.
@@ -62,15 +60,15 @@ pub struct Configuration {
     learners: Vec<NodeId>,
     /// For each member that an entry added, that entry.
     added: Vec<(NodeId, Position)>,
-    /// Of these, the members on nodes that the cluster was not formed with, in ascending order.
+    /// The added members that are on joined nodes, in ascending order.
     newcomers: Vec<Newcomer>,
 }
 
 impl Configuration {
-    /// Of voters alone.
+    /// Creates a configuration without learners.
     ///
     /// # Panics
-    /// If they are not 1 to 9 in ascending order: whoever read them has checked that.
+    /// If there are not 1 to 9 voters in ascending order. The caller must have checked this.
     pub fn new(voters: Vec<NodeId>) -> Configuration {
         assert!((1..=VOTERS_MAX).contains(&voters.len()), "1..={VOTERS_MAX} voters, not {}", voters.len());
         assert!(voters.is_sorted_by(|a, b| a < b), "voters are sorted and distinct");
@@ -78,17 +76,16 @@ impl Configuration {
         Configuration { voters, outgoing: Vec::new(), learners: Vec::new(), added: Vec::new(), newcomers }
     }
 
-    /// The configuration that the entry `at` leads to, if the members are to be `voters` and `learners`,
-    /// each in ascending order. With other voters than now it is joint, and [`Self::left`] follows it.
+    /// Returns the configuration of the entry `at` that changes the members to `voters` and `learners`, each in
+    /// ascending order. If the voters change, the result is joint, and [`Self::left`] follows it.
     pub fn changed(&self, at: Position, voters: &[NodeId], learners: &[NodeId]) -> Configuration {
         self.changed_with(at, voters, learners, &[])
     }
 
-    /// The same with newcomers.
+    /// Like `changed`, for members on joined nodes.
     ///
-    /// `newcomers` describes members on nodes that the cluster was not formed with. It is needed for those
-    /// that are no members yet, and for learners that give way to another data directory of their node.
-    /// A directory that is named for a voter has no effect.
+    /// `newcomers` names the data directories of joined nodes. It is needed for nodes that are not members yet, and for
+    /// learners whose data directory is replaced. A directory that is named for a voter has no effect.
     pub fn changed_with(
         &self,
         at: Position,
@@ -127,9 +124,9 @@ impl Configuration {
         next
     }
 
-    /// The configuration of the entry `at` with which `node` goes on alone, because the
-    /// majority is lost. It is a new member, so nothing that was meant for the one before reaches it.
-    /// The other members among `kept` become learners, and keep their replica numbers.
+    /// Returns the configuration of the entry `at`, in which `node` is the only voter because the quorum is lost.
+    /// `node` becomes a new member, so messages for its earlier replica do not reach it. The other members in `kept`
+    /// become learners and keep their replica numbers.
     pub fn recovered(&self, at: Position, node: NodeId, kept: &[NodeId]) -> Configuration {
         let learners = self.members().into_iter().filter(|other| *other != node && kept.contains(other));
         let mut next = Configuration { learners: learners.collect(), ..Configuration::new(vec![node]) };
@@ -147,8 +144,8 @@ impl Configuration {
             && matches!(self.voters[..], [one] if self.added.iter().any(|(node, _)| *node == one))
     }
 
-    /// Whether `next` may come right after this one: every majority of either then has a voter in common with
-    /// every majority of the other.
+    /// Whether `next` may directly follow this configuration. If so, every majority of one intersects every majority of
+    /// the other.
     pub fn leads_to(&self, next: &Configuration) -> bool {
         let directory = |of: &Configuration, node| of.newcomer(node).map(|newcomer| newcomer.incarnation);
         let kept = |member: &Member| match self.member(member.node) {
@@ -174,7 +171,7 @@ impl Configuration {
         &self.voters
     }
 
-    /// The outgoing voters of a joint configuration; otherwise none.
+    /// The outgoing voters. Empty unless the configuration is joint.
     pub fn outgoing(&self) -> &[NodeId] {
         &self.outgoing
     }
@@ -199,29 +196,29 @@ impl Configuration {
         self.learners.contains(&node) && !self.is_voter(node)
     }
 
-    /// The members on nodes that the cluster was not formed with, in ascending order.
+    /// The members on joined nodes, in ascending order.
     pub fn newcomers(&self) -> &[Newcomer] {
         &self.newcomers
     }
 
-    /// The data directory of a member, if the cluster was not formed with it.
+    /// Returns the data directory of a member on a joined node.
     pub fn newcomer(&self, node: NodeId) -> Option<Newcomer> {
         self.newcomers.iter().find(|newcomer| newcomer.node == node).copied()
     }
 
-    /// The node as a member; none if it is not one.
+    /// Returns the member on `node`, if there is one.
     pub fn member(&self, node: NodeId) -> Option<Member> {
         let added =
             || self.added.iter().find(|(of, _)| *of == node).map_or(Position::ZERO, |(_, added)| *added);
         (self.is_voter(node) || self.learners.contains(&node)).then(|| Member { node, added: added() })
     }
 
-    /// Whether this very replica is a member.
+    /// Whether exactly this replica is a member.
     pub fn names(&self, member: Member) -> bool {
         self.member(member.node) == Some(member)
     }
 
-    /// Everyone who gets the log, in ascending order.
+    /// Returns all voters and learners, in ascending order.
     pub fn members(&self) -> Vec<NodeId> {
         let mut members = [self.voters.as_slice(), &self.outgoing, &self.learners].concat();
         members.sort_unstable();
@@ -229,8 +226,8 @@ impl Configuration {
         members
     }
 
-    /// The highest value that a majority is at or above. `value` tells how far a voter is, the type's default
-    /// if nothing is known.
+    /// Returns the highest value that a majority has reached. `value` gives a voter's value, or the type's default if
+    /// it is unknown.
     pub fn agreed<T: Ord + Copy + Default>(&self, value: impl Fn(NodeId) -> T) -> T {
         let agreed = |half: &[NodeId]| quorum::agreed_of(half.iter().map(|node| value(*node)));
         if self.outgoing.is_empty() {
@@ -240,25 +237,24 @@ impl Configuration {
         }
     }
 
-    /// Whether those for which `granted` holds are a majority.
+    /// Whether the voters for which `granted` holds form a majority.
     pub fn is_won(&self, granted: impl Fn(NodeId) -> bool) -> bool {
         self.halves().all(|half| quorum::won(count(half, &granted), half.len()))
     }
 
-    /// Whether no majority is left without those for which `refused` holds.
+    /// Whether the voters for which `refused` holds make a majority impossible.
     pub fn is_lost(&self, refused: impl Fn(NodeId) -> bool) -> bool {
         self.halves().any(|half| quorum::blocked(count(half, &refused), half.len()))
     }
 
-    /// Whether an entry that is not in the logs of those for which `denies` holds was never committed and
-    /// never will be. To be asked of the configuration in force *at that entry*. In a joint one only the
-    /// denials of incoming voters count: once the outgoing ones have left, the others can commit the entry
-    /// without them.
+    /// Whether an entry that the voters in `denies` lack was never committed and never will be. Call this on the
+    /// configuration in force *at that entry*. In a joint configuration only the denials of incoming voters count: once
+    /// the outgoing voters have left, the others can commit the entry without them.
     pub fn is_denied(&self, denies: impl Fn(NodeId) -> bool) -> bool {
         quorum::blocked(count(&self.voters, &denies), self.voters.len())
     }
 
-    /// Appends its bytes: five lists, each with its length before it.
+    /// Appends the encoding: five lists, each preceded by its length.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         for list in [&self.voters, &self.outgoing, &self.learners] {
             put(out, list.len() as u64);
@@ -274,10 +270,10 @@ impl Configuration {
         self.newcomers.iter().for_each(|newcomer| newcomer.encode(out));
     }
 
-    /// Reads it back.
+    /// Decodes a configuration.
     ///
     /// # Errors
-    /// In which way the bytes are no configuration.
+    /// If the bytes are not a valid configuration.
     pub(crate) fn decode(input: &mut Input<'_>) -> Result<Configuration, DecodeError> {
         let mut list = |most: usize| {
             let count = input.count(8)?;
@@ -308,7 +304,7 @@ impl Configuration {
         if valid { Ok(read) } else { Err(DecodeError::Contradiction("members")) }
     }
 
-    /// Whether [`Self::decode`] takes its bytes.
+    /// Whether [`Self::decode`] accepts the encoding of this configuration.
     pub(crate) fn is_readable(&self) -> bool {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
@@ -370,7 +366,7 @@ mod tests {
             prop_assert!(!is_majority(&of, |node| value(node) > agreed));
         }
 
-        /// Votes, pre-votes and hand-overs.
+        /// Covers votes, pre-votes and leadership transfers.
         #[test]
         fn votes_are_won_by_a_majority_and_lost_when_none_is_left(of in configuration(), granted in proptest::array::uniform12(any::<bool>())) {
             let grants = |node: NodeId| granted[node.0 as usize];
@@ -378,7 +374,7 @@ mod tests {
             prop_assert_eq!(of.is_lost(grants), !is_majority(&of, |node| !grants(node)));
         }
 
-        /// Denials: the incoming voters alone. Whatever they deny no majority can have.
+        /// Only incoming voters count for denials. No majority can have an entry that they deny.
         #[test]
         fn an_entry_is_denied_when_no_majority_of_the_incoming_voters_can_have_it(
             of in configuration(), denied in proptest::array::uniform12(any::<bool>()),
@@ -400,7 +396,7 @@ mod tests {
         }
     }
 
-    /// Every size, odd and even, and every set of voters: the same definition without chance.
+    /// Checks the same definition exhaustively, for every size and every subset of voters.
     #[test]
     fn every_subset_of_one_to_nine_voters_is_counted_right() {
         for size in 1..=VOTERS_MAX as u64 {
@@ -441,8 +437,8 @@ mod tests {
         }
     }
 
-    /// {1,2,3} acknowledged an entry on 1 and 3, and goes over to {3,4,5}. Then 1 is away, 3 finds the entry
-    /// damaged, and 4 and 5, which never had it, deny it: by the configuration at the entry they have no say.
+    /// {1,2,3} acknowledged an entry on 1 and 3, and changes to {3,4,5}. Then 1 is down, 3 finds the entry damaged, and
+    /// 4 and 5, which never had it, deny it. Under the configuration at the entry their denials do not count.
     #[test]
     fn newcomers_do_not_deny_what_was_committed_before_they_came() {
         let newcomers = |node: NodeId| node.0 >= 4;
@@ -493,11 +489,11 @@ mod tests {
         assert!(demoted.leads_to(&replaced) && !replaced.names(Member::founder(NodeId(3))));
         assert_eq!(replaced.member(NodeId(3)), Some(Member { node: NodeId(3), added: at(7) }));
         assert_eq!(replaced.newcomers(), other);
-        // It votes again, and keeps what is known of it; when it leaves, that is forgotten.
+        // The node keeps its directory when it becomes a voter again. The directory is dropped when it leaves.
         let voting = replaced.changed(at(9), &all, &[]).left();
         assert_eq!((voting.newcomers(), voting.voters()), (&other[..], &all[..]));
         assert_eq!(voting.changed(at(12), &two, &[]).left().newcomers(), []);
-        // Neither another directory under the same number, nor a voter that is replaced, follows.
+        // Neither another directory under the same replica number nor a replaced voter is a valid successor.
         let same_number = Configuration { newcomers: vec![newcomer(3, 78)], ..replaced.clone() };
         assert!(!replaced.leads_to(&same_number));
         let voter = Configuration { added: vec![(NodeId(3), at(12))], ..voting.clone() };
@@ -523,7 +519,7 @@ mod tests {
 
         #[test]
         fn a_configuration_comes_back_from_its_bytes(of in configuration(), index in 1u64..9, learners: bool) {
-            // As changes make them: no node is a voter and a learner, and numbers are those of members.
+            // Build it through a change, so that no node is both voter and learner, and only members have numbers.
             let (voters, others) = (nodes(1..=of.voters.len() as u64), nodes(20..20 + of.learners.len() as u64));
             let start = Configuration::new(voters);
             let of = start.changed(at(index), &nodes(2..=of.outgoing.len().min(8) as u64 + 2), if learners { &others } else { &[] });

@@ -18,14 +18,14 @@ pub use reconfiguration::{Change, ChangeRefused, Reconfiguration};
 use std::sync::Arc;
 use tidelog_types::NodeId;
 
-/// The configuration that a replica counts by, and the replica's own place in it.
+/// The configuration that a replica uses, and the replica's own place in it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Membership {
     own: Member,
     configuration: Arc<Configuration>,
-    /// Follows from `configuration`: every member but this node.
+    /// All members but this node. Derived from `configuration`.
     peers: Vec<NodeId>,
-    /// Follows from `configuration`: this replica is a voter.
+    /// Whether this replica is a voter. Derived from `configuration`.
     voting: bool,
 }
 
@@ -41,7 +41,7 @@ impl Membership {
         self.own
     }
 
-    /// Whether it is the view of this very configuration.
+    /// Whether this view was built from that same `Arc`.
     pub(crate) fn is_of(&self, configuration: &Arc<Configuration>) -> bool {
         Arc::ptr_eq(&self.configuration, configuration)
     }
@@ -55,12 +55,12 @@ impl Membership {
         &self.peers
     }
 
-    /// The same, as members.
+    /// Returns the peers as members.
     pub(crate) fn members(&self) -> impl Iterator<Item = Member> {
         self.peers.iter().filter_map(|node| self.configuration.member(*node))
     }
 
-    /// The voters but this node, of both halves.
+    /// Returns the incoming and outgoing voters, without this node.
     pub(crate) fn electors(&self) -> impl Iterator<Item = Member> {
         self.members().filter(|member| self.configuration.is_voter(member.node))
     }
@@ -75,7 +75,7 @@ impl Membership {
         self.voting && self.peers.is_empty()
     }
 
-    /// [`Configuration::agreed`], where this replica has reached `own` and a peer what `of` says.
+    /// [`Configuration::agreed`], with `own` as this replica's value and `of` giving the peers' values.
     pub(crate) fn agreed<T: Ord + Copy + Default>(&self, own: T, of: impl Fn(NodeId) -> T) -> T {
         self.configuration.agreed(|node| match node == self.own.node {
             true if self.voting => own,

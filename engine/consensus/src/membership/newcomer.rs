@@ -1,31 +1,31 @@
-//! Members on nodes that the cluster was not formed with.
+//! Members on joined nodes: nodes that were not part of the bootstrap.
 
 use crate::codec::{DecodeError, Input, put};
 use tidelog_types::{Incarnation, NodeId};
 
-/// Numbers that one takes in a configuration.
+/// The count of numbers in the encoding of one `Newcomer`.
 pub(super) const NUMBERS: usize = 2;
 
-/// The data directory that holds the replica of a member, if the cluster was not formed with that directory.
+/// The data directory of a member on a joined node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Newcomer {
     /// The node.
     pub node: NodeId,
-    /// Its data directory. A node that comes back with an emptied one is another newcomer.
+    /// The node's data directory. A node that returns with an emptied directory is another joined node.
     pub incarnation: Incarnation,
 }
 
 impl Newcomer {
-    /// Appends its bytes: node and incarnation.
+    /// Appends the encoding: node and incarnation.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put(out, self.node.0);
         put(out, self.incarnation.0);
     }
 
-    /// Reads it back.
+    /// Decodes one value.
     ///
     /// # Errors
-    /// If the bytes are none.
+    /// If the bytes are too short, or the incarnation is 0.
     pub(super) fn decode(input: &mut Input<'_>) -> Result<Newcomer, DecodeError> {
         match (NodeId(input.number()?), input.number()?) {
             (_, 0) => Err(DecodeError::Contradiction("members")),

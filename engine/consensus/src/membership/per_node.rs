@@ -3,15 +3,14 @@
 use super::Member;
 use tidelog_types::NodeId;
 
-/// Values by member, in ascending order of the nodes. Meant for a partition's members: a search looks at them
-/// one by one.
+/// Values by member, in ascending order of nodes. Lookups are linear, because a partition has few members.
 #[derive(Clone, Debug)]
 pub(crate) struct PerNode<T> {
     values: Vec<(Member, T)>,
 }
 
 impl<T> PerNode<T> {
-    /// `value` of each of `members`, whose nodes ascend.
+    /// Creates a value for each of `members`, which must be in ascending order of nodes.
     pub(crate) fn new(
         members: impl Iterator<Item = Member>,
         mut value: impl FnMut(Member) -> T,
@@ -21,8 +20,8 @@ impl<T> PerNode<T> {
         PerNode { values }
     }
 
-    /// The members are `members` from now on. Those that stay keep their values. A node that left and came
-    /// again is another member.
+    /// Changes the members to `members`. Remaining members keep their values. A node that left and returned is another
+    /// member.
     pub(crate) fn follow(
         &mut self,
         members: impl Iterator<Item = Member>,

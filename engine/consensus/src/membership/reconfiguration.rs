@@ -11,18 +11,17 @@ const VERSION: u64 = 1;
 /// The content of a configuration entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reconfiguration {
-    /// The entry of the configuration that this one follows; [`Position::ZERO`] for the one that the
-    /// partition was formed with.
+    /// The entry of the preceding configuration, or [`Position::ZERO`] for the initial configuration.
     pub replaces: Position,
     /// The members from this entry on.
     pub configuration: Configuration,
-    /// The majority before is lost: an operator had the only voter go on alone, without the
-    /// others' consent. That member is another replica of its node from this entry on.
+    /// Whether this entry recovers from a lost quorum: an operator made one member the only voter, without the others'
+    /// consent. From this entry on, that member is a new replica of its node.
     pub recovers: bool,
 }
 
 impl Reconfiguration {
-    /// Its bytes: the payload of its entry.
+    /// Returns the payload of the entry.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let Position { index, generation } = self.replaces;
@@ -33,15 +32,15 @@ impl Reconfiguration {
         out
     }
 
-    /// Whether [`Self::decode`] takes its bytes. A node cannot start on a log with an entry that it cannot read.
+    /// Whether [`Self::decode`] accepts the encoding. A node cannot start on a log with an entry that it cannot read.
     pub(crate) fn is_readable(&self) -> bool {
         Reconfiguration::decode(&self.encode()).is_ok_and(|read| read == *self)
     }
 
-    /// From the payload of an entry.
+    /// Decodes the payload of an entry.
     ///
     /// # Errors
-    /// In which way the bytes are not such.
+    /// If the payload is not a valid configuration entry.
     pub fn decode(payload: &[u8]) -> Result<Reconfiguration, DecodeError> {
         let mut input = Input::new(payload);
         let version = input.number()?;
@@ -64,22 +63,23 @@ impl Reconfiguration {
 /// A request to change the members of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
-    /// The index of the entry whose configuration it is to follow; 0 for the one of formation.
+    /// The index of the configuration entry that the change must follow, or 0 for the initial configuration.
     pub expect: Index,
-    /// The voters that there are to be.
+    /// The desired voters.
     pub voters: Vec<NodeId>,
-    /// The learners that there are to be.
+    /// The desired learners.
     pub learners: Vec<NodeId>,
-    /// Members on nodes that the cluster was not formed with, as [`Configuration::changed`] needs them.
+    /// The members on joined nodes, as [`Configuration::changed`] needs them.
     pub newcomers: Vec<Newcomer>,
-    /// A new configuration is made even if the members stay the same, so that nobody goes on from the old one.
+    /// Whether to create a new configuration even if the members stay the same, so that no other change can follow the
+    /// old one.
     pub renews: bool,
 }
 
 /// Why the members were not changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChangeRefused {
-    /// Ask the leader.
+    /// This replica is not the leader.
     #[error("not the leader{}", hint.map(|node| format!("; node {node} is")).unwrap_or_default())]
     NotLeader {
         /// The leader, if it is known here.
@@ -91,21 +91,21 @@ pub enum ChangeRefused {
     /// Another change is not finished. Ask again.
     #[error("the change of entry {index} is not finished: ask again")]
     Underway {
-        /// Its entry.
+        /// The index of that change's entry.
         index: Index,
     },
-    /// The leadership is being handed over. Ask again.
+    /// A leadership transfer is in progress. Ask again.
     #[error("the leadership is being handed over: ask again")]
     HandingOver,
-    /// The configuration is another one than the request expects.
+    /// The current configuration is not the one that the request expects.
     #[error("the configuration is {current}, not {expected}: look at it, and name it")]
     Other {
-        /// The one in force.
+        /// The index of the current configuration.
         current: Index,
-        /// The one expected.
+        /// The index that the request expects.
         expected: Index,
     },
-    /// No partition has such members.
+    /// The requested members are not a valid configuration.
     #[error("{0}")]
     Invalid(&'static str),
     /// A node cannot become a voter before it is a learner that has nearly all of the log.
@@ -116,8 +116,7 @@ pub enum ChangeRefused {
         /// Whether it is a learner already.
         learns: bool,
     },
-    /// So few of the new voters were heard a moment ago and have nearly all of the log that nothing could be
-    /// committed.
+    /// Too few of the new voters are recently active and nearly caught up, so nothing could be committed.
     #[error("no majority of the new voters has caught up and answers: nothing could be committed with them")]
     NoMajority,
     /// The leader's log is damaged: a replica that leaves may have the only good copy. Ask again.

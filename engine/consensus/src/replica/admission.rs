@@ -1,8 +1,8 @@
 //! Admission: clients' proposals are compared with the end of the leader's log.
 //!
-//! An admitted proposal gets the log's next index at once. A refusal that rests on the log (a gap, an expiry,
-//! a sequence that is used already) rests on an end that a later leader may cut: it is definite only once
-//! [`Replica::confirm`] has answered. Admission does not know the bytes of a payload, only its checksum.
+//! An admitted proposal gets the log's next index at once. A refusal based on the log (a gap, an expiry, a reused
+//! sequence) depends on entries that a later leader may truncate. It is definite only once [`Replica::confirm`] has
+//! answered. Admission sees only the checksum of a payload, not its bytes.
 
 use super::leader::Entry;
 use super::read_index::Reader;
@@ -13,10 +13,10 @@ use crate::state::sessions::{Barred, Full, Standing};
 use tidelog_types::{Clock, Generation, Index, Position, RecordKind, ReplicatedMs, SessionId, SessionRef};
 
 impl Replica {
-    /// A client's proposal. [`Admitted::New`] comes with its [`crate::effects::LogOp`].
+    /// Admits or refuses a client's proposal. [`Admitted::New`] comes with its [`crate::effects::LogOp`].
     ///
     /// # Errors
-    /// Says what the client may do instead.
+    /// The reason for the refusal, which tells the client what to do instead.
     pub fn propose(
         &mut self,
         clock: Clock,
@@ -49,11 +49,11 @@ impl Replica {
                 Standing::Expired => return Err(self.expired(clock, request.session, at, effects)),
             }
         }
-        // A retry was answered above: what it appended is the reason why neither holds any more.
+        // Retries were answered above. Their own first attempt could make the two checks below fail.
         match fence.map_or(Ok(()), |fence| self.sessions.admits(fence)) {
             Ok(()) => {}
             Err(Barred::Newer(newest)) => return Err(Refused::TokenTooOld { newest }),
-            // Those of the core's are forgotten as soon as they are committed.
+            // Tokens of the consistent core can be evicted as soon as they are committed.
             Err(Barred::Full) if fence.is_some_and(|fence| fence.resource.is_named()) => {
                 return Err(Refused::Busy);
             }
@@ -83,27 +83,27 @@ impl Replica {
         Ok(Admitted::New(entry))
     }
 
-    /// Whether a request is the next one of its session: it is not in the log.
+    /// Whether a request is the next one of its session, and so is not in the log yet.
     pub fn is_next(&self, request: SessionRef) -> bool {
         self.sessions.is_next(request)
     }
 
-    /// The highest token that this replica has forgotten, of any resource of the consistent core; 0: none. An entry with a
-    /// token up to it, of a resource with no [newest one](Self::newest_token), may only be proposed if the core says that
-    /// this is the resource's newest token.
+    /// Returns the highest evicted token of any resource of the consistent core, or 0 if there is none. If a resource
+    /// has no [newest token](Self::newest_token) here, a token up to this one may be proposed only after the core has
+    /// confirmed that it is the resource's newest.
     pub fn token_floor(&self) -> u64 {
         self.sessions.token_floor()
     }
 
-    /// The stamp that an entry made now gets.
+    /// Returns the timestamp for an entry created now.
     fn next_stamp(&mut self, clock: Clock) -> ReplicatedMs {
         let State::Leader(leader) = &mut self.state else { panic!("only a leader stamps entries") };
         leader.stamp(clock, self.stamp, &self.membership)
     }
 
-    /// The session has expired at this time. An entry that proves it must be in the log, or the next leader,
-    /// whose clock may be behind, could admit the request that was refused here: if no entry is as late, a
-    /// no-op is made.
+    /// Refuses a request whose session has expired at `at`. The log must contain an entry that proves the expiry.
+    /// Otherwise the next leader, whose clock may be behind, could admit the refused request. If no entry is late
+    /// enough, a no-op is appended.
     fn expired(
         &mut self,
         clock: Clock,
@@ -129,7 +129,7 @@ impl Replica {
 
     fn room_for_session(&mut self, at: ReplicatedMs) -> Result<(), Refused> {
         let State::Leader(leader) = &mut self.state else { return Ok(()) };
-        // Looking through the whole table for each of many requests would keep others waiting.
+        // Scanning the whole table for each of many requests would delay other work.
         if at >= leader.sessions_full_until {
             match self.sessions.room(at) {
                 Ok(()) => return Ok(()),
@@ -140,13 +140,15 @@ impl Replica {
         Err(Refused::SessionsFull { until_ms: leader.sessions_full_until.0.saturating_sub(at.0) })
     }
 
-    /// A refusal that was told from the end of this log as it is now. That end may still be cut, and this may
-    /// not be the leader any more: the answer comes among [`Effects::reads`] under the caller's number, when
-    /// all of the log up to here is committed and a round begun after the request has confirmed the
-    /// leadership. The refused request is not in the log then, and no earlier message can bring it in.
+    /// Confirms a refusal that was based on the current end of the log. That end may still be truncated, and this
+    /// replica may no longer be the leader.
+    ///
+    /// The answer appears in [`Effects::reads`] under the caller's number, once the log is committed up to its current
+    /// end and a round begun after the request has confirmed the leadership. The refused request is then not in the
+    /// log, and no earlier message can add it.
     ///
     /// # Errors
-    /// If this is not the leader, or too many wait.
+    /// If this replica is not the leader, or too many confirmations are pending.
     pub fn confirm(&mut self, clock: Clock, request: u64, effects: &mut Effects) -> Result<(), Refused> {
         let index = self.log.last().index;
         let State::Leader(leader) = &mut self.state else {
@@ -162,8 +164,8 @@ impl Replica {
         Ok(())
     }
 
-    /// The answer to requests for a leader, of a replica that does not lead. A leadership that is being
-    /// handed over has a new holder in a moment: clients are sent there, and told to wait there.
+    /// Returns the refusal that a non-leader gives to requests for the leader. During a leadership transfer, clients
+    /// are redirected to the target, which tells them to wait.
     pub fn not_leading(&self) -> Refused {
         match self.successor {
             Some(node) if node == self.config.node && self.leader.is_none() => Refused::HandingOver,
@@ -171,8 +173,8 @@ impl Replica {
         }
     }
 
-    /// Whether another entry of so many bytes would be too much uncommitted. One is always admitted when
-    /// nothing waits, or a large record could never be.
+    /// Whether another entry of `record_bytes` would exceed the limits on uncommitted entries. One entry is always
+    /// admitted when none is uncommitted; otherwise a large record could never be.
     pub(super) fn is_full(&self, record_bytes: u32) -> bool {
         let State::Leader(leader) = &self.state else { return false };
         let entries = u64::try_from(leader.uncommitted.len()).unwrap_or(u64::MAX);
@@ -182,8 +184,7 @@ impl Replica {
         full && entries > 0
     }
 
-    /// Whether a leader that others propose nothing to would admit so many more entries,
-    /// of so many bytes together.
+    /// Whether this leader would admit `entries` more entries of `bytes` in total, if nothing else is proposed.
     pub fn has_room(&self, entries: u64, bytes: u64) -> bool {
         let State::Leader(leader) = &self.state else { return false };
         if self.hands_over() {
@@ -195,8 +196,8 @@ impl Replica {
         fits || (waiting == 0 && entries <= 1)
     }
 
-    /// Where a session's entry is. Its generation is 0 if it lies so many leaderships below the log's base
-    /// that it is not remembered.
+    /// Returns the position of a session's entry. The generation is 0 if the entry is so many generations below the
+    /// log's base that its own is no longer known.
     fn position(&self, index: Index) -> Position {
         Position::new(index, self.log.remembered_generation(index).unwrap_or(Generation::ZERO))
     }
@@ -226,7 +227,7 @@ mod tests {
         payload_crc: 0,
     };
 
-    /// A single voter that leads; its no-op is not durable yet.
+    /// Returns a single voter that leads. Its no-op is not durable yet.
     fn leader() -> (Replica, Ticket, Effects) {
         let config = Config {
             node: NodeId(1),
@@ -314,7 +315,7 @@ mod tests {
     #[test]
     fn a_full_table_has_room_again_when_sessions_expire_and_goes_on_forgetting_them() {
         let (mut replica, noop, mut effects) = leader();
-        // So short that it is the same for all.
+        // This expiry is so short that all sessions get the same one.
         std::sync::Arc::make_mut(&mut replica.config).session_expiry = Duration::from_secs(60);
         let mut ticket = noop.0;
         let mut open = |replica: &mut Replica, ms: u64, key: u64| {

@@ -1,15 +1,14 @@
-//! Replicas that lost entries which they had confirmed: their directory was put back to an older state or
-//! copied, or their disk lost writes that it had called durable.
+//! Detection of replicas that lost entries which they had confirmed. The causes are a data directory that was rolled
+//! back or copied, or a disk that lost writes which it had reported as durable.
 //!
-//! A confirmation is of durable entries, and within one generation a leader's log only grows. So a follower
-//! that refuses an append although it had confirmed the entry before it to this very leader, and does not say
-//! that its bytes are damaged, has lost entries, and with them perhaps promises and votes: it may contradict
-//! its own word. The same holds in a later leadership of the same process for entries that were committed
-//! when they were confirmed. The leader counts such a peer for nothing, and tells it so; a follower that
-//! finds itself without the entry takes no part any more.
+//! A follower confirms only durable entries, and within one generation a leader's log only grows. Suppose that a
+//! follower refuses an append, had confirmed the preceding entry to this same leader, and reports no damage. It has
+//! then lost entries, and perhaps its hard state too, so it may contradict its earlier messages. The same holds in a
+//! later leadership of the same process, for entries that were committed when they were confirmed. The leader stops
+//! counting such a peer and tells it so. A follower that indeed lacks the entry excludes itself.
 //!
-//! Entries that may lawfully be absent (damaged ones, ones cut by a later leader, ones below a base) never
-//! count as this. It does not know confirmations to other leaders, or to an earlier process.
+//! Entries that may legitimately be absent (damaged, truncated by a later leader, or below a base) never count as lost.
+//! This module does not know about confirmations to other leaders or to an earlier process.
 
 use super::leader::Leader;
 use super::progress::Progress;
@@ -20,18 +19,17 @@ use crate::message::Free;
 use tidelog_types::{Generation, Index, NodeId, Position};
 
 impl Replica {
-    /// `from` refuses an append of this leader's round `round`, and the logs agree up to `agree` at most.
-    /// Whether it has thereby shown that it lost entries which it had confirmed.
+    /// Whether a refusal shows that `from` lost entries which it had confirmed. The refused append was of round
+    /// `round`, and the logs agree at most up to `agree`.
     pub(super) fn is_amnesia(&self, from: NodeId, round: u64, agree: Index) -> bool {
         let State::Leader(leader) = &self.state else { return false };
         let Some(progress) = leader.progress.get(from) else { return false };
-        // A message of a round begun after the confirmation came in was answered after the confirmation was
-        // given. And an entry that was committed when it was confirmed to an earlier leadership is in every
-        // log for ever.
+        // If the round began after the confirmation arrived, the refusal is newer than the confirmation. An entry that
+        // was committed when it was confirmed to an earlier leadership must stay in every log.
         agree < progress.floor || agree < progress.matched() && round > progress.confirmed_in
     }
 
-    /// This leadership ends: committed entries that its followers confirmed they will have for ever.
+    /// Records, when this leadership ends, the committed entries that each follower confirmed and must keep.
     pub(super) fn remember_confirmed(&mut self, leader: &Leader) {
         let none = || Box::new(PerNode::new(self.membership.members(), |_| Index::ZERO));
         for (peer, confirmed) in self.confirmed.get_or_insert_with(none).iter_mut() {
@@ -42,7 +40,7 @@ impl Replica {
         }
     }
 
-    /// The leader counts `node` no more.
+    /// Stops counting `node`, because it lost confirmed entries.
     pub(super) fn lose_peer(&mut self, node: NodeId, end: Index, effects: &mut Effects) {
         let State::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(node) else { return };
@@ -54,8 +52,7 @@ impl Replica {
         tidelog_types::Branch::PeerLostEntries.mark();
     }
 
-    /// Sends each peer that `wants` one a heartbeat, or in its place the word that it lost entries which it had
-    /// confirmed.
+    /// Sends a heartbeat to each peer for which `wants` holds. A peer that lost confirmed entries gets `Lost` instead.
     pub(super) fn beat_or_tell(
         generation: Generation,
         leader: &mut Leader,
@@ -75,7 +72,7 @@ impl Replica {
         }
     }
 
-    /// The leader says that this replica confirmed an entry which it lacks now.
+    /// Handles the leader's report that this replica lost a confirmed entry.
     pub(super) fn on_lost(
         &mut self,
         from: NodeId,
@@ -83,8 +80,7 @@ impl Replica {
         confirmed: Position,
         effects: &mut Effects,
     ) {
-        // Only the leader that it follows, and only of what it finds to be so: a replica that has the entry
-        // has lost nothing.
+        // Believe only the current leader, and only if the entry is really missing here.
         let leads = generation == self.generation && self.leader == Some(from);
         if !leads || self.barred || confirmed.generation > generation || !self.denies(confirmed) {
             return;
@@ -94,23 +90,23 @@ impl Replica {
         tidelog_types::Branch::ReplicaBarred.mark();
     }
 
-    /// This node takes no part any more: it neither votes, nor stands, nor confirms.
+    /// Excludes this replica: it no longer votes, campaigns or confirms entries.
     pub fn bar(&mut self) {
         self.barred = true;
     }
 
-    /// Whether it takes no part any more.
+    /// Whether this replica is excluded.
     pub fn is_barred(&self) -> bool {
         self.barred
     }
 
-    /// The leader's view of its peers, for people.
+    /// Returns the leader's view of its peers as readable text.
     #[doc(hidden)]
     pub fn describe_peers(&self) -> String {
         if self.is_leader() { format!("{:?}", self.progress()) } else { String::new() }
     }
 
-    /// Peers that this leader counts no more, and the last entry that each had confirmed.
+    /// Returns the peers that this leader no longer counts, with the last entry that each had confirmed.
     pub fn lost_peers(&self) -> impl Iterator<Item = (NodeId, Position)> {
         self.progress().iter().filter_map(|(peer, progress)| Some((peer.node, progress.lost?)))
     }

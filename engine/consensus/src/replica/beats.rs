@@ -1,24 +1,25 @@
-//! Liveness by pairs of shards: a partition in which nothing happens sends nothing.
+//! Liveness through shard heartbeats, so that an idle partition sends no messages.
 //!
-//! The shards of two nodes exchange beats for all their partitions together. A beat says that its sender's
-//! shard is alive, and the answer to it names every partition in which the answerer has stopped following the
-//! sender since the last answer. Five rules let a replica rely on that:
+//! The shards of two nodes exchange shard heartbeats (*beats* in the code) for all their partitions together. A shard
+//! heartbeat says that the sender's shard is alive. The answer lists every partition in which the responder has stopped
+//! following the sender since the last answer. Replicas rely on this by five rules:
 //!
-//! - A *follower* waits for no message of its leader while the leader's shard *vouches* for it: beats arrive,
-//!   and the shard says when the leadership ends. If the beats stop, the follower waits for its leader as it
-//!   would without them, from the last beat on.
-//! - A *leader* tells its high-water mark beside a beat, instead of by a heartbeat, to each peer that has confirmed
-//!   everything below it. Beats and messages keep their order, so the peer need not answer.
-//! - A *leader* counts an answered beat as evidence that a peer followed it when the beat was sent, if the
+//! - A *follower* is *quiesced* while shard heartbeats arrive from its leader's shard, which also reports the end of
+//!   the leadership. A quiesced follower expects no messages from its leader. If the shard heartbeats stop, its
+//!   election time-out runs from the last one.
+//! - A *leader* attaches its high-water mark to a shard heartbeat, instead of sending its own heartbeat, for each peer
+//!   that has confirmed everything below the mark. Shard heartbeats and messages keep their order, so the peer need not
+//!   answer.
+//! - A *leader* counts an answered shard heartbeat as evidence that a peer followed it at the time of sending, if the
 //!   peer has answered a message of this leadership before.
-//! - A *linearizable read* waits for the next beat to be answered by a majority, and needs no round of its own.
-//! - A leader is *quiet* if all entries are committed and every connected peer has them and answers beats. A
-//!   quiet leader sends nothing of its own. Anything new ends that.
+//! - A *linearizable read* waits for a majority to answer the next shard heartbeat, and needs no round of its own.
+//! - A leader is *quiet* if all entries are committed, and every connected peer has them and answers shard heartbeats.
+//!   A quiet leader sends nothing of its own. Any new activity ends this state.
 //!
-//! Errors of ours must not keep a partition without a leader for ever. So a quiet leader sends a heartbeat now
-//! and then, and whoever asks for votes neither leads the others nor follows them.
+//! A bug must not leave a partition without a leader for ever. So a quiet leader still sends a heartbeat now and then,
+//! and a peer that asks for votes is taken to be neither leader nor follower.
 //!
-//! This module does not know how beats travel, nor when they are late: the shard says so.
+//! This module does not know how shard heartbeats are sent, or when they are late. The shard reports that.
 
 use super::leader::Leader;
 use super::progress::Progress;
@@ -30,31 +31,32 @@ use crate::membership::Membership;
 use core::time::Duration;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, WallMs};
 
-/// A quiet leader sends a heartbeat after this many election time-outs all the same, ...
+/// A quiet leader still sends a heartbeat after this many election time-outs.
 const QUIET_TIMEOUTS: u32 = 100;
-/// ... and a follower that gets none in three times as many looks after itself again, whatever the beats say.
+/// A follower leaves the quiesced state after this many election time-outs without a heartbeat, even if shard
+/// heartbeats arrive.
 const VOUCHED_TIMEOUTS: u32 = 3 * QUIET_TIMEOUTS;
 
-/// An answered beat.
+/// An answered shard heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AnsweredBeat {
     /// Its number.
     pub number: u64,
-    /// When the beat was sent.
+    /// The time at which it was sent.
     pub sent: Monotonic,
-    /// When the answer came.
+    /// The time at which the answer arrived.
     pub answered: Monotonic,
-    /// The answerer's wall clock.
+    /// The responder's wall clock.
     pub wall: WallMs,
-    /// The disk under the answerer's log.
+    /// The state of the disk under the responder's WAL.
     pub disk: Disk,
-    /// Until when the answerer's replicas help to elect nobody else, by this node's clock; in the past if it has
-    /// pledged nothing.
+    /// The end of the responder's lease promise, by this node's clock. Until then its replicas help to elect no other
+    /// leader. The time is in the past if there is no promise.
     pub pledged: Monotonic,
 }
 
 impl Progress {
-    /// The peer answers beats.
+    /// Records that the peer answered a shard heartbeat.
     fn beat(&mut self, beat: &AnsweredBeat, last: Index, timeout: Duration) {
         self.beats = true;
         if self.follows && self.lost.is_none() {
@@ -69,14 +71,14 @@ impl Progress {
         }
     }
 
-    /// The channel is another one, or beats are not answered: what was said beside them counts no more.
+    /// Forgets the state learned from shard heartbeats, after the channel changed or the answers stopped.
     pub(super) fn forget_beats(&mut self) {
         (self.follows, self.beats, self.told) = (false, false, Index::ZERO);
         self.greeted = Monotonic(0);
     }
 
-    /// Whether a heartbeat of the partition is due to the peer, and notes that it is sent. One whose shard answers
-    /// beats is alive: it gets one when there is something to tell it, and seldom again while it does not answer.
+    /// Returns whether the peer is due a partition heartbeat, and records it as sent. A peer whose shard answers shard
+    /// heartbeats is alive. It gets one only when there is news for it, and repeats are rare.
     pub(super) fn wants_heartbeat(&mut self, last: Index, now: Monotonic, timeout: Duration) -> bool {
         if self.lost.is_some() || !self.beats {
             return true;
@@ -88,28 +90,27 @@ impl Progress {
         due
     }
 
-    /// Whether there is nothing to send to the peer: it has everything up to `last`, and hears of the rest by
-    /// beats.
+    /// Whether the peer needs no messages: it has all entries up to `last`, and shard heartbeats carry the rest.
     fn is_settled(&self, last: Index) -> bool {
         self.beats && self.follows && self.lost.is_none() && self.has_all(last)
     }
 }
 
 impl Leader {
-    /// The newest beat that a quorum, itself included, has answered while it followed this leader.
+    /// Returns the newest shard heartbeat that a quorum, including the leader, answered while following this leader.
     pub(super) fn confirmed_beat(&self, membership: &Membership) -> u64 {
         self.agreed(membership, u64::MAX, |peer| if peer.lost.is_some() { 0 } else { peer.beat })
     }
 
-    /// Whether the peers that answer beats are a quorum, itself included.
+    /// Whether the leader and the peers that answer shard heartbeats form a quorum.
     pub(super) fn is_heard_by_beats(&self, membership: &Membership) -> bool {
         self.agreed(membership, true, |peer| {
             peer.beats && peer.follows && !peer.is_down() && peer.lost.is_none()
         })
     }
 
-    /// What proves that it still led after a request that came now: a round, or the shard's next beat (0: only the
-    /// round).
+    /// Returns the round and the shard heartbeat that can each prove leadership after a request that arrives now. The
+    /// second number is 0 if only the round can.
     pub(super) fn next_proof(&self, clock: Clock, membership: &Membership, next_beat: u64) -> (u64, u64) {
         let by_beats = !membership.peers().is_empty() && self.is_heard_by_beats(membership);
         (self.next_round(clock), if by_beats { next_beat } else { 0 })
@@ -117,18 +118,18 @@ impl Leader {
 }
 
 impl Replica {
-    /// The number that the shard's next beat will have; it leaves after everything that comes in now. To be told
-    /// before reads, and before answers to a leader.
+    /// Sets the number of the next shard heartbeat, which is sent after all current input. Call this before reads and
+    /// before answers to a leader.
     pub fn note_next_beat(&mut self, number: u64) {
         self.next_beat = number;
     }
 
-    /// Peers have answered beats, of which this replica was told: reads may be answered.
+    /// Serves the reads that the reported answers to shard heartbeats have confirmed.
     pub fn read_by_beats(&mut self, clock: Clock, effects: &mut Effects) {
         self.serve_reads(clock, effects);
     }
 
-    /// A peer's shard answered a beat. To be told before anything that asks how the peers are.
+    /// Records a peer's answer to a shard heartbeat. Call this before anything that depends on the peers' state.
     pub fn beat_answered(&mut self, node: NodeId, beat: &AnsweredBeat) {
         let (last, timeout) = (self.log.last().index, self.config.election_timeout);
         if let Some(progress) = self.progress_mut(node) {
@@ -136,35 +137,36 @@ impl Replica {
         }
     }
 
-    /// Thousands of quiet leaders have a peer to greet that has come back: this one does so at `at`.
+    /// Schedules the next heartbeat for `at`, so that thousands of quiet leaders do not all contact a returning peer at
+    /// once.
     pub fn greet_at(&mut self, at: Monotonic) {
         if let State::Leader(leader) = &mut self.state {
             leader.heartbeat_deadline = at;
         }
     }
 
-    /// There is no channel to this peer. A leader that was elected meanwhile does not know that yet.
+    /// Records that there is no channel to this peer. A leader that was elected meanwhile does not know that yet.
     pub fn note_away(&mut self, clock: Clock, node: NodeId) {
         if self.progress_mut(node).is_some_and(|peer| !peer.is_down()) {
             self.peer_down(clock, node);
         }
     }
 
-    /// A peer's shard does not answer beats any more: this replica sends heartbeats of its own to it.
+    /// Records that a peer's shard no longer answers shard heartbeats. This replica then sends it partition heartbeats.
     pub fn beats_unanswered(&mut self, node: NodeId) {
         if let Some(progress) = self.progress_mut(node) {
             progress.forget_beats();
         }
     }
 
-    /// The high-water mark that is to be told to a peer beside the next beat, if it was not told yet.
+    /// Returns the high-water mark to attach to the next shard heartbeat for a peer, if it was not sent yet.
     pub fn take_mark(&mut self, node: NodeId) -> Option<(Generation, Index)> {
         let (last, mark, generation) = (self.log.last().index, self.high_water, self.generation);
         let peer = self.progress_mut(node).filter(|peer| last == mark && peer.is_settled(last))?;
         (core::mem::replace(&mut peer.told, mark) < mark).then_some((generation, mark))
     }
 
-    /// The leader told its high-water mark beside a beat.
+    /// Handles a high-water mark that the leader attached to a shard heartbeat.
     pub fn learn_mark(&mut self, leader: NodeId, generation: Generation, mark: Index, effects: &mut Effects) {
         let follows = matches!(self.state, State::Follower) && self.leader == Some(leader);
         if follows && generation == self.generation && !self.barred {
@@ -173,7 +175,8 @@ impl Replica {
         }
     }
 
-    /// A peer does not follow this leadership any more. Whether that concerned one that still lasts.
+    /// Records that a peer no longer follows the leader of `generation`. Returns whether that affected a current
+    /// leadership.
     pub fn unfollowed(&mut self, node: NodeId, generation: Generation) -> bool {
         let lasts = self.is_leader() && generation == self.generation;
         match self.progress_mut(node).filter(|_| lasts) {
@@ -182,10 +185,10 @@ impl Replica {
         }
     }
 
-    /// The shard of its leader vouches for the leadership from now on.
+    /// Quiesces this follower: from now on it relies on the shard heartbeats of its leader's shard.
     pub fn vouch(&mut self, now: Monotonic) {
-        // A leader that has not been heard since its channel came up may have been restarted: it leads no more then,
-        // and its shard does not know that it ever did.
+        // A leader that was not heard since its channel came up may have restarted. It then no longer leads, and its
+        // shard does not know that it ever did.
         let follows = matches!(self.state, State::Follower) && self.leader.is_some() && self.present;
         if follows && self.generation != self.ended && !self.is_vouched() {
             self.vouched = self.leader;
@@ -194,7 +197,7 @@ impl Replica {
         }
     }
 
-    /// The shard of `leader` vouches no more. It was heard at `heard` for the last time.
+    /// Ends the quiesced state that relied on the shard of `leader`, which was last heard at `heard`.
     pub fn unvouch(&mut self, leader: NodeId, heard: Monotonic) {
         if self.vouched != Some(leader) {
             return;
@@ -206,7 +209,8 @@ impl Replica {
         self.vouched = None;
     }
 
-    /// The shard of `leader` says that this leadership has ended; without a generation, that all have.
+    /// Handles a report from the shard of `leader` that its leadership of `generation` has ended. `None` means all its
+    /// leaderships.
     pub fn leadership_ended(
         &mut self,
         clock: Clock,
@@ -214,22 +218,21 @@ impl Replica {
         generation: Option<Generation>,
         effects: &mut Effects,
     ) {
-        // Messages of the leadership that are still to come do not bring it back.
+        // Delayed messages from that leadership must not revive it.
         self.ended = self.ended.max(generation.unwrap_or_default());
         let follows = self.leader == Some(leader) && matches!(self.state, State::Follower);
         if !follows || generation.is_some_and(|ended| ended != self.generation) {
             return;
         }
         self.ended = self.generation;
-        self.pledged = Monotonic(0); // it was made to that leadership
+        self.pledged = Monotonic(0); // the lease promise was made to that leadership
         (self.leader, self.vouched) = (None, None);
         self.heard = Some(clock.now);
         self.election_deadline = clock.now.after(self.election_wait);
         effects.role_changed = true;
     }
 
-    /// A peer asks whether it would get votes in a later generation, or asks for them: it does not follow a
-    /// leader, and leads nobody.
+    /// Records that a peer asked for pre-votes or votes, and so is neither a follower nor a leader.
     pub(super) fn note_candidate(&mut self, clock: Clock, node: NodeId, generation: Generation) {
         if let Some(progress) = self.progress_mut(node) {
             progress.follows = false;
@@ -241,8 +244,8 @@ impl Replica {
         }
     }
 
-    /// Something begins at a leader. If it was quiet, its heartbeats begin an interval from now: what begins is
-    /// sent at once, and serves as one.
+    /// Records new activity at a leader. If it was quiet, its heartbeats resume one interval from now, because the new
+    /// message is sent at once and serves as a heartbeat.
     pub(super) fn stir(&mut self, clock: Clock) {
         let is_late = |leader: &Leader| clock.now >= leader.heartbeat_deadline;
         let quiet = matches!(&self.state, State::Leader(leader) if is_late(leader)) && self.is_quiet();
@@ -253,19 +256,19 @@ impl Replica {
         }
     }
 
-    /// When a quiet leader sends its next heartbeat. Thousands of them do not send theirs at once.
+    /// Returns the time of a quiet leader's next heartbeat. The times are staggered by partition.
     pub(super) fn quiet_until(&self, leader: &Leader) -> Monotonic {
         let whole = self.config.election_timeout * QUIET_TIMEOUTS;
         let part = whole / 2 / 64 * u32::try_from(self.partition.0 % 64).unwrap_or(0);
         leader.heartbeat_deadline.after(whole / 2 + part)
     }
 
-    /// When a follower looks after itself though it is vouched for.
+    /// Returns the time at which a quiesced follower stops relying on shard heartbeats.
     pub(super) fn vouched_until(&self) -> Monotonic {
         self.heard.unwrap_or_default().after(self.config.election_timeout * VOUCHED_TIMEOUTS)
     }
 
-    /// Time passed for a follower that is vouched for.
+    /// Ends the quiesced state if it has lasted too long.
     pub(super) fn end_vouching(&mut self, clock: Clock) {
         if self.is_vouched() && clock.now >= self.vouched_until() {
             self.vouched = None;
@@ -273,12 +276,12 @@ impl Replica {
         }
     }
 
-    /// Whether it need not hear its leader, because that one's shard vouches for it.
+    /// Whether this follower is quiesced, and so expects no messages from its leader.
     pub fn is_vouched(&self) -> bool {
         self.vouched.is_some() && self.vouched == self.leader && matches!(self.state, State::Follower)
     }
 
-    /// Whether it leads, and has nothing to tell anybody.
+    /// Whether this replica leads and has nothing to send.
     pub fn is_quiet(&self) -> bool {
         let State::Leader(leader) = &self.state else { return false };
         let last = self.log.last().index;

@@ -1,19 +1,17 @@
-//! Catching up: a replica that needs entries which nobody keeps any more begins its log behind a base.
+//! Catching up: a replica that needs entries which no peer keeps restarts its log after a base.
 //!
-//! **From its leader.** A peer that the leader cannot feed from its log gets the base of that log
-//! ([`crate::Base`]): the position before the log start, and the state there. It begins its log anew behind
-//! that entry, as one durable step, and answers like to an append behind it. So an answer leaves only when
-//! the step is durable, a base that comes late or twice is answered and changes nothing, and ordinary appends
-//! follow. The leader repeats a base that is not answered, with growing pauses ([`super::progress`]).
+//! **From its leader.** If the leader's log no longer has the entries that a peer needs, the peer gets the base of that
+//! log ([`crate::Base`]): the position before the log start, and the state there. The peer restarts its log after that
+//! entry in one durable step, and answers as it would answer an append. So the answer is sent only when the step is
+//! durable, a late or duplicate base is answered and changes nothing, and ordinary appends follow. The leader repeats
+//! an unanswered base with growing pauses ([`super::progress`]).
 //!
-//! **From any peer.** A replica that lost entries which no peer keeps asks for a base as well. It takes one
-//! from a peer that does not lead only if its own log has the entry before the beginning: then nothing of its
-//! log changes but where it begins.
+//! **From any peer.** A replica that lost entries which no peer keeps also asks for a base. It accepts one from a
+//! non-leader only if its own log contains the base's entry. Then only the start of its log changes.
 //!
-//! **Behind a snapshot.** A state machine would miss the entries before a base. If the leader has one, it
-//! says only that the peer is too far behind. The peer's shard then fetches a snapshot from any replica
-//! that has one, and the log begins behind that ([`Replica::install`]), in the same durable step that
-//! makes the snapshot count.
+//! **After a snapshot.** A state machine would miss the entries before a base. A leader with a state machine therefore
+//! only reports that the peer is too far behind. The peer's shard then fetches a snapshot from any replica that has
+//! one. The log restarts after it ([`Replica::install`]), in the same durable step that commits the snapshot.
 //!
 //! Everything up to a base is committed. An entry at or below the own high-water mark is never replaced by
 //! another one: a base that contradicts it is refused.
@@ -26,8 +24,8 @@ use crate::state::base::{Base, Begun, Known};
 use crate::state::snapshot_meta::SnapshotMeta;
 use tidelog_types::{Clock, Generation, Index, NodeId, Position, Ticket};
 
-/// A log that begins behind a base, while that is on its way to the disk. Until then the marks are those of
-/// the log before: a crash would bring it back.
+/// A restart of the log after a base that is not durable yet. Until it is, the replica reports the marks of the
+/// previous log, which a crash would bring back.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Beginning {
     ticket: Ticket,
@@ -36,34 +34,34 @@ pub(super) struct Beginning {
 }
 
 impl Beginning {
-    /// The marks of the log before, for one that ends at `last` now.
+    /// Returns the marks of the previous log, given that the log now ends at `last`.
     pub(super) fn shown(&self, last: Index) -> Marks {
         Marks { last, whole: self.marks.whole.min(last), ..self.marks }
     }
 
-    /// The log start of the log before.
+    /// Returns the log start of the previous log.
     pub(super) fn log_start(&self) -> Index {
         self.log_start
     }
 }
 
 impl Replica {
-    /// The partition has a state machine here, or has none (any more).
+    /// Records whether the partition has a state machine on this node.
     pub fn note_state_machine(&mut self, applies: bool) {
         self.applies = applies;
     }
 
-    /// Whether this replica can give a base to whoever needs what its log does not have any more.
+    /// Whether this replica can supply a base in place of the entries that it has removed.
     pub(super) fn gives_base(&self) -> bool {
         let start = self.log_starts.committed().prev();
         !self.applies && start > Index::ZERO && start >= self.log.base().index
     }
 
-    /// The base of this log, of at most `bytes_max` bytes. It begins right before what readers may see, or
-    /// behind `removed`, up to where the asker's log has gone already. None if there is none now.
+    /// Returns the base of this log in at most `bytes_max` bytes, or `None` if there is none now. The base is at the
+    /// entry before the log start, or at `removed`, the last entry that the requester has removed, if that is higher.
     pub fn base(&self, removed: Index, bytes_max: usize) -> Option<Base> {
         let start = self.log_starts.committed().prev().max(removed);
-        // The asker knows that what it has removed was committed. This replica may yet have to learn that.
+        // The requester knows that its removed entries were committed. This replica may not know that yet.
         let end = self.high_water.max(removed).min(self.counted());
         if self.applies || start == Index::ZERO || start > end || self.beginning.is_some() {
             return None;
@@ -75,8 +73,8 @@ impl Replica {
         base.fit(bytes_max).then_some(base)
     }
 
-    /// What to tell `peer` if it needs entries that are not in this log any more, and was not told a moment
-    /// ago. Ask before [`Self::take_append`]. Without a base the peer needs a snapshot.
+    /// Returns the message for a `peer` that needs removed entries, unless one was sent recently. Call this before
+    /// [`Self::take_append`]. If there is no base, the peer needs a snapshot.
     pub fn take_base(
         &mut self,
         clock: Clock,
@@ -95,7 +93,7 @@ impl Replica {
         Some((Free::Base { generation: self.generation, round }, self.base(Index::ZERO, bytes_max)))
     }
 
-    /// A leader says where this log is to begin.
+    /// Handles a base from a leader.
     pub(super) fn on_base(
         &mut self,
         clock: Clock,
@@ -125,12 +123,12 @@ impl Replica {
             self.begin_behind(clock, base, false, effects);
             tidelog_types::Branch::BaseInstalled.mark();
         }
-        // From here on it is an append without entries behind the base.
+        // The rest is handled like an empty append after the base.
         let append = Append { generation, prev: start, count: 0, high_water: start.index, round };
         self.on_append(clock, from, &append, Entries::plain(&[]), effects);
     }
 
-    /// A leader says that it has removed what this log needs next, and a base does not do.
+    /// Handles a leader's report that it has removed the entries needed next, and that a base is not enough.
     fn on_snapshot_needed(
         &mut self,
         clock: Clock,
@@ -143,13 +141,13 @@ impl Replica {
         }
     }
 
-    /// Whether the leader has removed what this replica needs next, and a base does not do.
+    /// Whether the leader has removed the entries that this replica needs next, and a base is not enough.
     pub fn needs_snapshot(&self) -> bool {
         self.incidents.needs_snapshot.is_some()
     }
 
-    /// A snapshot that `from` had lies on this node's disk, whole and durable: the log is to begin behind it.
-    /// True if it does: the snapshot counts when that step is durable. Otherwise it is of no use here.
+    /// Restarts the log after a snapshot from `from`, which must be complete and durable on this node's disk. Returns
+    /// true if the snapshot is accepted; it is valid once that step is durable. Otherwise it is of no use here.
     pub fn install(
         &mut self,
         clock: Clock,
@@ -172,12 +170,11 @@ impl Replica {
         if covered.index <= self.high_water {
             return false;
         }
-        // A log holds no entry of a generation that was not promised.
+        // A log holds no entry of a generation above its hard state.
         if covered.generation > self.generation {
             self.promise(clock, covered.generation, None, effects);
         }
-        // A leader has what it has committed. What another replica has was not
-        // compared with the leader's log.
+        // The leader's snapshot matches the leader's log. Another replica's snapshot was not compared with that log.
         let verified = if self.leader == Some(from) { covered.index } else { self.verified };
         self.begin_behind(clock, &base, true, effects);
         self.verified = verified;
@@ -185,7 +182,7 @@ impl Replica {
         true
     }
 
-    /// The first entry found to be committed here that a base contradicts.
+    /// Returns the first locally committed entry that is found to contradict `base`.
     fn contradicted_by(&self, base: &Base) -> Option<Index> {
         let differs = |at: &Index| match (self.log.generation_at(*at), base.generation_at(*at)) {
             (Some(own), Some(other)) => own != other,
@@ -194,7 +191,7 @@ impl Replica {
         [base.start.index, self.high_water].into_iter().filter(|at| *at <= self.high_water).find(differs)
     }
 
-    /// Begins the log anew behind a base. What it held before was committed before that, or never will be.
+    /// Restarts the log after a base. Each dropped entry is either covered by the base or will never be committed.
     fn begin_behind(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) {
         let start = base.start;
         // Invariant 8: the base was compared with the committed entries before.
@@ -218,7 +215,7 @@ impl Replica {
         self.beginning = Some(Box::new(Beginning { ticket, marks, log_start }));
     }
 
-    /// Tickets were reported: a base that is durable now holds.
+    /// Completes the installation of a base once its ticket is durable.
     pub(super) fn settle_base(&mut self, effects: &mut Effects) {
         if self.beginning.as_ref().is_some_and(|beginning| self.tickets.is_durable(beginning.ticket)) {
             self.beginning = None;
@@ -227,26 +224,26 @@ impl Replica {
         }
     }
 
-    /// Whether a base would make this replica whole, or let damaged entries go: how far its log was removed.
-    /// None if nothing is lost that a base could make up for.
+    /// Returns the last removed index if a base would restore lost state or allow damaged entries to be dropped.
+    /// Otherwise returns `None`.
     pub fn base_wanted(&self) -> Option<Index> {
         let removed = self.log.base().index;
         let wanted = self.has_forgotten() || !self.damage.is_empty();
         (wanted && !self.applies && !self.barred).then_some(removed)
     }
 
-    /// Whether entries were removed before this replica knew what they did.
+    /// Whether entries were removed before this replica knew their effects.
     fn has_forgotten(&self) -> bool {
         let unknown = [self.unknown_from(Index(1)), self.configurations.unknown_from(Index(1))];
         unknown.into_iter().flatten().any(|lost| lost <= self.log.base().index)
     }
 
-    /// A peer gave a base that was asked for. True if it is taken: it begins at an entry of this log, and
-    /// makes something known or lets damaged entries go.
+    /// Handles a requested base from a peer. Returns true if it is accepted: it is at an entry of this log, and it
+    /// restores lost state or allows damaged entries to be dropped.
     pub fn recover(&mut self, clock: Clock, base: &Base, effects: &mut Effects) -> bool {
         let (start, removed) = (base.start, self.log.base().index);
         let there = self.log.generation_at(start.index) == Some(start.generation);
-        // Nothing goes that readers may see.
+        // No entry that readers may see is dropped.
         let allowed = start.index <= removed || start.index < base.told.log_start;
         let helps =
             self.has_forgotten() || self.damage.first_from(Index(1)).is_some_and(|at| at <= start.index);
@@ -257,8 +254,8 @@ impl Replica {
         self.keep_behind(clock, base, false, effects)
     }
 
-    /// Lets go of everything up to a base that this log has. The base tells what it did. False if
-    /// that contradicts the log.
+    /// Drops all entries up to a base whose entry is in this log, and takes their effects from the base. Returns false
+    /// if the base contradicts the log.
     fn keep_behind(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) -> bool {
         let start = base.start;
         let committed = base.committed_in(&self.log);

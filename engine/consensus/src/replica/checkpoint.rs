@@ -19,7 +19,7 @@ use tidelog_types::{Generation, Index, NodeId, Position, ReplicatedMs, Ticket};
 
 const VERSION: u64 = 3;
 
-/// Why bytes are not a replica's state.
+/// An error in loading a replica's saved state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LoadError {
     /// Written by another version.
@@ -28,15 +28,15 @@ pub enum LoadError {
     /// A field contradicts another, or is out of its range.
     #[error("the {0} of a saved replica contradict it")]
     Contradiction(&'static str),
-    /// A part that snapshots have, too.
+    /// An error in a part that snapshots also contain.
     #[error(transparent)]
     Part(#[from] DecodeError),
 }
 
 impl Replica {
-    /// Appends what must survive of this replica: generation, vote, the log's base, end and generations,
-    /// sessions, log starts, marks, replicated time. It is the state when every step that the replica has
-    /// asked for is durable, so all of them must be in the log in front of the checkpoint.
+    /// Appends the replica's persistent state: generation, vote, the log's base, end and generations, sessions, log
+    /// starts, marks and replicated time. The state assumes that every step emitted so far is durable, so all these
+    /// steps must precede the checkpoint in the WAL.
     pub fn save(&self, out: &mut Vec<u8>) {
         let (snapshot, low_water) = self.ordered.marks();
         let marks = Marks {
@@ -104,8 +104,7 @@ fn write(
 }
 
 impl Restored {
-    /// Appends the same as [`Replica::save`] does, for a replica that does not run: one
-    /// that has left its partition.
+    /// Like [`Replica::save`], for a replica that has left its partition and does not run.
     pub fn save(&self, out: &mut Vec<u8>) {
         let marks = Marks {
             generation: self.generation,
@@ -124,7 +123,7 @@ impl Restored {
     /// Reads what [`Replica::save`] wrote.
     ///
     /// # Errors
-    /// Says in which way the bytes are not a replica's state.
+    /// If the bytes are not a valid state of a replica.
     pub fn load(bytes: &[u8]) -> Result<Restored, LoadError> {
         let mut input = Input::new(bytes);
         let version = input.number()?;
@@ -267,7 +266,7 @@ mod tests {
     }
 
     proptest! {
-        /// Saved in the middle, loaded, and gone on with: the same as never saved.
+        /// Saving, loading and continuing gives the same state as never saving.
         #[test]
         fn a_loaded_replica_is_the_one_that_was_saved(
             acts in proptest::collection::vec((0u8..10, 0u64..60), 0..80),

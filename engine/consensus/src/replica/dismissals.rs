@@ -1,21 +1,21 @@
-//! Nodes that say that this replica was removed from its partition.
+//! Reports from other nodes that this replica was removed from its partition.
 //!
-//! Too few of them are not believed. What they say counts for some election time-outs: a replica that was
-//! removed asks the others again and again, and is told again. Otherwise things said long ago, by whoever
-//! spoke in the name of a node that was down, would add up.
+//! The replica believes them only if enough nodes agree. A report expires after a few election time-outs; a replica
+//! that was really removed keeps asking and is told again. Without expiry, old reports that were forged in the names of
+//! nodes that were down could add up.
 
 use core::time::Duration;
 use tidelog_types::memory::Unused;
 use tidelog_types::{Monotonic, NodeId, Position};
 
-/// Election time-outs for which a node's word counts. A replica without a leader asks
-/// at least every second one.
+/// The number of election time-outs for which a report counts. A replica without a leader asks at least every second
+/// time-out.
 const KEPT: u32 = 4;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Dismissals {
     said: Vec<(NodeId, Monotonic)>,
-    /// The configuration entry that the last one named.
+    /// The configuration entry named by the latest report.
     pub(super) by: Position,
 }
 
@@ -30,12 +30,12 @@ impl Dismissals {
         self.by = by;
     }
 
-    /// Forgets what was said too long ago.
+    /// Drops expired reports.
     pub(super) fn expire(&mut self, now: Monotonic, election_timeout: Duration) {
         self.said.retain(|(_, at)| now.since(*at) < election_timeout * KEPT);
     }
 
-    /// A leader counts this replica as a member.
+    /// Drops all reports, because a leader counts this replica as a member.
     pub(super) fn clear(&mut self) {
         self.said.clear();
     }

@@ -1,11 +1,13 @@
-//! Elections: pre-votes, promises and votes.
+//! Elections: pre-votes and votes.
 //!
-//! A replica that heard no leader for its wait first asks whether it would be elected (pre-vote): nothing is
-//! promised, so a node that was cut off does not disturb the others when it returns. Only then does it
-//! promise a new generation with its own vote in it, and asks for the others' votes once that is durable. A
-//! vote goes to a log at least as long as one's own, once a generation, and not while a leader was heard
-//! within the election time-out, nor within one time-out after a start, nor while a [pledge](super::lease) lasts,
-//! unless that leader has handed over to the candidate. Elections do not know how logs are brought in line afterwards.
+//! A replica whose election time-out has passed first asks whether it would be elected (pre-vote). This changes no hard
+//! state, so a partitioned node does not disturb the others when it returns. Only then does the replica persist a new
+//! generation with its own vote. It asks for votes once that is durable.
+//!
+//! A replica votes once per generation, for a log at least as up to date as its own. It does not vote within an
+//! election time-out of hearing a leader or of its own start, or while a [lease promise](super::lease) lasts, unless
+//! the leader has transferred leadership to the candidate. This module does not know how logs are reconciled
+//! afterwards.
 
 use super::replicated_time::Witness;
 use super::{Replica, State};
@@ -18,9 +20,9 @@ use core::time::Duration;
 use rand_xoshiro::rand_core::RngCore;
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, Position, Ticket, WallMs};
 
-/// Campaigns with a short wait between them, after a leader's process has ended.
+/// The number of campaigns with a shortened wait after a leader's process has ended.
 const HASTY_CAMPAIGNS: u32 = 5;
-/// Replicas whose pledges have ended stand within one part in so many of an election time-out.
+/// After its lease promise ends, a replica campaigns within the election time-out divided by this.
 const PLEDGE_JITTER: u64 = 10;
 
 /// The voters that granted, with their wall clocks.
@@ -48,8 +50,8 @@ impl Votes {
 }
 
 impl Replica {
-    /// The process of `node` has ended, as this node has seen itself. If it led, its leadership is over: this
-    /// replica keeps its vote for it no longer, and stands `within` this time if nobody else does before.
+    /// Records that this node has itself seen the process of `node` end. If `node` was the leader, this replica stops
+    /// withholding its vote, and campaigns `within` the given time unless another replica is faster.
     pub fn process_ended(&mut self, clock: Clock, node: NodeId, within: Duration) {
         if self.leader != Some(node) || self.removed {
             return;
@@ -60,19 +62,19 @@ impl Replica {
         self.election_deadline = self.election_deadline.min(clock.now.after(Duration::from_nanos(jitter)));
     }
 
-    /// Whether a tick would have it ask for votes.
+    /// Whether a tick now would start a campaign.
     pub fn wants_to_campaign(&self, now: Monotonic) -> bool {
         let waits = !self.is_leader() && !self.removed && !self.is_vouched();
         waits && !self.is_alone() && now >= self.election_deadline
     }
 
-    /// Too many others ask for votes now: it does so after `wait`.
+    /// Postpones the campaign by `wait`, because too many other replicas are campaigning.
     pub fn postpone_campaign(&mut self, now: Monotonic, wait: Duration) {
         self.leaderless_since = self.leaderless_since.min(now);
         self.election_deadline = now.after(wait);
     }
 
-    /// No leader was heard for the whole wait.
+    /// Starts a campaign, after no leader was heard for the whole election wait.
     pub(super) fn campaign(&mut self, clock: Clock, effects: &mut Effects) {
         self.leaderless_since = self.leaderless_since.min(clock.now);
         if clock.now < self.pledged {
@@ -82,7 +84,7 @@ impl Replica {
             tidelog_types::Branch::CampaignAwaitsPledge.mark();
             return;
         }
-        self.successor = None; // it had its time
+        self.successor = None; // the transfer's target has had its chance
         self.dismissals.expire(clock.now, self.config.election_timeout);
         if self.generation.0 >= NUMBER_MAX {
             return self.await_leader(clock);
@@ -91,14 +93,14 @@ impl Replica {
             return self.await_leader(clock);
         }
         if !self.may_stand() {
-            self.ask_pre_votes(effects); // the partition may not have it any more, and nobody knows that it is here
+            self.ask_pre_votes(effects); // it may have been removed, and no member knows that it still exists
             return self.await_leader(clock);
         }
         if self.disk.health == Health::Stalled && !self.is_alone() {
-            return self.await_leader(clock); // it could not even promise
+            return self.await_leader(clock); // it could not persist its hard state
         }
-        // Replicas without damage stand first: they lead at once. And those with a steady disk, before one
-        // that is likely to stall again.
+        // Undamaged replicas campaign first, because they can lead at once. Replicas with a steady disk also go before
+        // those whose disk is likely to stall again.
         let timeout = self.config.election_timeout;
         let late = !self.damage.is_empty() || self.disk.health == Health::Behind;
         if late && self.election_wait < timeout * 2 {
@@ -111,7 +113,7 @@ impl Replica {
             self.hasty = self.hasty.saturating_sub(1);
         }
         match &self.state {
-            // The own disk has not even taken the promise: another one would only queue behind it.
+            // The previous hard state is not durable yet. Another one would only queue behind it.
             State::Candidate { ticket, .. } | State::GoesOnAlone(ticket, _)
                 if !self.tickets.is_durable(*ticket) =>
             {
@@ -122,7 +124,7 @@ impl Replica {
         }
         self.ask_pre_votes(effects);
         if !self.stands() {
-            return; // it does not stand: it asks so that it is told if the partition does not have it any more
+            return; // it is no candidate; it asks only to learn whether it was removed
         }
         let mut votes = Votes::default();
         votes.grant(self.config.node, None);
@@ -135,8 +137,8 @@ impl Replica {
         }
     }
 
-    /// Asks the voters, and after a first time in vain the learners too: a partition that has lost its majority may go
-    /// on with one of those, and then nobody else can say that this replica is no member any more.
+    /// Asks the voters for pre-votes, and after a failed attempt the learners too. A partition that lost its quorum may
+    /// have been recovered on a learner, which is then the only node that can report this replica's removal.
     pub(super) fn ask_pre_votes(&self, effects: &mut Effects) {
         let message = Free::PreVote { generation: self.generation.next(), last: self.log.last() };
         let again = matches!(self.state, State::PreCandidate(_)) || !self.stands();
@@ -144,8 +146,7 @@ impl Replica {
         effects.send_now.extend(asked.map(|to| Outgoing { to, message: message.clone() }));
     }
 
-    /// A quorum would vote for it, or the leader hands over to it: promises the next generation and asks for
-    /// the votes.
+    /// Persists the next generation and asks for votes, after a won pre-vote or a leadership transfer.
     pub(super) fn stand(&mut self, clock: Clock, handed_over: bool, effects: &mut Effects) {
         self.promise(clock, self.generation.next(), Some(self.config.node), effects);
         let ticket = self.promised;
@@ -163,7 +164,7 @@ impl Replica {
         }
     }
 
-    /// Whether it must not help another to lead: a leader may live, here or as this node's last life knew it.
+    /// Whether this replica must withhold its vote, because a leader known now or before the restart may be alive.
     fn abstains(&self, clock: Clock) -> bool {
         let silent_until = self.silent_until.max(self.pledged);
         self.barred || self.is_leader() || clock.now < silent_until || self.is_led(clock)
@@ -185,7 +186,7 @@ impl Replica {
             && last >= self.log.last()
             && !self.abstains(clock)
             && self.disk.health != Health::Stalled;
-        // A refusal tells only what is durable, so that it may leave at once.
+        // A refusal carries only the durable generation, so that it may be sent at once.
         let generation = if granted { generation } else { self.tickets.generation() };
         let message = Free::PreVoteReply { generation, granted };
         effects.send_now.push(Outgoing { to: from, message });
@@ -206,7 +207,7 @@ impl Replica {
                 self.stand(clock, false, effects);
             }
         } else if !granted && generation > self.generation {
-            // Behind the others: the next campaign must ask for a generation that is new to them.
+            // This replica is behind. Its next campaign must use a generation that is new to the others.
             self.promise(clock, generation, None, effects);
         }
     }
@@ -224,13 +225,13 @@ impl Replica {
             return effects.send_now.push(Outgoing { to: from, message: Free::Removed { by } });
         }
         self.note_candidate(clock, from.node, generation);
-        // Any leader that this node has heard, in this life or the last, led the generation before the one
-        // asked for, or an earlier one: the former has handed over.
+        // Every leader that this node has heard, even before a restart, led the generation before the requested one or
+        // an earlier one. The newest of them has transferred its leadership.
         let handed_over = handed_over && generation > self.generation;
         let granted = if generation < self.generation {
             false
         } else if self.abstains(clock) && !handed_over {
-            return; // not even the generation is adopted: the leader that lives is not disturbed
+            return; // the generation is not adopted either, so the live leader is not disturbed
         } else {
             let free = generation > self.generation || self.vote.is_none() || self.vote == Some(from.node);
             let granted = free && last >= self.log.last();
@@ -241,7 +242,7 @@ impl Replica {
                 self.heard = None;
             }
             if granted {
-                self.hasty = 0; // the candidate has a whole wait to be heard
+                self.hasty = 0; // the candidate gets a full election wait
                 self.step_down(clock, effects);
                 self.await_leader(clock);
                 if handed_over {
@@ -273,7 +274,7 @@ impl Replica {
         }
     }
 
-    /// Counts a vote that is durable at its voter. With a majority it is elected.
+    /// Counts a vote that is durable at its voter. A majority elects this replica.
     pub(super) fn count_vote(
         &mut self,
         clock: Clock,
@@ -283,7 +284,7 @@ impl Replica {
     ) {
         let State::Candidate { votes, ticket, .. } = &mut self.state else { return };
         votes.grant(node, witness);
-        // Its own promise must be among what is durable: a leader speaks for its generation at once.
+        // The own hard state must be durable too, because a leader asserts its generation at once.
         if self.tickets.is_durable(*ticket) && self.membership.configuration().is_won(|node| votes.has(node))
         {
             self.elected(clock, effects);

@@ -1,10 +1,10 @@
 //! Following: a replica takes entries from a leader, and confirms the durable ones.
 //!
-//! An append fits if this log has the entry before it; then everything up to its end is known to be the
-//! leader's (`verified`), conflicting entries are cut and absent ones are written. Only verified entries may
-//! be committed here, whatever mark the leader sends. A confirmation waits for the ticket that makes its
-//! entries durable. Nothing at or below the high-water mark is ever cut. A follower does not know the
-//! entries' bytes; they were verified before.
+//! An append matches if this log has the preceding entry. The log is then known to equal the leader's up to the
+//! append's end (`verified`). Conflicting entries are truncated, and missing ones are written. Only verified entries
+//! may be committed here, whatever high-water mark the leader sends. A confirmation waits for the ticket that makes its
+//! entries durable. Nothing at or below the high-water mark is ever truncated. A follower does not see the entries'
+//! bytes, which were verified earlier.
 
 use super::{Replica, State};
 use crate::codec::NUMBER_MAX;
@@ -16,8 +16,8 @@ use tidelog_types::{
     Clock, EntryMeta, Generation, Index, NodeId, Position, RecordKind, ReplicatedMs, Ticket,
 };
 
-/// The end of the year 9999. A later stamp is no time that a majority's clocks can show, and replicated time
-/// never goes back behind a stamp.
+/// The highest accepted timestamp: the end of the year 9999. No majority of clocks can show a later time, and
+/// replicated time could never go back from it.
 const STAMP_MAX: ReplicatedMs = ReplicatedMs(253_402_300_799_999);
 
 impl Replica {
@@ -53,7 +53,7 @@ impl Replica {
         let fits = behind_base(prev, entries, base);
         let at = match &fits {
             Some((prev, entries)) => self.contradiction(*prev, entries),
-            // It contradicts the base, which was committed here.
+            // The append contradicts the base, which was committed here.
             None => Some(base.index),
         };
         if let Some(index) = at {
@@ -78,11 +78,11 @@ impl Replica {
         self.verified = self.verified.max(end);
         self.commit(append.high_water.min(self.verified), effects);
         self.tell_former_members(effects);
-        // The confirmation is for this append's end only, so that it waits for no more than that.
+        // Confirm only up to this append's end, so that the reply waits for no later writes.
         let (matched, ticket) = self.confirmable(end);
         let message = if matched < prev.index {
-            // Damage lies before this append, and what is not committed cannot be confirmed across it: the
-            // leader is to begin again there. Its bytes heal what is damaged.
+            // An earlier entry is damaged, and uncommitted entries cannot be confirmed across it. The leader must
+            // resend from there, which also repairs the damage.
             let hint = self.log.last_within(Position::new(matched, generation)).unwrap_or(base);
             tidelog_types::Branch::AppendBehindDamage.mark();
             Asserting::AppendRefused { generation, prev: prev.index, hint, round, damaged: true }
@@ -119,8 +119,8 @@ impl Replica {
         self.assert_to(from, Ticket(0), message, effects);
     }
 
-    /// Takes `from` as the leader of `generation`, which is not below the own one. False if that generation
-    /// has another leader: no correct peer claims that.
+    /// Accepts `from` as the leader of `generation`, which must not be below the own one. Returns false if that
+    /// generation already has another leader, which no correct peer claims.
     pub(super) fn heed(
         &mut self,
         clock: Clock,
@@ -152,8 +152,8 @@ impl Replica {
         true
     }
 
-    /// Brings the log in line with entries that fit behind it: skips those it has, cuts where it has others,
-    /// appends the rest. False, and none of the rest is taken, if no correct leader sends that.
+    /// Reconciles the log with the entries of a matching append: skips known entries, truncates conflicting ones, and
+    /// appends the rest. Returns false, and appends nothing, if no correct leader would send them.
     fn take(&mut self, clock: Clock, came: Entries<'_>, effects: &mut Effects) -> bool {
         let entries = came.metas;
         let known = |entry: &&EntryMeta| {
@@ -168,7 +168,7 @@ impl Replica {
             return false; // within one generation a leader only appends (invariant 3)
         }
         if new.first().map(|entry| entry.timestamp) < self.sessions.time_at(first.prev()) {
-            return false; // replicated time does not go back from one message to the next either: all of it must fit into one
+            return false; // replicated time must not go back between messages either
         }
         if first <= self.log.last().index {
             self.cut(clock, first.prev(), effects);
@@ -191,7 +191,7 @@ impl Replica {
         true
     }
 
-    /// Notes the next entry's configuration, if it is one. False if no correct leader makes such a one.
+    /// Records the entry's configuration, if it has one. Returns false if no correct leader would create it.
     fn take_change(&mut self, entry: &EntryMeta, came: Entries<'_>) -> bool {
         let Some(change) = came.change_at(entry.position.index) else {
             return entry.kind != RecordKind::Configuration;
@@ -205,8 +205,7 @@ impl Replica {
         fits
     }
 
-    /// The first entry of an append that differs from what is committed here, if one does: the entry before
-    /// the append, or one of its own.
+    /// Returns the first index at which an append, including its `prev`, differs from the entries committed here.
     fn contradiction(&self, prev: Position, entries: &[EntryMeta]) -> Option<Index> {
         let all = core::iter::once(prev).chain(entries.iter().map(|entry| entry.position));
         let committed = all.take_while(|at| at.index <= self.high_water);
@@ -216,8 +215,8 @@ impl Replica {
         committed.into_iter().find(differs).map(|at| at.index)
     }
 
-    /// A leader lacks what was committed: some replica has broken a promise (invariant 8). It is not followed
-    /// in this; what is here stays.
+    /// Reports a leader that lacks committed entries, which means that some replica has violated invariant 8. The local
+    /// entries are kept.
     pub(super) fn contradict(
         &mut self,
         leader: NodeId,
@@ -262,8 +261,8 @@ impl Replica {
     }
 }
 
-/// The part of an append that lies behind `base`, and the entry before it. All up to the base is committed,
-/// and so the same at every leader (invariant 4). None if the append contradicts the base itself.
+/// Returns the part of an append after `base`, and the position before that part. Entries up to the base are committed,
+/// and so are the same at every leader (invariant 4). Returns `None` if the append contradicts the base.
 fn behind_base(prev: Position, entries: &[EntryMeta], base: Position) -> Option<(Position, &[EntryMeta])> {
     if prev.index > base.index {
         return Some((prev, entries));
@@ -274,8 +273,8 @@ fn behind_base(prev: Position, entries: &[EntryMeta], base: Position) -> Option<
     (end == base || end.index < base.index).then_some((base, behind))
 }
 
-/// Whether the append and its entries are such as a correct leader sends: dense behind `prev`, generations
-/// rising up to the leader's, each naming the one before it, time not going back.
+/// Whether a correct leader could send this append. Its entries must follow `prev` without gaps, each must name its
+/// predecessor's generation, generations must not fall or exceed the leader's, and time must not go back.
 fn is_well_formed(append: &Append, entries: &[EntryMeta]) -> bool {
     let count = u64::try_from(entries.len()).unwrap_or(u64::MAX);
     let numbers = append.count == count
@@ -305,7 +304,7 @@ fn is_well_formed(append: &Append, entries: &[EntryMeta]) -> bool {
                 }
                 _ => false,
             };
-            // Once it is committed, so is everything that it lets go.
+            // When a log start is committed, every entry that it releases must be committed too.
             let start = match entry.log_start {
                 Some(first) => entry.kind == RecordKind::LogStart && first > Index::ZERO && first <= at.index,
                 None => entry.kind != RecordKind::LogStart,

@@ -1,16 +1,16 @@
 //! Linearizable reads at a replica that does not lead.
 //!
-//! The replica asks the leader for a read index: an index that covers everything that was acknowledged before
-//! the question left. Its own log serves the read once it is committed here up to that index. One question
-//! serves all reads that came before it left. While one is under way, the next one waits for its answer, but not
-//! for long: the answer may be lost.
+//! The replica asks the leader for a read index, which covers everything acknowledged before the request was sent. The
+//! local log serves the read once it is committed up to that index. One request (a `Question`) serves all reads that
+//! arrived before it was sent. While a request is in flight, the next one waits for its answer, but only briefly,
+//! because the answer may be lost.
 //!
-//! A question has the name of this replica's life and a number. Neither is ever used again. An answer counts for
-//! the reads that came before its question left, and for no others: an answer that was late, or was meant for an
-//! earlier process of this node, may be older than what a read has to reflect.
+//! A request carries an id of this replica's run (`life`) and a number. Neither is ever reused. An answer counts only
+//! for reads that arrived before its request was sent. A late answer, or one for an earlier process of this node, may
+//! be older than the state that a read must reflect.
 //!
-//! Questions and answers may be lost, and leaders change. A question is then asked again as long as a read waits;
-//! the caller says when nobody waits for a read any more ([`Replica::forget_read`]).
+//! Requests and answers may be lost, and leaders change. So the request is repeated as long as a read waits. The caller
+//! cancels a read with [`Replica::forget_read`].
 
 use super::{Replica, State};
 use crate::effects::{Effects, Outgoing, ReadOutcome};
@@ -23,11 +23,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::memory::Unused;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 
-/// Most questions whose answers are awaited; the oldest are forgotten.
+/// The most requests that await an answer. Beyond it, the oldest are dropped.
 const QUESTIONS_MAX: usize = 32;
-/// A question is asked again after the election time-out divided by this.
+/// A request is repeated after the election time-out divided by this.
 const ASKS_IN_TIMEOUT: u32 = 4;
-/// New reads wait no longer than the heartbeat interval divided by this for the answer to an earlier question.
+/// New reads wait for the answer to an earlier request for at most the heartbeat interval divided by this.
 const ASKS_IN_HEARTBEAT: u32 = 8;
 
 #[derive(Clone, Copy, Debug)]
@@ -37,23 +37,24 @@ struct Question {
     sent: Monotonic,
 }
 
-/// Reads that wait here for a leader's word.
+/// The reads at a follower that wait for a read index, or for its commit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FollowerReads {
-    /// Questions sent so far.
+    /// The number of requests sent so far.
     asked: u64,
-    /// Each read by the caller's number, and the first question that leaves after it came.
+    /// Maps the caller's number of each read to the first request sent after the read arrived.
     waiting: BTreeMap<u64, u64>,
-    /// Reads with an answer: the index that must be committed here, the caller's number, and when the question left.
+    /// Reads with an answer: the index that must be committed here, the caller's number, and the request's sending
+    /// time.
     answered: BTreeSet<(Index, u64, Monotonic)>,
     questions: VecDeque<Question>,
     /// The leadership that was asked last.
     leadership: (Option<NodeId>, Generation),
-    /// When the next question leaves, if a read still waits then.
+    /// The time of the next request, if a read still waits then.
     again: Monotonic,
-    /// A question is under way, for whose answer new reads wait until then.
+    /// The time until which new reads wait for the answer to the request in flight.
     free_at: Monotonic,
-    /// What is committed here covers everything that was acknowledged before this time.
+    /// The entries committed here cover everything acknowledged before this time.
     fresh: Option<Monotonic>,
 }
 
@@ -75,12 +76,12 @@ impl FollowerReads {
         self.waiting.is_empty() && self.answered.is_empty()
     }
 
-    /// The channel to the leader is another one: questions and answers may be lost.
+    /// Repeats the request at once, because the channel to the leader changed and messages may be lost.
     pub(super) fn ask_again(&mut self) {
         self.again = Monotonic(0);
     }
 
-    /// Everything up to `mark` is committed here.
+    /// Answers the reads whose index is at most `mark`, the local commit index.
     pub(super) fn reach(&mut self, mark: Index, effects: &mut Effects) {
         while let Some((index, request, sent)) = self.answered.first().copied().filter(|(at, ..)| *at <= mark)
         {
@@ -90,7 +91,7 @@ impl FollowerReads {
         }
     }
 
-    /// This replica leads from now on: whoever waits is to ask it as the leader.
+    /// Refuses all reads because this replica became leader. The callers must repeat them as leader reads.
     pub(super) fn refuse_all(&mut self, effects: &mut Effects) {
         let waiting = core::mem::take(&mut self.waiting).into_keys();
         let answered = core::mem::take(&mut self.answered).into_iter().map(|(_, request, _)| request);
@@ -100,12 +101,12 @@ impl FollowerReads {
 }
 
 impl Replica {
-    /// A linearizable read at a replica that does not lead. The answer comes among [`Effects::reads`] under the
-    /// caller's number, which is higher than those before. It is [`ReadOutcome::NotLeader`] if this replica leads
-    /// meanwhile: then the read is one for [`Replica::read_index`].
+    /// Starts a linearizable read at a non-leader. The answer appears in [`Effects::reads`] under the caller's number,
+    /// which must be higher than all earlier ones. If this replica becomes leader meanwhile, the answer is
+    /// [`ReadOutcome::NotLeader`], and the caller uses [`Replica::read_index`] instead.
     ///
     /// # Errors
-    /// If too many wait.
+    /// If too many reads are pending.
     pub fn ask_read_index(&mut self, request: u64) -> Result<(), Refused> {
         assert!(!self.is_leader(), "a leader asks nobody");
         let reads = &mut *self.follower_reads;
@@ -119,7 +120,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Nobody waits for this read any more.
+    /// Cancels a pending read.
     pub fn forget_read(&mut self, request: u64) {
         let reads = &mut self.follower_reads;
         if reads.waiting.remove(&request).is_none() {
@@ -127,19 +128,19 @@ impl Replica {
         }
     }
 
-    /// Whom it asks: the leader, if reads wait and it is known.
+    /// Returns the leader to ask, if reads are waiting and the leader is known.
     fn answerer(&self) -> Option<Member> {
         let asks = !self.follower_reads.waiting.is_empty() && matches!(self.state, State::Follower);
         self.leader.filter(|_| asks && !self.barred).and_then(|leader| self.member_of(leader))
     }
 
-    /// When the next question is to leave.
+    /// Returns the time at which the next request is due.
     pub(super) fn question_deadline(&self) -> Monotonic {
         self.answerer().map_or(Monotonic(u64::MAX), |_| self.follower_reads.again)
     }
 
-    /// The question for the leader that is to leave now, if there is one. To be called at the end of a turn: it
-    /// serves all reads that came before.
+    /// Returns the read-index request that is due now, if any. Call this at the end of a turn, so that the request
+    /// serves all reads of the turn.
     pub fn take_question(&mut self, clock: Clock) -> Option<Outgoing<Free>> {
         let to = self.answerer()?;
         let leadership = (self.leader, self.generation);
@@ -159,7 +160,7 @@ impl Replica {
         Some(Outgoing { to, message: Free::ReadIndex { life, number } })
     }
 
-    /// A leader's answer to a question.
+    /// Handles the answer to a read-index request.
     pub(super) fn on_read_index_reply(
         &mut self,
         clock: Clock,
@@ -174,14 +175,14 @@ impl Replica {
             return;
         };
         if index == Index::ZERO {
-            // It does not lead, or not any more. Who leads will be known soon.
+            // The responder is not the leader. The new leader will be known soon.
             reads.questions.retain(|question| question.number != number);
             reads.again = reads.again.min(clock.now.after(self.config.heartbeat));
             return;
         }
         reads.questions.retain(|question| question.number > number);
         if number == reads.asked {
-            (reads.free_at, reads.again) = (Monotonic(0), Monotonic(0)); // whoever came since is next
+            (reads.free_at, reads.again) = (Monotonic(0), Monotonic(0)); // reads that arrived since need not wait
         }
         let served: Vec<u64> = reads
             .waiting
@@ -193,7 +194,7 @@ impl Replica {
             reads.waiting.remove(&request);
             reads.answered.insert((index, request, question.sent));
         }
-        // The leader has committed everything up to there. What is known to be the same here is committed here.
+        // The leader has committed everything up to `index`, so the verified entries up to it are committed.
         let follows = matches!(self.state, State::Follower) && self.leader == Some(from.node);
         if follows && generation == self.generation && !self.barred {
             self.commit(index.min(self.verified), effects);
@@ -208,9 +209,9 @@ impl Replica {
         }
     }
 
-    /// What is committed here covers everything that was acknowledged before this time; none if that is not
-    /// known. A replica that follows knows it by the questions that it has asked itself: whatever a leader says
-    /// unasked may come from one that has been deposed.
+    /// Returns a time such that the entries committed here cover everything acknowledged before it, or `None` if no
+    /// such time is known. A follower relies only on answers to its own requests, because an unsolicited message may
+    /// come from a deposed leader.
     pub fn fresh_since(&self, clock: Clock) -> Option<Monotonic> {
         match &self.state {
             State::Leader(leader) if self.high_water < leader.first => None,
@@ -219,14 +220,14 @@ impl Replica {
         }
     }
 
-    /// A leadership ends: what it knew holds on.
+    /// Keeps the freshness that this replica had as leader, when its leadership ends.
     pub(super) fn keep_freshness(&mut self, clock: Clock) {
         if self.is_leader() {
             self.follower_reads.fresh = self.follower_reads.fresh.max(self.fresh_since(clock));
         }
     }
 
-    /// How old the state of this replica's log may be: see [`Self::fresh_since`].
+    /// Returns the maximum staleness of this replica's log. See [`Self::fresh_since`].
     pub fn staleness(&self, clock: Clock) -> Option<Duration> {
         self.fresh_since(clock).map(|since| clock.now.since(since))
     }

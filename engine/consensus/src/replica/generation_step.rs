@@ -1,11 +1,10 @@
-//! Bounds on the generations that peers may lead this replica to.
+//! Bounds on how fast peers can raise this replica's generation.
 //!
-//! Elections raise a generation by one at a time. A message of a generation far above that
-//! would use the numbers up. So what one node says can raise the generation by no more than a
-//! bound in each election time-out.
+//! An election raises the generation by one. A message with a far higher generation could exhaust the numbers. So a
+//! single node can raise the generation only by a bounded amount per election time-out.
 //!
-//! A replica that is further behind asks the others. It adopts at once what two members state: one node that
-//! was led astray, or somebody who speaks in its name, cannot bring it there.
+//! A replica that is further behind asks the others. It adopts at once a generation that two members report. One faulty
+//! or impersonated node is not enough.
 
 use super::Replica;
 use crate::codec::NUMBER_MAX;
@@ -15,8 +14,8 @@ use crate::message::{Free, Message};
 use tidelog_types::memory::Rare;
 use tidelog_types::{Clock, Generation, Monotonic, NodeId};
 
-/// Where generations stood when an election time-out began, and what members stated in it
-/// that is beyond its bound.
+/// The generation at the start of the current election time-out, and the generations beyond the bound that members have
+/// reported since.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
     from: Generation,
@@ -29,8 +28,8 @@ impl Step {
         Step { from, since, stated: Rare::NONE }
     }
 
-    /// A member states that it is in this generation, or in a later one. Returns the highest one that two
-    /// members have reached, and whether this is the first statement.
+    /// Records that a member has reached `generation`. Returns the highest generation that two members have reached,
+    /// and whether this is the first report.
     fn state(&mut self, node: NodeId, generation: Generation) -> (Generation, bool) {
         let first = self.stated.is_empty();
         match self.stated.iter_mut().find(|(stated, _)| *stated == node) {
@@ -42,18 +41,17 @@ impl Step {
     }
 }
 
-/// How far a generation may rise in one election time-out by what peers say. An election raises it by one, so
-/// that a replica which was away for a million elections meets the others in one step. And no message can use
-/// the generations up: at this pace they last for longer than 2^42 election time-outs.
+/// The most that peers can raise the generation in one election time-out. A replica that missed a million elections
+/// catches up in one step. At this rate, the generations last for more than 2^42 election time-outs.
 const GENERATION_STEP_MAX: u64 = 1 << 20;
 
 impl Replica {
-    /// Whether so high a generation is more than elections can have made since the last step.
+    /// Whether `generation` is higher than elections can explain since the last step.
     pub(super) fn is_jump(&mut self, clock: Clock, generation: Generation) -> bool {
         generation > self.generation_max(clock)
     }
 
-    /// The highest generation that it takes now.
+    /// Returns the highest generation that this replica accepts now.
     pub(super) fn generation_max(&mut self, clock: Clock) -> Generation {
         if clock.now.since(self.step.since) >= self.config.election_timeout {
             self.step = Step::new(self.generation, clock.now);
@@ -61,8 +59,8 @@ impl Replica {
         Generation(self.step.from.0.saturating_add(GENERATION_STEP_MAX))
     }
 
-    /// A message of such a generation is not looked at. The generation rises as far as it may, so that
-    /// replicas which are that far apart still meet.
+    /// Ignores a message whose generation is too high. The own generation rises as far as the bound allows, so that
+    /// replicas which are that far apart still converge.
     pub(super) fn refuse_jump(
         &mut self,
         clock: Clock,
@@ -73,7 +71,7 @@ impl Replica {
         self.incidents.jumps += 1;
         tidelog_types::Branch::GenerationJump.mark();
         effects.trouble.push(Trouble::Jump { from: from.node, generation: message.generation() });
-        // Those change nothing, whatever they ask or answer.
+        // These messages never change the receiver's generation.
         let free = matches!(
             message,
             Message::Free(
@@ -98,7 +96,7 @@ impl Replica {
         if most == agreed {
             self.step = Step::new(most, clock.now);
         } else if first {
-            self.ask_pre_votes(effects); // the refusals say where the others are
+            self.ask_pre_votes(effects); // the refusals carry the others' generations
         }
     }
 }

@@ -1,14 +1,14 @@
-//! Handing over: a leader whose disk stalls without an error asks a better placed follower to stand for
-//! election.
+//! Leadership transfer on a stalled disk: a leader whose disk hangs without an error asks a healthier follower to
+//! campaign.
 //!
-//! A hung disk fails nothing, and a leader over one acknowledges nothing while it goes on to send heartbeats.
-//! So the shard watches the age of the oldest write that is not durable, and tells the replica
-//! ([`Replica::note_disk`]). A replica over a stalled disk grants no pre-vote and does not stand. If it
-//! leads, and the other voters whose disks are steady are a majority, it asks the most up-to-date of them to
-//! stand, and leads on until that one's vote request is here. Handing over writes nothing. Where the others
-//! are no majority it leads on: nobody would do better.
+//! A hung disk reports no error. Its leader acknowledges nothing, but keeps sending heartbeats. So the shard watches
+//! the age of the oldest write that is not durable, and tells the replica ([`Replica::note_disk`]). A replica with a
+//! stalled disk grants no pre-vote and does not campaign. If it leads, and the other voters with steady disks are a
+//! majority, it asks the most up-to-date of them to campaign. It remains leader until that voter's vote request
+//! arrives. The transfer writes nothing. Without such a majority the replica remains leader, because no other would do
+//! better.
 //!
-//! Safety does not depend on any of this: the follower that is asked needs its votes like any candidate.
+//! Safety does not depend on any of this: the target needs its votes like any candidate.
 
 use super::progress::Progress;
 use super::{Replica, State};
@@ -21,16 +21,16 @@ use core::cmp::Reverse;
 use core::time::Duration;
 use tidelog_types::{Clock, Generation, Monotonic, NodeId};
 
-/// Of the stall time-out, a peer's oldest write may have one part in so many for its disk to be steady: on a
-/// disk that all nodes share, or that is equally slow everywhere, leadership would go round otherwise.
+/// A peer's disk is steady while its oldest write is younger than the stall time-out divided by this. Without the
+/// margin, leadership would rotate among nodes whose disks are shared or equally slow.
 pub(super) const STEADY_PART: u32 = 2;
 
-/// A leader's attempt to hand over.
+/// A leader's attempt to transfer leadership because its disk has stalled.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HandOver {
-    /// The follower that is asked to stand, and since when.
+    /// The follower that is asked to campaign, and since when.
     to: Option<(NodeId, Monotonic)>,
-    /// Followers that were asked before, and did not.
+    /// Followers that were asked earlier and did not campaign.
     in_vain: Vec<NodeId>,
 }
 
@@ -47,13 +47,13 @@ impl Progress {
 }
 
 impl Replica {
-    /// A leader's heartbeat is due: over a stalled disk it hands over, if that is of use. The request is
-    /// repeated with each heartbeat; the follower that is asked has an election time-out for its vote
-    /// request, then it is another's turn.
+    /// Transfers leadership if the own disk has stalled and a transfer would help. Called at each heartbeat, which
+    /// repeats the request. The target has one election time-out to send its vote request; then another follower is
+    /// asked.
     pub(super) fn weigh_disk(&mut self, clock: Clock, effects: &mut Effects) {
         let State::Leader(leader) = &mut self.state else { return };
         if leader.transfers.is_under_way() {
-            return; // it ends soon, and two targets would split the votes
+            return; // the planned transfer ends soon, and two targets would split the votes
         }
         let timeout = self.config.election_timeout;
         let oldest_max = self.config.stall_timeout / STEADY_PART;
@@ -63,7 +63,7 @@ impl Replica {
             .iter()
             .filter(|(_, peer)| stalled && peer.is_steady(clock.now, timeout, oldest_max))
             .filter(|(to, _)| self.membership.configuration().is_voter(to.node));
-        // Those that stalled not long ago come last, then the most up-to-date comes first.
+        // Prefer peers that did not stall recently, and among those the most up-to-date.
         let health = |peer: &Progress| peer.disk.map_or(Health::Behind, |disk| disk.health);
         let mut steady: Vec<_> =
             steady.map(|(node, peer)| (health(peer), Reverse(peer.matched()), node.node)).collect();
@@ -93,7 +93,7 @@ impl Replica {
         leader.hand_over = HandOver { to, in_vain };
     }
 
-    /// The follower that a leader over a stalled disk asks to stand.
+    /// Returns the follower that this leader asks to campaign because its disk has stalled.
     pub fn handing_over_to(&self) -> Option<NodeId> {
         match &self.state {
             State::Leader(leader) => leader.hand_over.to.map(|(node, _)| node),
@@ -101,8 +101,8 @@ impl Replica {
         }
     }
 
-    /// The leader asks this replica to stand, in the planned transfer of this number or because its disk has
-    /// stalled (0). A request that is late, or comes twice, is of a generation that is over.
+    /// Handles the leader's request to campaign. `transfer` is the number of a planned transfer, or 0 if the leader's
+    /// disk has stalled. A late or duplicate request has an outdated generation.
     pub(super) fn on_hand_over(
         &mut self,
         clock: Clock,
@@ -123,7 +123,7 @@ impl Replica {
         if follows && able {
             self.stand(clock, true, effects);
         } else if follows && transfer > 0 {
-            // The leader takes no appends meanwhile: it is to know at once.
+            // Tell the leader at once, because it accepts no appends meanwhile.
             let message = Free::HandOverRefused { generation, transfer };
             effects.send_now.push(Outgoing { to: from, message });
         }

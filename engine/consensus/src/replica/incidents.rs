@@ -1,4 +1,4 @@
-//! A replica notes faults between itself and its peers here. Most replicas never have one.
+//! Faults that a replica has noticed between itself and its peers. Most replicas never have one.
 
 use super::Replica;
 use crate::membership::Member;
@@ -7,17 +7,17 @@ use tidelog_types::memory::Unused;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Incidents {
-    /// How many messages came in that no correct peer sends.
+    /// The number of received messages that no correct peer sends.
     malformed: u64,
-    /// Why the last message was none that a correct peer sends, until somebody asks.
+    /// The reason why the last such message was malformed, until it is taken.
     accusation: Option<&'static str>,
-    /// How many messages came in of generations that no election explains.
+    /// The number of received messages with a generation that no election explains.
     pub(super) jumps: u64,
     /// The generation of the leader that contradicted what is committed here, if one did.
     pub(super) contradicted: Option<Generation>,
-    /// The leader has removed what comes next here, and a base does not do.
+    /// The leader that reported that this replica needs a snapshot, because a base is not enough.
     pub(super) needs_snapshot: Option<Member>,
-    /// The last replica that spoke to this one while its newest configuration was damaged. It may have that entry.
+    /// The last replica heard while this one's newest configuration entry was damaged. It may have that entry.
     pub(super) informant: Option<Member>,
 }
 
@@ -33,12 +33,12 @@ impl Unused for Incidents {
 }
 
 impl Replica {
-    /// How many messages came in that no correct peer sends.
+    /// Returns the number of received messages that no correct peer sends.
     pub fn malformed(&self) -> u64 {
         self.incidents.malformed
     }
 
-    /// How many messages came in of generations that no election explains.
+    /// Returns the number of received messages with a generation that no election explains.
     pub fn jumps(&self) -> u64 {
         self.incidents.jumps
     }
@@ -49,12 +49,12 @@ impl Replica {
         self.incidents.accusation = Some(why);
     }
 
-    /// Why the message just stepped is none that a correct peer sends; none if it may be.
+    /// Takes the reason why the message just stepped was malformed. Returns `None` if it was not.
     pub fn take_accusation(&mut self) -> Option<&'static str> {
         self.incidents.used()?.accusation.take()
     }
 
-    /// The log goes on without a peer's snapshot.
+    /// Records that the log can continue without a peer's snapshot.
     pub(super) fn need_no_snapshot(&mut self) {
         if let Some(incidents) = self.incidents.used() {
             incidents.needs_snapshot = None;

@@ -1,11 +1,11 @@
 //! Leading: a leader sends entries to its peers, and finds out which ones a majority has made durable.
 //!
-//! A leader opens its generation with a no-op, sends entries while its own disk writes them, counts itself
-//! only by its tickets, and moves the high-water mark only to entries of its own generation. It answers reads
-//! after a round that a majority confirmed, and steps down when no majority has confirmed one for an election
-//! time-out. An index that it gave out names one entry for ever. A leader does not know the entries' bytes,
-//! nor which of them the shard can send to a peer at the moment: the shard says so when it asks for messages.
-//! [`super::admission`] has the way of a proposal into the log.
+//! A leader opens its generation with a no-op, sends entries while its own disk writes them, counts itself only by its
+//! tickets, and moves the high-water mark only to entries of its own generation. It answers reads after a round that a
+//! majority confirmed, and steps down when no majority has confirmed one for an election time-out. An index that it
+//! assigned names one entry for ever. A leader does not know the entries' bytes, or which of them the shard can send at
+//! the moment; the shard says so when it asks for messages. [`super::admission`] describes how a proposal enters the
+//! log.
 
 use super::election::Votes;
 use super::hand_over::HandOver;
@@ -24,10 +24,10 @@ use tidelog_types::{
     SessionKey, SessionRef,
 };
 
-/// Sending times kept of past rounds, evenly over an election time-out.
+/// The number of sending times kept for past rounds, spread evenly over an election time-out.
 const SAMPLES_MAX: usize = 32;
 
-/// The contents of an entry that a leader makes, beside its place and time.
+/// The contents of a new entry, without its position and timestamp.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
     pub(super) kind: RecordKind,
@@ -40,7 +40,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// One without a payload.
+    /// Returns an entry of `kind` without a payload.
     pub(super) fn of(kind: RecordKind) -> Entry {
         let bytes = tidelog_types::record::record_bytes(0, kind == RecordKind::LogStart);
         Entry {
@@ -59,45 +59,45 @@ impl Entry {
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
     pub(super) since: Monotonic,
-    /// Its no-op: entries from here on are of its own generation.
+    /// The index of the leader's no-op. Entries from here on are of its own generation.
     pub(super) first: Index,
-    /// Of every peer.
+    /// The replication progress of each peer.
     pub(super) progress: PerNode<Progress>,
     /// Sizes of its own entries that are not committed, in order.
     pub(super) uncommitted: VecDeque<u32>,
     pub(super) uncommitted_bytes: u64,
     stamps: Stamps,
     pub(super) reads: Reads,
-    /// Refusals that wait until the log that they rest on can no longer change.
+    /// Refusals that wait until the entries they are based on can no longer change.
     pub(super) refusals: Reads,
-    /// As many sessions are open as may be, and none expires before this time.
+    /// The session table is full, and no session expires before this time.
     pub(super) sessions_full_until: ReplicatedMs,
 
     /// The newest round begun.
     pub(super) round: u64,
-    /// When it began, if nothing happened since: then its messages have not left yet.
+    /// The start of the newest round, if nothing has happened since, so that its messages are still unsent.
     round_begun: Option<Monotonic>,
-    /// Rounds and their sending times, thinned out: a round's own time is at or after that of its sample.
+    /// A sample of rounds and their sending times. A round was sent at or after the time of its sample.
     pub(super) samples: VecDeque<(u64, Monotonic)>,
     pub(super) heartbeat_deadline: Monotonic,
-    /// Lack of evidence counts from here at the earliest.
+    /// Check-quorum counts silence from this time at the earliest.
     pub(super) grace: Monotonic,
-    /// The process did not run for a while up to here, and that is not weighed yet.
+    /// The end of a process pause that `weigh_pause` has not handled yet.
     pub(super) paused: Option<Monotonic>,
-    /// The last pause that was not held against the peers ended here.
+    /// The end of the last pause that was not held against the peers.
     excused: Option<Monotonic>,
-    /// Its attempts to hand over, if its own disk stalls.
+    /// The attempts to transfer leadership because the own disk has stalled.
     pub(super) hand_over: HandOver,
-    /// The committed configuration for which it has done all that there is to do.
+    /// The index of the committed configuration for which no follow-up work is left.
     pub(super) settled: Option<Index>,
-    /// Its planned transfers.
+    /// The planned leadership transfers.
     pub(super) transfers: Transfers,
-    /// It has begun to hand its leadership over, whatever came of that: no [lease](super::lease) holds any more.
+    /// Whether a leadership transfer was ever begun in this generation. If so, no [lease](super::lease) is valid.
     pub(super) hands_on: bool,
 }
 
 impl Replica {
-    /// Elected.
+    /// Takes office after a won election: appends the no-op and sends the first heartbeats.
     pub(super) fn lead(&mut self, clock: Clock, votes: &Votes, effects: &mut Effects) {
         tidelog_types::Branch::JointElection.mark_if(self.configuration().is_joint());
         tidelog_types::Branch::ElectedWithoutVote.mark_if(!self.membership.is_voting());
@@ -107,7 +107,7 @@ impl Replica {
         self.begin_round(clock, true, effects);
     }
 
-    /// Leads from now on. An entry of its own generation is to follow at once.
+    /// Enters the leader state. The caller must append an entry of the new generation at once.
     pub(super) fn begin_leading(&mut self, clock: Clock, votes: &Votes, effects: &mut Effects) {
         assert!(self.damage.is_empty() && !self.sessions.has_unknown(), "a damaged replica does not lead");
         let last = self.log.last().index;
@@ -148,7 +148,7 @@ impl Replica {
         effects.role_changed = true;
     }
 
-    /// The log's next entry, stamped.
+    /// Appends `entry` to the log with the next index and a timestamp.
     pub(super) fn extend(&mut self, clock: Clock, entry: Entry) -> EntryMeta {
         self.stir(clock);
         let State::Leader(leader) = &mut self.state else { panic!("only a leader makes entries") };
@@ -179,9 +179,11 @@ impl Replica {
         entry
     }
 
-    /// The next append for `peer`, if one may leave now. `fit(first, last, bytes)` tells how much of
-    /// `first ..= last` the shard can serve at once: the last index and the bytes, at least one entry and,
-    /// but for that one, at most `bytes`; none if it has nothing at hand. Ask again until there is none.
+    /// Returns the next append for `peer`, if one may be sent now. Call it until it returns `None`.
+    ///
+    /// `fit(first, last, bytes)` returns the last index and the size of the part of `first ..= last` that the shard can
+    /// serve at once, or `None` if nothing is at hand. The part has at least one entry, and exceeds `bytes` only if it
+    /// is a single entry.
     pub fn take_append(
         &mut self,
         clock: Clock,
@@ -239,7 +241,7 @@ impl Replica {
         }
     }
 
-    /// The channel to `node` is there, possibly a new one.
+    /// Records that a channel to `node` is up. It may be a new one.
     pub fn peer_up(&mut self, _clock: Clock, node: NodeId) {
         self.present &= self.leader != Some(node);
         if let Some(reads) = self.follower_reads.used().filter(|_| self.leader == Some(node)) {
@@ -251,7 +253,7 @@ impl Replica {
         self.remind(node);
     }
 
-    /// Something came in from outside: a round begun before it may be on its way already.
+    /// Records that input arrived. A round begun before it may already have been sent.
     pub(super) fn end_turn_of_round(&mut self) {
         if let State::Leader(leader) = &mut self.state {
             leader.round_begun = None;
@@ -265,7 +267,7 @@ impl Replica {
         }
     }
 
-    /// Each peer as this leader sees it; nobody if it does not lead.
+    /// Returns the progress of each peer. Empty if this replica does not lead.
     pub(super) fn progress(&self) -> &[(Member, Progress)] {
         match &self.state {
             State::Leader(leader) => leader.progress.as_slice(),
@@ -273,10 +275,10 @@ impl Replica {
         }
     }
 
-    /// A linearizable read: the answer comes among [`Effects::reads`] under the caller's number.
+    /// Starts a linearizable read. The answer appears in [`Effects::reads`] under the caller's number.
     ///
     /// # Errors
-    /// If this is not the leader, or too many wait.
+    /// If this replica is not the leader, or too many reads are pending.
     pub fn read_index(&mut self, clock: Clock, request: u64, effects: &mut Effects) -> Result<(), Refused> {
         self.stir(clock);
         let State::Leader(leader) = &mut self.state else {
@@ -289,7 +291,7 @@ impl Replica {
         Ok(())
     }
 
-    /// A replica that does not lead has reads to serve. While too many wait here it gets no answer, and asks again.
+    /// Handles a peer's read-index request. If too many reads are pending, the peer gets no answer and asks again.
     pub(super) fn on_read_index(
         &mut self,
         clock: Clock,
@@ -327,7 +329,7 @@ impl Replica {
         let wanted = leader.reads.round_wanted(by_beats).max(leader.refusals.round_wanted(by_beats));
         let Some(wanted) = wanted else { return };
         let confirmed = leader.confirmed_round(&self.membership);
-        // One round at a time: those that come meanwhile share the next one.
+        // Only one round runs at a time. Reads that arrive meanwhile share the next one.
         if wanted > leader.round && confirmed == leader.round {
             self.begin_round(clock, true, effects);
         }
@@ -335,14 +337,14 @@ impl Replica {
         leader.answer((self.generation, self.high_water), &self.membership, effects);
     }
 
-    /// Tells the peers that this leader is there, under a new number: all of them, or those that beats do not serve.
+    /// Begins a new round of heartbeats, to `all` peers or only to those that shard heartbeats do not cover.
     fn begin_round(&mut self, clock: Clock, all: bool, effects: &mut Effects) {
         let State::Leader(leader) = &mut self.state else { return };
         leader.round += 1;
-        // A read that comes in this turn waits for an answer of all.
+        // A read that arrives in this turn can use this round only if it goes to all peers.
         leader.round_begun = all.then_some(clock.now);
         if self.membership.peers().is_empty() {
-            return; // its own word is a quorum's
+            return; // the leader alone is a quorum
         }
         let spacing = self.config.election_timeout / u32::try_from(SAMPLES_MAX).unwrap_or(u32::MAX);
         if leader.samples.back().is_none_or(|(_, at)| clock.now.since(*at) >= spacing) {
@@ -358,7 +360,7 @@ impl Replica {
         Replica::beat_or_tell(generation, leader, &beat, wants, effects);
     }
 
-    /// Time passed for a leader.
+    /// Runs the leader's timers.
     pub(super) fn lead_on(&mut self, clock: Clock, effects: &mut Effects) {
         let State::Leader(leader) = &mut self.state else { return };
         if clock.now < leader.heartbeat_deadline {
@@ -369,7 +371,7 @@ impl Replica {
         let evidence = leader.evidence(clock.now, &self.membership).max(leader.grace);
         if clock.now.since(evidence) >= timeout {
             tidelog_types::Branch::QuorumUnheard.mark();
-            // Check-quorum: whoever can reach a quorum may lead instead.
+            // Check-quorum: let a replica that can reach a quorum lead instead.
             return self.step_down(clock, effects);
         }
         if self.is_crippled(clock) {
@@ -381,7 +383,7 @@ impl Replica {
         let asked = !leader.reads.is_empty() || !leader.refusals.is_empty();
         let idle =
             last == self.high_water && !asked && leader.progress.iter().all(|(_, peer)| by_beats(peer));
-        // All that is left to do is to greet peers that have come back.
+        // An idle leader only has to send heartbeats to peers that have come back.
         let pause = if idle { timeout / 4 } else { self.config.heartbeat };
         leader.heartbeat_deadline = clock.now.after(pause.max(self.config.heartbeat));
         for (_, progress) in leader.progress.iter_mut() {
@@ -395,10 +397,10 @@ impl Replica {
         self.repeat_transfer(clock, effects);
     }
 
-    /// An answer to an append or a heartbeat.
+    /// Handles the answer to an append or a heartbeat.
     pub(super) fn on_reply(&mut self, clock: Clock, from: NodeId, reply: Asserting, effects: &mut Effects) {
         if !self.is_leader() || reply.generation() < self.generation {
-            return; // of an earlier leadership
+            return; // a reply to an earlier leadership
         }
         if reply.generation() > self.generation {
             return self.promise(clock, reply.generation(), None, effects);
@@ -424,7 +426,7 @@ impl Replica {
             if !has_it {
                 return;
             }
-            // Its own directory was brought back.
+            // The peer's original data directory was restored.
             progress.lost = None;
         }
         progress.follow(self.next_beat);
@@ -461,7 +463,7 @@ impl Replica {
                 progress.confirmed_in = newest;
                 progress.pace(last, clock.now, self.config.election_timeout);
             }
-            // One that confirms no more than is committed cannot move the mark.
+            // A confirmation of committed entries alone cannot move the high-water mark.
             if matched > self.high_water {
                 self.advance(clock, effects);
             }
@@ -495,7 +497,7 @@ impl Replica {
 }
 
 impl Leader {
-    /// The stamp of an entry made now behind one stamped `last`.
+    /// Returns the timestamp for a new entry whose predecessor has the timestamp `last`.
     pub(super) fn stamp(
         &mut self,
         clock: Clock,
@@ -506,7 +508,7 @@ impl Leader {
         stamps.stamp(clock, last, membership, |peer| progress.get(peer)?.witness)
     }
 
-    /// The highest value that a majority has reached: this node `own`, a peer what `of` says.
+    /// Returns the highest value that a majority has reached. `own` is this node's value, and `of` gives a peer's.
     pub(super) fn agreed<T: Ord + Copy + Default>(
         &self,
         membership: &Membership,
@@ -516,13 +518,13 @@ impl Leader {
         membership.agreed(own, |peer| self.progress.get(peer).map_or(T::default(), &of))
     }
 
-    /// The first round that begins after what came in now. Messages leave at the end of a turn, so one begun
-    /// in this very turn does.
+    /// Returns the first round that is sent after the current input. Messages are sent at the end of a turn, so a round
+    /// begun in this turn qualifies.
     pub(super) fn next_round(&self, clock: Clock) -> u64 {
         if self.round_begun == Some(clock.now) { self.round } else { self.round + 1 }
     }
 
-    /// Answers the reads and the refusals that may be.
+    /// Answers the reads and refusals that are confirmed.
     fn answer(&mut self, mark: (Generation, Index), membership: &Membership, effects: &mut Effects) {
         if self.reads.is_empty() && self.refusals.is_empty() {
             return;
@@ -532,10 +534,9 @@ impl Leader {
         self.refusals.answer(confirmed, mark, effects);
     }
 
-    /// The process did not run for a while: the peers are not blamed for that silence. Weighed after whatever
-    /// had come in meanwhile. If no quorum has answered anything that was sent since the last such pause,
-    /// this one is no excuse: a process that is paused again and again would otherwise lead for ever, cut
-    /// off.
+    /// Handles a pause of this process, so that check-quorum does not blame the peers for the silence. It runs after
+    /// the input that arrived during the pause. A pause is not excused if no quorum has answered anything sent since
+    /// the previous one. Otherwise a partitioned leader that is paused repeatedly would lead for ever.
     fn weigh_pause(&mut self, now: Monotonic, membership: &Membership) {
         if let Some(at) = self.paused.take()
             && self.excused.is_none_or(|before| self.evidence(now, membership) >= before)
@@ -549,7 +550,8 @@ impl Leader {
         self.agreed(membership, self.round, Progress::counted_round)
     }
 
-    /// When a quorum, itself included, last followed for certain: by the sending time of what it answered.
+    /// Returns the latest time at which a quorum, including the leader, certainly followed. It is the sending time of
+    /// the messages that the quorum answered.
     pub(super) fn evidence(&self, now: Monotonic, membership: &Membership) -> Monotonic {
         self.agreed(membership, now, Progress::counted_evidence)
     }

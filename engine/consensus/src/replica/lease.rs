@@ -1,14 +1,15 @@
-//! Leases: a leader that answers linearizable reads from its own state, and asks nobody.
+//! Leases: a leader answers linearizable reads from its own state, without asking its peers.
 //!
-//! A shard that answers a beat may *pledge* that its replicas help to elect nobody else for a while. As long as the
-//! pledges of a majority last, no other leader can have been elected, so the commit index of this one covers
-//! everything that was acknowledged. These rules guard that:
+//! A shard that answers a shard heartbeat may give a *lease promise* (`pledge` in the code): for a while, its replicas
+//! help to elect no other leader. While the promises of a majority last, no other leader can have been elected. This
+//! leader's commit index then covers everything that was acknowledged. The rules are:
 //!
-//! - A pledge counts from the sending of the beat, and only if the peer followed this leadership before the beat left.
-//! - A replica keeps its pledge whatever it sees of the leader. Neither a broken channel nor a refused connection ends
-//!   it. Only the leader does, by saying that its leadership is over, or by a successor that it has named.
-//! - A leader that has begun to hand over relies on no pledge in the rest of its generation.
-//! - A replica does not know what it had pledged before a restart. So it keeps the longest pledge that there is.
+//! - A promise counts from the sending of the shard heartbeat, and only if the peer followed this leadership before
+//!   that.
+//! - A replica keeps its promise even if the channel breaks or a connection is refused. Only the leader can end it
+//!   early, by reporting the end of its leadership or by naming a successor.
+//! - A leader that has begun a leadership transfer relies on no promise for the rest of its generation.
+//! - A restarted replica does not know what it had promised, so it assumes the longest possible promise.
 //!
 //! This module compares times of one clock only. The shard takes the drift of the clocks into account.
 
@@ -19,19 +20,20 @@ use crate::membership::Membership;
 use core::time::Duration;
 use tidelog_types::{Generation, Index, Monotonic, NodeId};
 
-/// The longest pledge. All programs keep to it, because a restarted replica waits that long. It covers a few heartbeat
-/// intervals, and adds little to a fail-over.
+/// The longest lease promise. Every version must respect it, because a restarted replica waits that long. It covers a
+/// few heartbeat intervals, and adds little to a fail-over.
 pub const PLEDGE_MAX: Duration = Duration::from_millis(200);
 
 impl Progress {
-    /// A message of this leadership was answered. Beats from `next_beat` on leave after that.
+    /// Records that the peer answered a message of this leadership. Shard heartbeats from `next_beat` on are sent after
+    /// that.
     pub(super) fn follow(&mut self, next_beat: u64) {
         if !core::mem::replace(&mut self.follows, true) {
             self.follows_from = next_beat;
         }
     }
 
-    /// Until when it helps to elect nobody else.
+    /// Returns the end of the peer's lease promise.
     fn pledged(&self) -> Monotonic {
         if self.follows && self.lost.is_none() { self.pledged } else { Monotonic(0) }
     }
@@ -44,7 +46,7 @@ impl Leader {
 }
 
 impl Replica {
-    /// Until when this leader may answer linearizable reads without asking anybody; none if it may not.
+    /// Returns the end of this leader's lease, or `None` if it may not serve lease reads.
     pub fn leased_until(&self) -> Option<Monotonic> {
         let State::Leader(leader) = &self.state else { return None };
         // Before its first own entry is committed, it does not know what its predecessors committed.
@@ -52,18 +54,18 @@ impl Replica {
         able.then(|| leader.lease(&self.membership))
     }
 
-    /// The index at which a read is linearizable that came before `now`, if the lease still held then. `now` is to be
-    /// read from the clock after the read came: the time at which a turn began says nothing about a read that came
-    /// during the turn.
+    /// Returns the read index for a read that arrived before `now`, if the lease still held at `now`. Read `now` from
+    /// the clock after the read arrived. The start time of the turn is too early for a read that arrived during the
+    /// turn.
     pub fn leased(&self, now: Monotonic) -> Option<Index> {
         self.leased_until().filter(|until| now < *until).map(|_| self.high_water)
     }
 
-    /// This replica's shard has pledged to that of `leader` that its followers help to elect nobody else before
-    /// `until`. To be told before whatever may end that leadership or the channel to it.
+    /// Records this shard's lease promise to the shard of `leader`, which lasts until `until`. Call this before
+    /// anything that may end that leadership or the channel to it.
     ///
-    /// It concerns this replica only if it has heard the leader over the present channel: the shard's process may have
-    /// been restarted, and goes on to exchange beats for other partitions.
+    /// The promise binds this replica only if it has heard the leader over the current channel. The leader's process
+    /// may have restarted, and still exchange shard heartbeats for other partitions.
     pub fn pledge(&mut self, now: Monotonic, leader: NodeId, until: Monotonic) {
         let follows = self.leader == Some(leader) && self.present && !self.is_leader();
         if follows && now < self.vouched_until() {
@@ -71,7 +73,7 @@ impl Replica {
         }
     }
 
-    /// The replica begins a new life, and may have pledged something in an earlier one.
+    /// Honours any lease promise that this replica may have given before its restart.
     pub fn keep_earlier_pledges(&mut self, now: Monotonic) {
         let always_alone = self.is_alone() && self.configurations.newest_at().index == Index::ZERO;
         if self.generation > Generation::ZERO && !always_alone {

@@ -1,29 +1,31 @@
-//! Lost quorum: a partition goes on with one of its replicas after the majority is lost for good.
+//! Recovery from a lost quorum: a partition continues on one replica after its majority is lost for good.
 //!
-//! Nothing can be committed without a majority, and nobody but an operator can know that a majority never
-//! comes back. The operator chooses the replica with the newest log. That replica writes a configuration of
-//! which it is the only voter, under a higher generation, and leads by it. The other members that are left become its learners,
-//! and keep their logs unless these are newer.
+//! Nothing can be committed without a majority, and only an operator can know that the majority will not return. The
+//! operator chooses the replica with the newest log. Under a higher generation, that replica writes a configuration in
+//! which it is the only voter, and leads. The other surviving members become its learners, and keep their logs unless
+//! these are newer.
 //!
-//! A partition also waits for ever if nobody has the bytes of an entry that may have been committed. The same steps end that wait: the
-//! replica that goes on drops its log from its first damaged entry on. It never drops an entry that it knows to be committed.
+//! A partition is also stuck if no replica has the bytes of an entry that may have been committed. The same steps
+//! resolve that: the chosen replica truncates its log at its first damaged entry. It never drops an entry that it knows
+//! to be committed.
 //!
 //! A replica takes part in a recovery only after it has had no leader for a long time. This prevents accidents. The operator must still
 //! stop the lost nodes.
 //!
-//! Acknowledged entries that only the lost replicas have are lost with them. If those replicas run again, three
-//! rules keep them apart:
+//! Acknowledged entries that only the lost replicas have are lost with them. If those replicas run again, three rules
+//! keep them out:
 //!
-//! - The replica that goes on is a new member ([`crate::Member`]). Messages to the one before do not reach it,
-//!   so it neither votes for the others nor confirms their entries.
-//! - Its generation is [`GENERATIONS_LEFT_OUT`] higher, so no position of its log is one of theirs.
-//! - It tells them that they are no members ([`Replica::turn_away`]). A learner does the same once it has the entry.
+//! - The chosen replica becomes a new member ([`crate::Member`]). Messages to its former identity do not reach it, so
+//!   it neither votes for the lost replicas nor confirms their entries.
+//! - Its generation is [`GENERATIONS_LEFT_OUT`] higher, so its new positions differ from all of theirs.
+//! - It tells them that they were removed ([`Replica::turn_away`]). A learner does the same once it has the entry.
 //!
-//! The replica that goes on may be lost, too, before the others have heard from it. So all replicas that are left promise
-//! a higher generation first ([`Replica::prepare_recovery`]). A second recovery then begins above the first.
+//! The chosen replica may be lost too, before the others have heard from it. So all surviving replicas first persist a
+//! higher generation ([`Replica::prepare_recovery`]). A second recovery then begins above the first.
 //!
-//! With that promise the other replicas begin to wait for the recovery ([`Replica::awaits_recovery`]). A replica that waits does not
-//! stand, and does not answer replicas of before. So the lost majority can neither lead it nor learn a generation from it.
+//! With that hard state, the other replicas begin to wait for the recovery ([`Replica::awaits_recovery`]). A waiting
+//! replica does not campaign, and ignores messages from before the recovery. So the lost majority can neither lead it
+//! nor learn a generation from it.
 
 use super::election::Votes;
 use super::{Replica, State};
@@ -36,22 +38,22 @@ use std::sync::Arc;
 use tidelog_types::limits::LEARNERS_MAX;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, SessionId, is_before_recovery};
 
-/// So many generations stay unused: the lost replicas do not get there by elections of their own.
+/// The number of generations that a recovery skips, so that the lost replicas cannot catch up by their own elections.
 pub const GENERATIONS_LEFT_OUT: u64 = Generation::ERA;
 
 /// A partition with a working majority has a leader within so many election time-outs (invariant 18).
 const LEADERLESS_TIMEOUTS: u32 = 10;
 
-/// Why a replica does not go on alone.
+/// The reason why a replica refuses a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NoRecovery {
-    /// The partition works, or did a moment ago.
+    /// The partition has a leader, or had one a moment ago.
     #[error("node {0} leads the partition: it needs no recovery")]
     Led(NodeId),
     /// An election may still succeed.
     #[error("it has had no leader for only {0:.1?}, and a recovery needs ten election time-outs without one")]
     Early(Duration),
-    /// The log is not the one that was looked at.
+    /// The log has changed since the recovery was planned.
     #[error("the log ends at entry {} of generation {}, not where the plan says: make a new plan", .0.index, .0.generation)]
     Moved(Position),
     /// Committed entries are damaged, or unknown.
@@ -63,13 +65,13 @@ pub enum NoRecovery {
     /// The replica has another generation than the one that was prepared.
     #[error("its generation {0} was not prepared for this recovery: another one may be under way")]
     Unprepared(Generation),
-    /// The node takes no part in the partition.
+    /// The replica was removed or excluded.
     #[error("this replica takes no part any more: it was removed, or it is an older state of itself")]
     Barred,
 }
 
 impl Replica {
-    /// For how long it has looked for a leader in vain, since its start at most.
+    /// Returns how long this replica has been without a leader, at most since its start.
     pub fn leaderless_for(&self, now: Monotonic) -> Duration {
         now.since(self.leaderless_since.min(now))
     }
@@ -90,7 +92,7 @@ impl Replica {
         }
     }
 
-    /// The first entry that keeps this replica from leading: it is damaged, or its effect is not known.
+    /// Returns the first entry that keeps this replica from leading, because it is damaged or its effect is unknown.
     pub fn first_unusable(&self) -> Option<Index> {
         let configuration = self.configurations.unknown_from(self.configured_at().index.next());
         [self.damage.first_from(Index(1)), self.unknown_from(Index(1)), configuration]
@@ -99,21 +101,24 @@ impl Replica {
             .min()
     }
 
-    /// The last entry that it keeps if it goes on alone. None: it would have to drop entries that it knows to be committed.
+    /// Returns the last entry that a recovery on this replica would keep, or `None` if it would have to drop entries
+    /// that are known to be committed.
     pub fn recoverable_end(&self) -> Option<Position> {
         let Some(first) = self.first_unusable() else { return Some(self.log.last()) };
         let generation = self.log.generation_at(first.prev()).filter(|_| first > self.high_water)?;
         Some(Position::new(first.prev(), generation))
     }
 
-    /// Promises `generation`, because the replica of `chosen` is about to go on alone. Returns whether the promise is durable;
-    /// the caller asks again until it is. The generation rises no faster than by the messages of peers.
+    /// Persists `generation` in preparation for a recovery on the node `chosen`. Returns whether the hard state is
+    /// durable; the caller repeats the call until it is. The generation rises no faster than messages of peers could
+    /// raise it.
     ///
-    /// Every other replica waits for the recovery from now on. The chosen one does not, also if it did before: if the missing nodes
-    /// return before it has gone on, they learn the generation from it, and the partition works again.
+    /// All replicas but the chosen one wait for the recovery from now on. The chosen one does not, even if it did
+    /// before. So if the missing nodes return before the recovery, they learn the generation from it, and the partition
+    /// works again.
     ///
     /// # Errors
-    /// Says why not. Then nothing has changed.
+    /// The reason for the refusal. Nothing has changed then.
     pub fn prepare_recovery(
         &mut self,
         clock: Clock,
@@ -131,25 +136,27 @@ impl Replica {
         Ok(self.generation >= generation && self.tickets.is_durable(self.promised))
     }
 
-    /// Whether it has promised a generation for another replica's recovery, and its log has no entry from after that yet.
+    /// Whether this replica is prepared for another replica's recovery, and has no entry from after that recovery yet.
     pub fn awaits_recovery(&self) -> bool {
         self.vote == Some(NodeId::NOBODY) && is_before_recovery(self.log.last().generation, self.generation)
     }
 
-    /// Whether a recovery is under way here, and a message comes from before it. An answer would tell the lost majority the
-    /// promise, and its word that this replica was removed would delete a log that the recovery needs.
+    /// Whether a recovery is in progress here, and `message` is from before it. An answer would reveal the new
+    /// generation to the lost majority. A removal notice from that majority would delete a log that the recovery needs.
     pub(super) fn ignores_for_recovery(&self, message: &Message) -> bool {
         (self.awaits_recovery() || matches!(self.state, State::GoesOnAlone(..)))
             && is_before_recovery(message.generation(), self.generation)
     }
 
-    /// Goes on alone, because an operator knows that the majority is lost. `end` is the
-    /// [end](Self::recoverable_end) that the operator has chosen this replica for, and `prepared` the generation that all have promised. The members among
-    /// `kept` stay, as learners; their logs must not be newer. The entry returned makes it the only voter; the
-    /// partition is back when that is committed. A repeated call returns the same entry.
+    /// Makes this replica the only voter, because an operator knows that the majority is lost. `end` is the
+    /// [end](Self::recoverable_end) for which the operator chose this replica, and `prepared` is the generation that
+    /// all have persisted. The members in `kept` stay as learners; their logs must not be newer.
+    ///
+    /// Returns the position of the new configuration entry. The partition is available again when that entry is
+    /// committed. A repeated call returns the same position.
     ///
     /// # Errors
-    /// Says why not. Then nothing has changed.
+    /// The reason for the refusal. Nothing has changed then.
     pub fn go_on_alone(
         &mut self,
         clock: Clock,
@@ -183,13 +190,13 @@ impl Replica {
         Ok(entry)
     }
 
-    /// The promise is durable: this replica is the only voter from now on, and leads.
+    /// Becomes the only voter and the leader, once the recovery's hard state is durable.
     pub(super) fn lead_alone(&mut self, clock: Clock, kept: &[NodeId], effects: &mut Effects) {
         tidelog_types::Branch::MajorityRecovered.mark();
         let node = self.config.node;
         let at = Position::new(self.log.last().index.next(), self.generation);
         let configuration = self.configuration().recovered(at, node, kept);
-        // Nobody but this node counts from here on.
+        // Only this node counts from here on.
         self.membership = Membership::new(Member { node, added: at }, Arc::new(configuration.clone())).into();
         self.dismissals.clear();
         self.begin_leading(clock, &Votes::default(), effects);
@@ -198,18 +205,19 @@ impl Replica {
         self.enter(clock, content, effects);
     }
 
-    /// The id for clients of the session that the entry at `opening` has opened. Its generation may be forgotten, and 0.
+    /// Returns the client-facing id of the session opened by the entry at `opening`, whose generation is 0 if it is no
+    /// longer known.
     pub fn session_id(&self, opening: Position) -> SessionId {
         let generation =
             if opening.generation == Generation::ZERO { self.generation } else { opening.generation };
         SessionId::of(Position::new(opening.index, generation))
     }
 
-    /// The id in this log of the session that a client names. If that session was lost with a majority, it is one that
-    /// no log has: the entry at its index may have opened the session of another client since.
+    /// Translates a client's session id into this log's id. A session that was lost with a majority gets an id that no
+    /// log has, because the entry at its index may since have opened another client's session.
     ///
-    /// If the generation of that entry is forgotten, the oldest one that is remembered stands for it. A session from before
-    /// a recovery may then expire although it was not lost.
+    /// If that entry's generation is no longer known, the oldest known one is used. A session from before a recovery
+    /// may then expire although it was not lost.
     pub fn session_in_log(&self, given: SessionId) -> SessionId {
         if self.generation.0 < GENERATIONS_LEFT_OUT {
             return given;
@@ -221,14 +229,14 @@ impl Replica {
         if is_same { given.in_log() } else { SessionId(u64::MAX) }
     }
 
-    /// Whether a message comes from a replica that this log has gone on without. That replica must not learn the
-    /// generation: a lost majority could then elect a leader above it.
+    /// Whether a message comes from a replica that a recovery has dropped. That replica must not learn the generation,
+    /// because the lost majority could then elect a leader above it.
     pub(super) fn is_given_up(&self, from: Member, generation: Generation) -> bool {
         is_before_recovery(generation, self.log.last().generation) && !self.configuration().names(from)
     }
 
-    /// A message came from `from` to an earlier replica of this node. If that sender left the partition while
-    /// it was away, it is told.
+    /// Handles a message from `from` to an earlier replica of this node. If the sender was removed while it was away,
+    /// it is told so.
     pub fn turn_away(&self, from: Member, effects: &mut Effects) {
         if let Some(by) = self.removal_of(from).filter(|_| !self.removed) {
             effects.send_now.push(Outgoing { to: from, message: Free::Removed { by } });

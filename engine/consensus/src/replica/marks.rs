@@ -16,7 +16,7 @@ pub struct Marks {
     pub last: Index,
     /// Highest index known to be durable on a quorum, inclusive.
     pub high_water: Index,
-    /// Nothing up to here is damaged; `last` if nothing is.
+    /// The last index before the first damaged entry, or `last` if there is no damage.
     pub whole: Index,
 }
 

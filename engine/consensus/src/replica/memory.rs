@@ -1,4 +1,4 @@
-//! The memory of a replica, of which a shard may have tens of thousands. Nothing here changes what a replica does.
+//! Memory savings and prefetching, for shards with tens of thousands of replicas. Nothing here changes behaviour.
 
 use super::{Replica, State};
 use crate::config::Settings;
@@ -6,7 +6,7 @@ use crate::membership::{Configuration, Membership};
 use std::sync::Arc;
 use tidelog_types::memory::Prefetch;
 
-/// Most different values of one kind that are shared.
+/// The most distinct values of one kind that are shared.
 const SHARED_MAX: usize = 64;
 
 /// Values that many replicas of a shard have in common: see [`Replica::share`].
@@ -26,7 +26,7 @@ fn share<T: PartialEq>(own: &mut Arc<T>, known: &mut Vec<Arc<T>>) {
 }
 
 impl Replica {
-    /// Drops its copies of the settings, of its first configuration and of its members, where other replicas have the same.
+    /// Shares the settings, the initial configuration and the membership with other replicas that have equal ones.
     pub fn share(&mut self, common: &mut Common) {
         let is_in_force = self.membership.is_of(&self.formed);
         share(&mut self.config, &mut common.settings);
@@ -37,7 +37,7 @@ impl Replica {
         share(&mut self.membership, &mut common.memberships);
     }
 
-    /// Gives back the memory of queues that have become empty. It is meant for a replica that has been idle for a while.
+    /// Frees the unused memory of queues. Meant for a replica that has been idle for a while.
     pub fn shrink(&mut self) {
         self.tickets.shrink();
         self.log.shrink();

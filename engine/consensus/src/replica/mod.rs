@@ -1,14 +1,14 @@
-//! One replica of one partition: its state, and the way in for every input.
+//! One replica of one partition: its state, and the entry points for all inputs.
 //!
-//! Inputs are messages, completions of the log, proposals, read requests and time; effects come out as data.
-//! The replica keeps the protocol (`docs/protocol.md`) in whatever order inputs come, as long as the shard
-//! keeps its side: log steps are made durable in order and reported by ticket, asserting messages wait for
-//! theirs, and after a restart [`Restored`] holds everything that was reported durable. It does not know the
-//! entries' bytes, files, sockets or clocks. Peers' messages are not trusted: one that no correct peer sends
-//! is dropped and counted. A broken promise of our own stops the process by an assertion.
+//! Inputs are messages, WAL completions, proposals, read requests and time. Effects come out as data. The replica
+//! follows the protocol (`docs/protocol.md`) for any order of inputs, provided that the shard does three things: it
+//! makes log steps durable in order and reports them by ticket, it holds asserting messages until their ticket is
+//! durable, and after a restart it puts everything that was reported durable into [`Restored`]. The replica does not
+//! know the entries' bytes, files, sockets or clocks. Peers' messages are not trusted: one that no correct peer sends
+//! is dropped and counted. A violation of our own invariants stops the process by an assertion.
 //!
-//! This file has the state and what all roles share: promises, tickets, the wait for a leader. The files
-//! beside it have one part each; the crate's head says which.
+//! This file has the state and the parts that all roles share: hard state, tickets and the election timer. Each file
+//! beside it has one part of the protocol; the crate's documentation lists them.
 
 mod admission;
 mod amnesia;
@@ -78,12 +78,12 @@ use tidelog_types::{
     Clock, Generation, Index, Monotonic, NodeId, PartitionId, Position, ReplicatedMs, Ticket,
 };
 
-/// Most promises that wait for the disk at once. On a disk that hangs, each generation that the others come
-/// to would add one.
+/// The most hard-state writes that may be pending at once. On a hung disk, each new generation of the peers would
+/// otherwise add one.
 const PROMISES_MAX: usize = 8;
-/// The usual wait is divided by this for them.
+/// The election wait is divided by this after the leader's process has ended.
 const HASTE: u64 = 5;
-/// A time that does not come.
+/// A time that is never reached.
 const NEVER: Monotonic = Monotonic(u64::MAX);
 
 /// The role of a replica.
@@ -92,7 +92,7 @@ const NEVER: Monotonic = Monotonic(u64::MAX);
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks for votes, or whether it would get them.
+    /// Asks for votes or pre-votes.
     Candidate,
     /// Leads its generation.
     Leader,
@@ -111,16 +111,17 @@ impl core::fmt::Display for Role {
 #[derive(Clone, Debug)]
 enum State {
     Follower,
-    /// Asking whether a campaign would succeed; nothing is promised yet.
+    /// Asking for pre-votes. The hard state has not changed yet.
     PreCandidate(Votes),
-    /// Campaigning in its own generation; its own vote counts once the ticket is durable. Deciding: elected
-    /// already.
+    /// Campaigning in its own generation. Its own vote counts once the ticket is durable. `deciding` is set if it is
+    /// already elected, and must first resolve damaged entries.
     Candidate {
         votes: Votes,
         ticket: Ticket,
         deciding: Option<Box<Deciding>>,
     },
-    /// The majority is lost: leads alone once the ticket of its promise is durable. These nodes stay, as learners.
+    /// Recovering from a lost quorum: leads alone once the ticket of its hard state is durable. The listed nodes stay
+    /// as learners.
     GoesOnAlone(Ticket, Vec<NodeId>),
     Leader(Box<Leader>),
 }
@@ -130,101 +131,100 @@ enum State {
 pub struct Replica {
     config: Arc<Settings>,
     partition: PartitionId,
-    /// Follows from `configurations`: the newest, by which this replica counts.
+    /// The newest configuration, which this replica uses. Derived from `configurations`.
     membership: Arc<Membership>,
-    /// The configurations that entries of `log` made, ...
+    /// The configurations created by entries of `log`.
     configurations: Configurations,
-    /// ... and the one before them, with which the partition was formed.
+    /// The partition's initial configuration.
     formed: Arc<Configuration>,
-    /// The partition does not have this replica any more.
+    /// Whether this replica was removed from the partition.
     removed: bool,
-    /// Nodes that say so, while too few do.
+    /// Reports that this replica was removed, while they are too few to believe.
     dismissals: Rare<Dismissals>,
-    /// Former members to be told that they are none ...
+    /// Former members that must be told of their removal.
     reminds: Rare<Vec<Member>>,
-    /// ... and the configuration whose former members this follower has told.
+    /// The configuration whose former members this follower has notified.
     reminded: Position,
 
-    /// Never falls; above [`Tickets::generation`] while its promise is on the way to the disk.
+    /// The current generation. It never falls, and is above [`Tickets::generation`] until its hard state is durable.
     generation: Generation,
-    /// Given in `generation`; once given it stays.
+    /// The vote in `generation`. Once given, it does not change.
     vote: Option<NodeId>,
-    /// Ticket of the newest promise: what asserts `generation` waits at least for it.
+    /// The ticket of the newest hard state. Messages that assert `generation` wait at least for it.
     promised: Ticket,
     log: Log,
     sessions: Sessions,
     /// Damaged entries of `log`.
     damage: Rare<Damage>,
     tickets: Tickets,
-    /// Log starts that entries of the log ask for.
+    /// The log starts set by entries of the log.
     log_starts: LogStarts,
-    /// How old and how large the log is.
+    /// The age and size of the log.
     log_size: LogSize,
     /// The last entry that a durable snapshot of this node covers.
     snapshot: Position,
-    /// Marks on their way to the disk.
+    /// Snapshot and low-water marks that are not durable yet.
     ordered: Rare<Ordered>,
-    /// The log begins behind a base that is not durable yet.
+    /// Set while the log begins after a base that is not durable yet.
     beginning: Option<Box<Beginning>>,
     /// The partition has a state machine here, which needs every entry or a snapshot.
     applies: bool,
-    /// At or above the stamp of every entry that was ever in this log.
+    /// An upper bound on the timestamp of every entry that was ever in this log.
     stamp: ReplicatedMs,
-    /// `high_water <= log.last()`; never falls within a process life.
+    /// The commit index, at most `log.last()`. It never falls while the process runs.
     high_water: Index,
-    /// Last index known to be the same at the leader of `generation`; 0 until it said so.
+    /// The last index known to match the leader of `generation`. It is 0 until an append of that leader matches.
     verified: Index,
 
     /// The leader of `generation`, if known.
     leader: Option<NodeId>,
-    /// While no leader of `generation` is known: the candidate to which the last leader has handed over.
+    /// The target of the last leader's transfer, while no leader of `generation` is known.
     successor: Option<NodeId>,
-    /// When a leader was heard last. While that is recent, no other gets this node's vote.
+    /// The time at which a leader was last heard. While that is recent, this node votes for no other.
     heard: Option<Monotonic>,
-    /// Since when it has looked for a leader in vain; [`NEVER`] while it has one.
+    /// The time since which this replica has had no leader, or [`NEVER`] while it has one.
     leaderless_since: Monotonic,
-    /// The leader whose shard vouches for it: see [`beats`].
+    /// The leader on whose shard heartbeats this quiesced follower relies. See [`beats`].
     vouched: Option<NodeId>,
-    /// Number of the shard's next beat.
+    /// The number of the next shard heartbeat.
     next_beat: u64,
     /// The leader was heard over the present channel to its node.
     present: bool,
-    /// The last generation whose leader said that it leads no more.
+    /// The last generation whose leader reported the end of its leadership.
     ended: Generation,
-    /// No votes before this: the previous life may have heard a leader just before its end.
+    /// No votes are given before this time, because a leader may have been heard just before the restart.
     silent_until: Monotonic,
-    /// It helps to elect nobody before this, itself included: see [`lease`].
+    /// The end of the lease promise. Until then this replica helps to elect no one, not even itself. See [`lease`].
     pledged: Monotonic,
     election_deadline: Monotonic,
-    /// This wait's length, drawn from [1, 2) election time-outs.
+    /// The length of the current election wait, drawn from [1, 2) election time-outs.
     election_wait: Duration,
     random: SplitMix64,
-    /// Campaigns that still have a short wait between them, because the leader's process has ended.
+    /// The remaining campaigns with a shortened wait, after the leader's process has ended.
     hasty: u32,
-    /// The disk under its log, as its shard saw it last.
+    /// The state of the WAL's disk, as last reported by the shard.
     disk: Disk,
-    /// The last pause for which a new wait was begun ended here.
+    /// The end of the last process pause that restarted the election wait.
     excused: Option<Monotonic>,
     state: State,
     incidents: Rare<Incidents>,
-    /// Generations rise by no more than a bound ([`generation_step`]) above this in an election time-out.
+    /// The state of the bound on generations per election time-out ([`generation_step`]).
     step: Step,
     /// The last committed entry that each peer had confirmed to earlier leaderships of this process.
     confirmed: Option<Box<PerNode<Index>>>,
     /// This node lost entries that it had confirmed: see [`amnesia`].
     barred: bool,
-    /// Reads that wait for the leader's word.
+    /// Follower reads that wait for a read index.
     follower_reads: Rare<FollowerReads>,
-    /// The name of this replica's life, in its questions to leaders.
+    /// Identifies this run of the replica in its read-index requests.
     life: u64,
 }
 
 impl Replica {
-    /// A replica with the state found in its log. It starts as a follower whatever it was before.
+    /// Creates a replica from the state found in its log. It always starts as a follower.
     ///
     /// # Panics
-    /// If the configuration is not valid or the log was not: both are checked by whoever read them
-    /// ([`Restored::check`]).
+    /// If the configuration or the log is not valid. The caller must have checked both ([`Restored::check`]).
     pub fn new(config: Config, restored: Restored, clock: Clock) -> Replica {
         assert!(restored.check().is_ok(), "a replica is not made from a log that contradicts itself");
         assert!(!config.heartbeat.is_zero(), "a leader must beat");
@@ -305,7 +305,7 @@ impl Replica {
             config: Arc::new(Settings::of(&config)),
         };
         if !replica.is_alone() || !replica.damage.is_empty() {
-            replica.await_leader(clock); // otherwise it has nobody to wait for
+            replica.await_leader(clock); // a sole member need not wait for a leader
         }
         if replica.is_alone() && !replica.damage.is_empty() {
             replica.high_water = replica.committed_alone();
@@ -313,11 +313,11 @@ impl Replica {
         replica
     }
 
-    /// A message of another replica to this one, and the entries that came with it.
+    /// Handles a message from another replica, and the entries that came with it.
     ///
-    /// A replica hears every node of its cluster: its own configuration may be so old that the others have
-    /// all left since. Only what counts for a majority must come from a member. Messages to another replica
-    /// of this node ([`Replica::member`]) are not for this one, and must not be given to it.
+    /// A replica accepts messages from every node of its cluster, because its configuration may be so old that all its
+    /// members have left. Only messages that count towards a majority must come from a member. The caller must not pass
+    /// messages that are addressed to another replica of this node ([`Replica::member`]).
     pub fn step(
         &mut self,
         clock: Clock,
@@ -346,7 +346,7 @@ impl Replica {
         }
         self.end_turn_of_round();
         if self.adopts(&message) && self.tickets.promises() >= PROMISES_MAX {
-            return; // its disk is far behind: nothing is lost by not hearing of yet another generation
+            return; // the disk is far behind, and ignoring yet another generation is harmless
         }
         if self.is_jump(clock, message.generation()) {
             return self.refuse_jump(clock, from, &message, effects);
@@ -391,7 +391,7 @@ impl Replica {
         }
     }
 
-    /// The log reports that `ticket`, and every ticket before it, is durable.
+    /// Handles the WAL's report that `ticket` and all earlier tickets are durable.
     pub fn durable(&mut self, clock: Clock, ticket: Ticket, effects: &mut Effects) {
         self.tickets.report(ticket);
         self.settle_marks();
@@ -413,7 +413,7 @@ impl Replica {
         }
     }
 
-    /// Time passed. Wanted at [`Self::deadline`]; harmless at other times.
+    /// Runs the timers. Call it at [`Self::deadline`]; calls at other times are harmless.
     pub fn tick(&mut self, clock: Clock, effects: &mut Effects) {
         self.end_vouching(clock);
         if matches!(self.state, State::Leader(_)) {
@@ -424,10 +424,10 @@ impl Replica {
         }
     }
 
-    /// When [`Self::tick`] is wanted next.
+    /// Returns the time at which [`Self::tick`] is next due.
     pub fn deadline(&self) -> Monotonic {
         match &self.state {
-            // A single voter has nobody to beat for; of its damage it learns otherwise.
+            // A sole member sends no heartbeats, and learns of damage without a tick.
             State::Leader(_) if self.membership.peers().is_empty() => Monotonic(u64::MAX),
             State::Leader(leader) if self.is_quiet() => self.quiet_until(leader),
             State::Leader(leader) => leader.heartbeat_deadline.min(self.transfer_deadline()),
@@ -437,8 +437,8 @@ impl Replica {
         }
     }
 
-    /// The process did not run for a while: the peers are not blamed for that silence. Not twice in a row, if
-    /// nothing was heard of them in between: a process that is paused all the time would never notice that
+    /// Records that the process was paused, so that the peers are not blamed for the silence. A second pause is not
+    /// excused unless they were heard in between. Otherwise a process that is paused repeatedly would never notice that
     /// they are gone.
     pub fn paused(&mut self, clock: Clock) {
         if let State::Leader(leader) = &mut self.state {
@@ -452,12 +452,12 @@ impl Replica {
         }
     }
 
-    /// How the disk under its log is doing. To be told before a message or a tick, as far as it has changed.
+    /// Records the state of the WAL's disk. If it has changed, call this before a message or a tick.
     pub fn note_disk(&mut self, disk: Disk) {
         self.disk = disk;
     }
 
-    /// Whether the message would make this replica promise another generation.
+    /// Whether the message would make this replica adopt a higher generation.
     fn adopts(&self, message: &Message) -> bool {
         message.generation() > self.generation
             && !matches!(
@@ -498,7 +498,7 @@ impl Replica {
         matches!(self.state, State::Leader(_))
     }
 
-    /// Since when it leads.
+    /// Returns the time at which this replica became leader, if it leads.
     pub fn leading_since(&self) -> Option<Monotonic> {
         match &self.state {
             State::Leader(leader) => Some(leader.since),
@@ -516,12 +516,12 @@ impl Replica {
         self.generation
     }
 
-    /// The newest generation whose promise is durable here.
+    /// The newest generation whose hard state is durable here.
     pub fn generation_promised(&self) -> Generation {
         self.tickets.generation()
     }
 
-    /// The vote given in that generation.
+    /// The vote given in the current generation.
     pub fn vote(&self) -> Option<NodeId> {
         self.vote
     }
@@ -531,17 +531,17 @@ impl Replica {
         self.log.last()
     }
 
-    /// The highest token of a resource in the log; 0: there is none.
+    /// Returns the highest token of a resource in the log, or 0 if there is none.
     pub fn newest_token(&self, resource: tidelog_types::ResourceId) -> u64 {
         self.sessions.newest_token(resource)
     }
 
-    /// The generation of the entry at `index`, or of the one before the first that is kept; none elsewhere.
+    /// Returns the generation of the entry at `index`, or `None` if that entry is neither kept nor the log's base.
     pub fn generation_at(&self, index: Index) -> Option<Generation> {
         self.log.generation_at(index)
     }
 
-    /// How many sessions the log has opened.
+    /// The number of sessions in the session table.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
@@ -551,7 +551,7 @@ impl Replica {
         self.membership.is_alone() && !self.configurations.is_uncertain()
     }
 
-    /// Gives a leader a whole wait to be heard: a fifth of one if the last leader is known to be gone.
+    /// Restarts the election timer. The wait is a fifth as long if the last leader is known to be gone.
     fn await_leader(&mut self, clock: Clock) {
         let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX / 2);
         let timeout = if self.hasty > 0 { timeout / HASTE } else { timeout };
@@ -560,16 +560,17 @@ impl Replica {
         self.election_deadline = clock.now.after(self.election_wait);
     }
 
-    /// Asks the log for a durable step that leaves it as it is now.
+    /// Emits a log step. Its ticket stands for the current end of the log and the current generation.
     fn order(&mut self, kind: LogOpKind, effects: &mut Effects) -> Ticket {
         let ticket = self.tickets.issue(self.log.last().index, self.generation);
         effects.append.push(LogOp { ticket, kind });
         ticket
     }
 
-    /// Adopts `generation` with `vote`, durably before anything that asserts it (invariants 1, 2, 9).
+    /// Adopts `generation` and `vote` as the hard state. It is durable before any message asserts it (invariants 1, 2,
+    /// 9).
     fn promise(&mut self, clock: Clock, generation: Generation, vote: Option<NodeId>, effects: &mut Effects) {
-        // The wait for a recovery outlasts the promise with which it began.
+        // The wait for a recovery carries over into later hard states.
         let vote = vote.or(self.awaits_recovery().then_some(NodeId::NOBODY));
         if generation > self.generation {
             self.step_down(clock, effects);

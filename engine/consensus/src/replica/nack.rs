@@ -1,16 +1,16 @@
-//! Denials (nacks): how a candidate with damaged entries comes to lead.
+//! Denials (nacks): how a candidate with damaged entries becomes leader.
 //!
-//! Damaged entries at or below the high-water mark are committed, so the replica waits for their bytes.
-//! Damaged entries above it may be in no other log: then nobody can give them back, and a replica with a
-//! shorter log is not elected past them. So a replica with damage stands for election as well, an election
-//! time-out later than the others. Once elected, it leads only when its log has no damage: either the bytes
-//! come back, or so many voters deny the entry that no majority can ever have held it. Then the entry is cut
-//! ([`Replica::denied`]). If neither happens, the replica waits, and stands again.
+//! Damaged entries at or below the high-water mark are committed, so the replica waits for their bytes. Damaged entries
+//! above it may be in no other log. Then no peer can supply them, and a replica with a shorter log does not get this
+//! replica's vote. So a damaged replica campaigns too, one election time-out later than the others. Once elected, it
+//! leads only when its log has no damage. Either the bytes are repaired, or so many voters deny the entry that no
+//! majority can ever have held it, and it is truncated ([`Replica::denied`]). If neither happens, the replica waits and
+//! campaigns again.
 //!
-//! Nothing is cut that was or can become committed. A denial counts only from a voter that has durably
-//! promised the candidate's generation, because it takes no entries of an earlier generation any more. The
-//! shard asks the voters, and this module counts. (The rule is that of Alagappan et al., "Protocol-Aware
-//! Recovery for Consensus-Based Storage", FAST 2018.)
+//! No entry that was or can be committed is truncated. A denial counts only from a voter whose durable hard state has
+//! the candidate's generation, because that voter accepts no more entries from earlier leaders. The shard asks the
+//! voters, and this module counts. (The rule is that of Alagappan et al., "Protocol-Aware Recovery for Consensus-Based
+//! Storage", FAST 2018.)
 
 use super::{Replica, State};
 use crate::effects::Effects;
@@ -27,8 +27,8 @@ pub(super) struct Deciding {
 }
 
 impl Replica {
-    /// Whether an election could make it lead: all of its damaged entries are above its high-water mark, and
-    /// it knows the members. A replica whose newest configuration may be lost votes, and no more.
+    /// Whether an election could make this replica leader: all its damaged entries are above its high-water mark, and
+    /// it knows the members. A replica whose newest configuration may be lost only votes.
     pub(super) fn may_stand(&self) -> bool {
         if self.configurations.is_uncertain() {
             return false;
@@ -40,10 +40,10 @@ impl Replica {
         }
     }
 
-    /// A quorum voted for it.
+    /// Handles a won election.
     pub(super) fn elected(&mut self, clock: Clock, effects: &mut Effects) {
         let State::Candidate { votes, deciding, .. } = &mut self.state else { return };
-        // A cut may have brought an earlier configuration back, whose majority it needs as well.
+        // A truncation may have restored an earlier configuration, whose majority is needed too.
         if !self.membership.configuration().is_won(|node| votes.has(node)) {
             return;
         }
@@ -56,14 +56,14 @@ impl Replica {
         }
     }
 
-    /// Whether it has been elected and cannot lead before its damaged entries are given back or denied: every
-    /// other voter is to be asked for them at once ([`Replica::repair_wanted`]).
+    /// Whether this replica is elected, but cannot lead until its damaged entries are repaired or denied. The shard
+    /// must ask all other voters for them at once ([`Replica::repair_wanted`]).
     pub fn is_deciding(&self) -> bool {
         matches!(&self.state, State::Candidate { deciding: Some(_), .. })
     }
 
-    /// The only voter cuts a write that the end of its last life interrupted. No other voter can have the entries, and the caller
-    /// knows that no learner has. Returns the first entry that is cut.
+    /// Truncates, at the only voter, a write that was torn when its previous run ended. No other voter can have the
+    /// entries, and the caller knows that no learner has them. Returns the first truncated index.
     ///
     /// The write may have been complete, and damaged later. So a new era begins.
     pub fn cut_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
@@ -89,7 +89,7 @@ impl Replica {
         }
     }
 
-    /// `from` says that it does not have `entry` ([`Replica::denies`]), and that `promised` is durable there.
+    /// Handles a denial of `entry` by `from` ([`Replica::denies`]), whose durable generation is `promised`.
     pub fn denied(
         &mut self,
         clock: Clock,
@@ -104,7 +104,7 @@ impl Replica {
         if !wanted || promised != self.generation || self.configurations.is_uncertain() {
             return;
         }
-        // Those count that would have made the entry committed, not those that came later.
+        // Only the members at that entry count, not those that were added later.
         let Some((_, configuration)) = self.configurations.at(entry.index, &self.formed) else { return };
         if !configuration.names(from) {
             return;

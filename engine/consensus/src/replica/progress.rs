@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use tidelog_types::memory::Prefetch;
 use tidelog_types::{Index, Monotonic, Position};
 
-/// An append on its way.
+/// An append in flight.
 #[derive(Clone, Copy, Debug)]
 struct Flight {
     last: Index,
@@ -22,13 +22,13 @@ struct Flight {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Mode {
-    /// Looking for where the logs agree; a probe sent at `sent` is not answered yet.
+    /// Searching for the last index at which the logs agree. `sent` is the time of the unanswered probe.
     Probe { sent: Option<Monotonic> },
-    /// The peer's log is known to agree below `next`, as far as it got what was sent.
+    /// The peer's log agrees below `next`, provided that it received what was sent.
     Pipeline,
-    /// The entries that the peer needs next are not in the leader's log any more. If it gets a base, `told`,
-    /// it confirms that; otherwise something else may bring it on. So it is probed again from time to time,
-    /// right behind the leader's own base.
+    /// The leader's log no longer has the entries that the peer needs next. `told` is set once the peer was told so.
+    /// The peer confirms a base, but may also catch up in another way, so it is probed periodically at the leader's own
+    /// base.
     Short { since: Monotonic, told: bool },
 }
 
@@ -37,7 +37,7 @@ enum Mode {
 pub(super) enum Turn {
     /// Nothing.
     Wait,
-    /// An empty append behind the entry before [`Progress::next`].
+    /// An empty append after the entry before [`Progress::next`].
     Probe,
     /// Entries from [`Progress::next`] on, up to so many bytes.
     Entries {
@@ -46,7 +46,7 @@ pub(super) enum Turn {
     },
 }
 
-/// Bounds of what is in flight to one peer.
+/// Limits on the messages in flight to one peer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
     pub(super) messages_max: usize,
@@ -56,7 +56,7 @@ pub(super) struct Bounds {
 /// One peer, as the leader sees it.
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
-    /// Last index that the peer has confirmed as durable and the leader's own.
+    /// The last index that the peer has confirmed as durable and matching the leader's log.
     matched: Index,
     /// First index to send next; `matched < next`.
     next: Index,
@@ -65,62 +65,61 @@ pub(super) struct Progress {
     flight_bytes: u64,
     /// When the peer last confirmed something, or sending to it began.
     moved: Monotonic,
-    /// How often something was sent again since the peer last moved: what is repeated next waits twice as
-    /// long each time.
+    /// The number of resends since the peer last made progress. Each one doubles the wait for the next.
     repeats: u32,
-    /// It needs entries that the leader's log does not have any more, as far as is known.
+    /// Whether the peer is known to need entries that the leader has removed.
     short: bool,
-    /// The channel is down: sending would be for nothing.
+    /// Whether the channel is down, so that sending is pointless.
     down: bool,
     /// The leader's newest round when `matched` rose last.
     pub(super) confirmed_in: u64,
-    /// It had confirmed entries up to here, all of them committed, to an earlier leadership of this process.
+    /// The last committed index that the peer confirmed to an earlier leadership of this process.
     pub(super) floor: Index,
-    /// It lost entries that it had confirmed, up to here: it is counted for nothing, and gets nothing but
-    /// probes.
+    /// The last entry that the peer confirmed, if it has since lost confirmed entries. Such a peer is not counted, and
+    /// gets only probes.
     pub(super) lost: Option<Position>,
-    /// Highest round that the peer has answered, and when that round was sent.
+    /// The highest round that the peer has answered.
     pub(super) round: u64,
     /// Sending time of the newest answered round known: the peer followed this leader then.
     pub(super) evidence: Monotonic,
-    /// It has answered a message of this leadership, on the present channel.
+    /// Whether the peer has answered a message of this leadership on the current channel.
     pub(super) follows: bool,
-    /// Beats with this number or a higher one left after it had begun to follow.
+    /// The first shard heartbeat that was sent after the peer began to follow.
     pub(super) follows_from: u64,
-    /// Until when its shard has pledged to help elect nobody else, in answer to such a beat.
+    /// The end of the lease promise that the peer's shard gave for a shard heartbeat from `follows_from` on.
     pub(super) pledged: Monotonic,
-    /// Its shard answers beats.
+    /// Whether the peer's shard answers shard heartbeats.
     pub(super) beats: bool,
-    /// The high-water mark that it was told beside beats, on the present channel.
+    /// The high-water mark last sent to the peer with a shard heartbeat, on the current channel.
     pub(super) told: Index,
-    /// While its shard answers beats: no heartbeat is due to it before this.
+    /// The earliest time of the next partition heartbeat, while the peer's shard answers shard heartbeats.
     pub(super) greeted: Monotonic,
-    /// The newest beat that it has answered, following this leader.
+    /// The newest shard heartbeat that the peer answered while following this leader.
     pub(super) beat: u64,
-    /// Its wall clock.
+    /// The peer's wall clock.
     pub(super) witness: Option<Witness>,
-    /// Its disk, as it said last.
+    /// The state of the peer's disk, as last reported.
     pub(super) disk: Option<Disk>,
     catch_up: CatchUp,
 }
 
-/// How fast the peer gets what the leader has: in rounds, each of which ends when the peer has everything
-/// that the leader had when it began. One that took less than an election time-out is short enough for the
-/// rest to come while the partition waits (Ongaro's thesis, 4.2.1).
+/// A measure of how fast the peer catches up. A catch-up round ends when the peer has everything that the leader had at
+/// the round's start. After a round shorter than an election time-out, the partition can afford to wait for the rest
+/// (Ongaro's thesis, 4.2.1).
 #[derive(Clone, Copy, Debug, Default)]
 struct CatchUp {
     /// The round ends when this is confirmed.
     until: Index,
     since: Monotonic,
-    /// The one before was short.
+    /// Whether the previous round took less than an election time-out.
     short: bool,
 }
 
-/// Most doublings of the time after which something is sent again.
+/// The most doublings of the resend interval.
 const DOUBLINGS_MAX: u32 = 5;
 
 impl Progress {
-    /// The progress of a peer of which a new leader, whose log ends at `last`, knows nothing.
+    /// Creates the progress of a peer for a new leader whose log ends at `last`.
     pub(super) fn new(last: Index, now: Monotonic, witness: Option<Witness>) -> Progress {
         Progress {
             matched: Index::ZERO,
@@ -150,8 +149,8 @@ impl Progress {
         }
     }
 
-    /// Something was confirmed, or a heartbeat is due: a round that is over makes room for the next one,
-    /// whose end is the leader's `last` entry.
+    /// Starts the next catch-up round, up to the leader's `last` entry, if the current one is complete. Called on a
+    /// confirmation and when a heartbeat is due.
     pub(super) fn pace(&mut self, last: Index, now: Monotonic, timeout: Duration) {
         if self.matched >= self.catch_up.until {
             let short = now.since(self.catch_up.since) < timeout;
@@ -159,7 +158,8 @@ impl Progress {
         }
     }
 
-    /// The same for a peer that is only heard by beats: one that has everything is as close as can be.
+    /// Like `pace`, for a peer that is heard only through shard heartbeats. A peer with all entries counts as caught
+    /// up.
     pub(super) fn pace_quietly(&mut self, last: Index, now: Monotonic, timeout: Duration) {
         if self.matched >= last {
             self.catch_up = CatchUp { until: last, since: now, short: true };
@@ -168,7 +168,7 @@ impl Progress {
         }
     }
 
-    /// Whether the peer has confirmed everything up to `last`, and nothing is on its way to it.
+    /// Whether the peer has confirmed everything up to `last`, and nothing is in flight to it.
     pub(super) fn has_all(&self, last: Index) -> bool {
         self.mode == Mode::Pipeline && self.flights.is_empty() && self.matched >= last
     }
@@ -187,17 +187,17 @@ impl Progress {
         self.matched
     }
 
-    /// The last index that it counts for: 0 if it lost entries that it had confirmed.
+    /// Returns the index that counts towards a quorum, which is 0 if the peer lost confirmed entries.
     pub(super) fn counted(&self) -> Index {
         if self.lost.is_some() { Index::ZERO } else { self.matched }
     }
 
-    /// The newest round that it counts for.
+    /// Returns the round that counts towards a quorum.
     pub(super) fn counted_round(&self) -> u64 {
         if self.lost.is_some() { 0 } else { self.round }
     }
 
-    /// When it is known to have followed; never, if it lost entries that it had confirmed.
+    /// Returns the last time at which the peer is known to have followed, or 0 if it lost confirmed entries.
     pub(super) fn counted_evidence(&self) -> Monotonic {
         if self.lost.is_some() { Monotonic(0) } else { self.evidence }
     }
@@ -207,17 +207,16 @@ impl Progress {
         self.short
     }
 
-    /// Whether a base is to be sent: the peer is short, and was not told since it was probed last.
+    /// Whether a base is due: the peer needs removed entries, and was not told since its last probe.
     pub(super) fn wants_base(&self) -> bool {
         matches!(self.mode, Mode::Short { told: false, .. }) && !self.down && self.lost.is_none()
     }
 
-    /// The base left, or there is none now: the peer is probed when it does not answer.
+    /// Records that a base was sent, or that there is none now. The peer is probed if it does not answer.
     pub(super) fn told_base(&mut self, now: Monotonic) {
         (self.mode, self.moved) = (Mode::Short { since: now, told: true }, now);
     }
 
-    /// Whether the channel to it is down.
     pub(super) fn is_down(&self) -> bool {
         self.down
     }
@@ -227,7 +226,6 @@ impl Progress {
         self.moved
     }
 
-    /// First index to send next.
     pub(super) fn next(&self) -> Index {
         self.next
     }
@@ -241,7 +239,7 @@ impl Progress {
             Mode::Probe { sent: Some(_) } | Mode::Short { .. } => Turn::Wait,
             Mode::Pipeline => {
                 let budget = bounds.bytes_max.saturating_sub(self.flight_bytes);
-                // One message at a time to a peer that nothing has moved so far.
+                // After a resend, only one message is in flight until the peer makes progress.
                 let messages_max = if self.repeats > 0 { 1 } else { bounds.messages_max };
                 if self.next > last || self.flights.len() >= messages_max || budget == 0 {
                     Turn::Wait
@@ -252,12 +250,12 @@ impl Progress {
         }
     }
 
-    /// The probe left.
+    /// Records that the probe was sent.
     pub(super) fn probed(&mut self, now: Monotonic) {
         self.mode = Mode::Probe { sent: Some(now) };
     }
 
-    /// Entries from `next` up to `last`, of `bytes`, left.
+    /// Records that the entries from `next` to `last`, of size `bytes`, were sent.
     pub(super) fn sent(&mut self, last: Index, bytes: u64, now: Monotonic) {
         if self.flights.is_empty() {
             self.moved = now;
@@ -267,7 +265,7 @@ impl Progress {
         self.next = last.next();
     }
 
-    /// The peer confirmed everything up to `matched`. Whether that is news.
+    /// Records that the peer confirmed everything up to `matched`. Returns whether that is progress.
     pub(super) fn confirm(&mut self, matched: Index, now: Monotonic) -> bool {
         self.down = false;
         let news = matched > self.matched;
@@ -281,7 +279,7 @@ impl Progress {
             self.flights.pop_front();
         }
         match self.mode {
-            // An older confirmation than the probe's own says nothing about the probed place.
+            // A confirmation below the probed index says nothing about that index.
             Mode::Probe { .. } | Mode::Short { .. } if matched >= self.next.prev() => {
                 self.mode = Mode::Pipeline;
                 self.short = false;
@@ -293,8 +291,8 @@ impl Progress {
         news
     }
 
-    /// The peer refused an append behind `prev`; `agree` is the highest place where the logs may agree, none
-    /// if that lies below `base`, the leader's own.
+    /// Handles the refusal of an append after `prev`. `agree` is the highest index at which the logs may agree, or
+    /// `None` if that is below `base`, the leader's base.
     pub(super) fn refuse(&mut self, prev: Index, agree: Option<Index>, base: Index, now: Monotonic) {
         self.down = false;
         let stale = match self.mode {
@@ -310,20 +308,20 @@ impl Progress {
             let agree = agree.unwrap_or(Index::ZERO).min(prev.prev()).max(self.matched);
             self.probe_from(agree.next());
             self.stay_above(base, now);
-            // The search goes on, unless it is over: what a short peer gets is repeated with growing pauses.
+            // Reset the back-off while the search continues. A peer that needs removed entries keeps its growing
+            // pauses.
             if searched && !matches!(self.mode, Mode::Short { .. }) {
                 self.repeats = 0;
             }
         }
     }
 
-    /// Entries that are sent next begin above the leader's `base`. A peer that needs earlier ones gets
-    /// a base, or nothing for now.
+    /// Keeps `next` above the leader's `base`. A peer that needs earlier entries gets a base, or nothing for now.
     pub(super) fn stay_above(&mut self, base: Index, now: Monotonic) {
         if self.next > base {
             return;
         }
-        // One that was told where to begin may still confirm that.
+        // A peer that was already sent a base may still confirm it.
         let mode = match self.mode {
             Mode::Short { .. } => self.mode,
             _ => Mode::Short { since: now, told: false },
@@ -340,14 +338,14 @@ impl Progress {
         self.flight_bytes = 0;
     }
 
-    /// Begins again from what is confirmed.
+    /// Restarts probing from the confirmed index.
     fn restart(&mut self) {
         // A peer that has confirmed nothing yet is probed where it was: its log may be long and unknown.
         let next = if self.mode == Mode::Pipeline { self.matched.next() } else { self.next };
         self.probe_from(next);
     }
 
-    /// The channel is gone, and with it whatever was in flight.
+    /// Records that the channel broke, and that all messages in flight are lost.
     pub(super) fn channel_down(&mut self) {
         self.restart();
         self.forget_beats();
@@ -355,7 +353,7 @@ impl Progress {
         self.down = true;
     }
 
-    /// The channel is there (again).
+    /// Records that the channel is up.
     pub(super) fn channel_up(&mut self) {
         self.restart();
         self.forget_beats();
@@ -363,9 +361,8 @@ impl Progress {
         self.down = false;
     }
 
-    /// Time passed: messages without an answer for too long count as lost. Each repetition waits twice as
-    /// long as the one before, until the peer moves: one whose disk hangs, or that has no room, is not to be
-    /// flooded with what it has already.
+    /// Treats messages that stay unanswered for too long as lost. The wait doubles with each resend until the peer
+    /// makes progress, so that a peer with a hung or full disk is not flooded with entries that it already has.
     pub(super) fn retry(&mut self, now: Monotonic, probe_after: Duration, resend_after: Duration) {
         let over = |since: Monotonic, wait: Duration| {
             now.since(since) >= wait.saturating_mul(1 << self.repeats.min(DOUBLINGS_MAX))
@@ -386,7 +383,7 @@ impl Progress {
         P::ends(&self.flights);
     }
 
-    /// Gives back memory that it does not use now.
+    /// Frees unused memory.
     pub(super) fn shrink(&mut self) {
         self.flights.shrink_to_fit();
     }
@@ -461,7 +458,7 @@ mod tests {
         p.refuse(Index(8), Some(Index(4)), Index::ZERO, T0); // the first one was lost
         assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Probe, Index(5)));
         p.probed(T0);
-        p.refuse(Index(12), Some(Index(4)), Index::ZERO, T0); // and so the ones behind it: not this probe's answer
+        p.refuse(Index(12), Some(Index(4)), Index::ZERO, T0); // a later append is refused too; that does not answer this probe
         assert_eq!(p.turn(LAST, BOUNDS), Turn::Wait);
         p.confirm(Index(4), T0);
         assert_eq!(p.turn(LAST, BOUNDS), Turn::Entries { budget: 100 });
@@ -483,7 +480,7 @@ mod tests {
     fn an_old_confirmation_does_not_answer_a_probe_further_on() {
         let mut p = Progress::new(LAST, T0, None);
         p.probed(T0);
-        p.confirm(Index(0), T0); // a heartbeat's: nothing verified yet
+        p.confirm(Index(0), T0); // from a heartbeat: nothing is verified yet
         assert_eq!((p.turn(LAST, BOUNDS), p.next()), (Turn::Wait, Index(21)));
     }
 

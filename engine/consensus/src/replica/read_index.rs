@@ -1,11 +1,12 @@
 //! Linearizable reads at the leader: read-index requests, and the rounds that confirm them.
 //!
-//! A leader may answer from its own state only if it was still the leader at some moment after the request
-//! came. It was, if a majority answers a round that began after the request; one round serves all requests
-//! that wait when it begins. A beat between shards that left after the request serves as well, and then no
-//! messages of this partition are needed. And it may not answer before an entry of its own generation is committed: until
-//! then it does not know which entries its predecessors committed. The number of waiting requests is bounded,
-//! and each is answered exactly once. This module does not know the clients, nor how rounds travel.
+//! A leader may answer from its own state only if it was still the leader at some moment after the request arrived. A
+//! majority proves this by answering a round that began after the request. One round serves all requests that wait when
+//! it begins. A shard heartbeat sent after the request serves as well, and needs no messages of this partition.
+//!
+//! The leader must also wait until an entry of its own generation is committed. Until then it does not know which
+//! entries its predecessors committed. The number of waiting requests is bounded, and each is answered exactly once.
+//! This module does not know the clients, or how rounds are sent.
 
 use crate::effects::{Effects, Outgoing, ReadOutcome};
 use crate::membership::Member;
@@ -16,18 +17,18 @@ use tidelog_types::{Generation, Index};
 /// Most requests that wait at once.
 pub const READS_MAX: usize = 16 << 10;
 
-/// The asker of a read index.
+/// The requester of a read index.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Reader {
-    /// The caller, under its number.
+    /// The local caller, with its request number.
     Own(u64),
-    /// A replica that does not lead, with the name of its question ([`super::follower_reads`]).
+    /// A follower, with the id of its request ([`super::follower_reads`]).
     Peer { to: Member, life: u64, number: u64 },
 }
 
 impl Reader {
-    /// The answer: this leader of `generation` has committed everything up to `index`, which covers whatever was
-    /// acknowledged before the question came.
+    /// Answers with `index`, which this leader of `generation` has committed, and which covers everything acknowledged
+    /// before the request arrived.
     fn answer(self, generation: Generation, index: Index, effects: &mut Effects) {
         match self {
             Reader::Own(request) => effects.reads.push((request, ReadOutcome::At(index))),
@@ -38,7 +39,7 @@ impl Reader {
         }
     }
 
-    /// This replica does not lead.
+    /// Answers that this replica is not the leader.
     pub(super) fn refuse(self, effects: &mut Effects) {
         match self {
             Reader::Own(request) => effects.reads.push((request, ReadOutcome::NotLeader)),
@@ -52,17 +53,17 @@ struct Read {
     reader: Reader,
     /// The first round begun after the request.
     round: u64,
-    /// The first beat sent after the request; 0: it waits for the round alone.
+    /// The first shard heartbeat sent after the request, or 0 if only the round can confirm it.
     beat: u64,
     /// The answer must include everything up to here.
     index: Index,
 }
 
-/// Requests that wait, in order of arrival: their rounds and indexes ascend.
+/// The pending requests in order of arrival. Their rounds and indexes ascend.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reads {
     waiting: VecDeque<Read>,
-    /// The highest round that one waits for which no beat serves.
+    /// The highest round awaited by a request that no shard heartbeat can confirm.
     by_round: u64,
 }
 
@@ -75,7 +76,7 @@ impl Reads {
         self.waiting.len() >= READS_MAX
     }
 
-    /// `reader` waits for `round` or `beat` to be confirmed, and `index` to be committed.
+    /// Queues `reader` until `round` or `beat` is confirmed, and `index` is committed.
     pub(super) fn push(&mut self, reader: Reader, (round, beat): (u64, u64), index: Index) {
         if beat == 0 {
             self.by_round = round;
@@ -83,13 +84,14 @@ impl Reads {
         self.waiting.push_back(Read { reader, round, beat, index });
     }
 
-    /// The highest round that anyone waits for. `by_beats`: a majority answers beats, which serve the others.
+    /// Returns the highest round that a request needs. With `by_beats`, a majority answers shard heartbeats, and
+    /// requests that these can confirm need no round.
     pub(super) fn round_wanted(&self, by_beats: bool) -> Option<u64> {
         let last = self.waiting.back()?;
         Some(if by_beats { self.by_round } else { last.round })
     }
 
-    /// A quorum answered `round` and `beat`, the mark is at `high_water`: answers whom that serves.
+    /// Answers the requests that are confirmed by `round` or `beat`, and committed at `high_water`.
     pub(super) fn answer(
         &mut self,
         (round, beat): (u64, u64),
@@ -103,7 +105,7 @@ impl Reads {
         }
     }
 
-    /// Leadership is lost.
+    /// Refuses all requests, because leadership was lost.
     pub(super) fn refuse_all(&mut self, effects: &mut Effects) {
         tidelog_types::Branch::WaitingReadsRefused.mark_if(!self.waiting.is_empty());
         self.waiting.drain(..).for_each(|read| read.reader.refuse(effects));

@@ -1,16 +1,14 @@
-//! Changes of the members: how one is proposed, what a leader does until it is finished, and what becomes of
-//! a replica that its partition does not have any more.
+//! Membership changes: proposing one, the leader's work until it is finished, and the removal of a replica.
 //!
-//! A configuration is an entry, and holds at each replica from the moment at which it is in its log
-//! (`state/configurations.rs`). Other voters come through a *joint* configuration, in which both sets decide
-//! together: one change at a time, and any two configurations that can be in force at once have a voter in
-//! common in all of their majorities (invariant 15). Whoever leads ends a joint configuration once it is
-//! committed, also one that an earlier leader began.
+//! A configuration is an entry, and takes effect at each replica as soon as it is in its log
+//! (`state/configurations.rs`). Voters change through a *joint* configuration, in which both sets decide together.
+//! There is one change at a time, and the majorities of any two configurations that can be in force at once intersect
+//! (invariant 15). The leader ends a joint configuration once it is committed, even if an earlier leader began it.
 //!
-//! A leader proposes a change only if it could go on with it: it has committed an entry of its own
-//! generation, the change before is finished, the request names the configuration that it follows, each new
-//! voter has caught up as a learner, and a majority of the voters to come answers and has nearly all of the
-//! log. (Ongaro, "Consensus: Bridging Theory and Practice", chapter 4.)
+//! A leader proposes a change only if it can complete it: it has committed an entry of its own generation, the previous
+//! change is finished, the request names the configuration that it follows, each new voter has caught up as a learner,
+//! and a majority of the future voters answers and has nearly all of the log. (Ongaro, "Consensus: Bridging Theory and
+//! Practice", chapter 4.)
 
 use super::leader::Entry;
 use super::progress::Progress;
@@ -31,7 +29,7 @@ impl Replica {
         self.membership.configuration()
     }
 
-    /// The entry that it is of; [`Position::ZERO`] if the partition was formed with it. Its index is the
+    /// Returns the entry of the configuration in force, or [`Position::ZERO`] for the initial one. Its index is the
     /// configuration's id.
     pub fn configured_at(&self) -> Position {
         self.configurations.newest_at()
@@ -42,20 +40,19 @@ impl Replica {
         self.membership.own()
     }
 
-    /// The member that a node is in the configuration in force.
+    /// Returns the member on `node` in the configuration in force.
     pub fn member_of(&self, node: NodeId) -> Option<Member> {
         self.membership.configuration().member(node)
     }
 
-    /// Whether its partition does not have it any more. It does nothing then, and its data may go.
+    /// Whether this replica was removed from its partition. It is then inactive, and its data may be deleted.
     pub fn is_removed(&self) -> bool {
         self.removed
     }
 
-    /// Whether this replica stands for election: as a voter, or because the configuration that takes its
-    /// vote is not known to be committed. In that case it may be the only one that has the entry of that
-    /// configuration, and then nobody else can be elected. Its own vote does not count, and it leaves
-    /// when the entry is committed.
+    /// Whether this replica campaigns. A voter does. So does a former voter, until the configuration that demotes it is
+    /// known to be committed: it may be the only replica with that entry, and then no other can be elected. Its own
+    /// vote does not count, and it steps down when the entry is committed.
     pub(super) fn stands(&self) -> bool {
         if self.log.last().index < self.sessions.told_to() {
             return false; // it lacks entries that it knows to be committed
@@ -71,7 +68,7 @@ impl Replica {
             || at.index > self.high_water && before().is_some_and(|(_, before)| was_voter(&before))
     }
 
-    /// The log has changed: the configuration in force is its newest.
+    /// Switches to the log's newest configuration, after the log has changed.
     pub(super) fn follow_configuration(&mut self, now: Monotonic) {
         let newest = self.configurations.newest().map_or(&self.formed, |(_, configuration)| configuration);
         if self.membership.is_of(newest) {
@@ -87,12 +84,12 @@ impl Replica {
         }
     }
 
-    /// Asks for other members. The change is done when the entry returned is committed, and, if it made the
-    /// configuration joint, the entry that ends that ([`Replica::configured_at`]). If the members are those
-    /// already, it is the entry that made them so.
+    /// Proposes a membership change and returns its entry. The change is done when that entry is committed, and, if it
+    /// is joint, also the entry that ends it ([`Replica::configured_at`]). If the members are already as requested, the
+    /// current configuration's entry is returned.
     ///
     /// # Errors
-    /// Says what is to be done before.
+    /// The reason for the refusal, which says what must happen first.
     pub fn change(
         &mut self,
         clock: Clock,
@@ -123,7 +120,7 @@ impl Replica {
             return Ok(at);
         }
         if leader.transfers.is_under_way() {
-            return Err(ChangeRefused::HandingOver); // it could not be elected without the new entry
+            return Err(ChangeRefused::HandingOver); // the target could not be elected without the new entry
         }
         if !self.damage.is_empty() {
             return Err(ChangeRefused::Damaged);
@@ -148,7 +145,7 @@ impl Replica {
         Ok(self.configure(clock, next, effects))
     }
 
-    /// Whether a member has nearly all of this leader's log, and was heard a moment ago.
+    /// Whether a member has nearly all of this leader's log, and was heard recently.
     pub fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool {
         let State::Leader(leader) = &self.state else { return false };
         let timeout = self.config.election_timeout;
@@ -156,13 +153,13 @@ impl Replica {
             || leader.progress.get(node).is_some_and(|peer| peer.is_close(clock.now, timeout))
     }
 
-    /// Makes the entry of a configuration, which holds from here on.
+    /// Appends the entry for `configuration`, which takes effect at once.
     fn configure(&mut self, clock: Clock, configuration: Configuration, effects: &mut Effects) -> Position {
         let replaces = self.configurations.newest_at();
         self.enter(clock, Reconfiguration { replaces, configuration, recovers: false }, effects)
     }
 
-    /// The same for one whose content is known.
+    /// Appends a configuration entry with the given `content`.
     pub(super) fn enter(
         &mut self,
         clock: Clock,
@@ -184,8 +181,8 @@ impl Replica {
         entry.position
     }
 
-    /// The leader does what its configuration asks for, once that is committed: ends a joint one, tells those
-    /// who have left, and leaves itself.
+    /// Does the leader's follow-up work once its configuration is committed: ends a joint configuration, notifies
+    /// removed members, and steps down if it is no longer a voter.
     pub(super) fn settle_configuration(&mut self, clock: Clock, effects: &mut Effects) {
         let at = self.configurations.newest_at();
         let State::Leader(leader) = &mut self.state else { return };
@@ -207,7 +204,7 @@ impl Replica {
         }
     }
 
-    /// The configurations that the log is known to have, oldest first; without the one of formation.
+    /// Returns the log's known configurations, oldest first, without the initial one.
     pub fn configurations(&self) -> impl Iterator<Item = &Configuration> {
         self.configurations.known()
     }
@@ -216,8 +213,7 @@ impl Replica {
         &self.configurations
     }
 
-    /// Replicas on other nodes that the configuration in force does not have any more, as far back as it is
-    /// known.
+    /// Returns the replicas on other nodes that are in a known earlier configuration, but not in the current one.
     fn former_members(&self) -> Vec<Member> {
         let now = self.membership.configuration();
         let all = core::iter::once(&*self.formed).chain(self.configurations.known());
@@ -229,10 +225,10 @@ impl Replica {
         former
     }
 
-    /// The channel to `node` has come up. If it was a member, it may have been away when it was removed.
+    /// Queues a removal notice if `node`, whose channel came up, is a former member. It may have missed its removal.
     pub(super) fn remind(&mut self, node: NodeId) {
         if self.configurations.newest_at() == Position::ZERO {
-            return; // the members are those of formation
+            return; // the initial members have never changed
         }
         let former = self.former_members().into_iter().filter(|member| member.node == node);
         self.reminds.extend(former.collect::<Vec<Member>>());
@@ -240,8 +236,8 @@ impl Replica {
         self.reminds.dedup();
     }
 
-    /// A leader's heartbeat is due, or has come to a follower: former members that are there again, or that
-    /// this follower has not told yet, are told that they are no members.
+    /// Sends removal notices to former members that have reconnected, or that this follower has not notified yet.
+    /// Called when a heartbeat is due at the leader or arrives at a follower.
     pub(super) fn tell_former_members(&mut self, effects: &mut Effects) {
         let at = self.configurations.newest_at();
         if at == Position::ZERO || at.index > self.high_water || self.membership.configuration().is_joint() {
@@ -251,7 +247,7 @@ impl Replica {
             self.reminded = at;
             *self.reminds = self.former_members();
         }
-        // Some were noted under a configuration that was cut since: they may be members.
+        // Some were queued under a configuration that has since been truncated, and may be members again.
         let now = self.membership.configuration();
         let reminds = self
             .reminds
@@ -262,8 +258,8 @@ impl Replica {
         effects.send_now.extend(reminds.map(|to| Outgoing { to, message: Free::Removed { by: at } }));
     }
 
-    /// The configuration without this leader among its voters is committed: the voter with the most of the
-    /// log is asked to stand at once, and this replica leads no more.
+    /// Steps down, because a configuration in which this leader is no voter is committed. The most up-to-date voter is
+    /// asked to campaign at once.
     fn retire(&mut self, clock: Clock, by: Position, effects: &mut Effects) {
         tidelog_types::Branch::LeaderRetires.mark();
         let State::Leader(leader) = &self.state else { return };
@@ -278,23 +274,21 @@ impl Replica {
         }
     }
 
-    /// The last committed entry, if the configuration there does not have this replica (any more). One that
-    /// was added later than that is not meant. One whose entry was cut is.
+    /// Returns the last committed entry if its configuration lacks `member`. A member that was added after that entry
+    /// does not count as removed. A member whose entry was truncated does.
     pub(super) fn removal_of(&self, member: Member) -> Option<Position> {
         let (_, configuration) = self.configurations.at(self.high_water, &self.formed)?;
         let at = Position::new(self.high_water, self.log.generation_at(self.high_water)?);
         (at > member.added && !configuration.names(member)).then_some(at)
     }
 
-    /// Another replica says that this one is not a member any more. A replica that has a leader does not
-    /// leave before that leader says it too.
+    /// Handles a notice that this replica was removed. A replica that has a leader leaves only if that leader agrees.
     ///
-    /// The data of a replica that leaves is deleted, so one node alone is not believed: two have to say it
-    /// at about the same time. One is enough if this log holds a configuration that removes the replica,
-    /// and for a learner of a single voter. While a leader counts this replica as a member, nobody is
-    /// believed but that leader.
+    /// Leaving deletes the replica's data, so two nodes must report the removal at about the same time. One is enough
+    /// if this log has a configuration that removes the replica, or if it is a learner of a single voter. While a
+    /// leader counts this replica as a member, only that leader is believed.
     pub(super) fn on_removed(&mut self, clock: Clock, from: Member, by: Position, effects: &mut Effects) {
-        // A replica that was added later, or has committed another entry there, was not removed by it.
+        // The notice is void if this replica was added after `by`, or has committed another entry there.
         let contradicts = by.index <= self.high_water
             && (self.log.generation_at(by.index).is_some_and(|generation| generation != by.generation)
                 || self
@@ -314,27 +308,28 @@ impl Replica {
             tidelog_types::Branch::ReplicaDismissed.mark();
             self.leave(by, effects);
         } else if self.leader == Some(from.node) {
-            // Nobody leads this replica, whatever the beats of that shard say: it asks the others, who tell it too.
+            // This replica has no leader now, whatever the shard heartbeats say. It asks the others, which confirm the
+            // removal.
             self.leadership_ended(clock, from.node, Some(self.generation), effects);
         }
     }
 
-    /// Whether a leader was heard not long ago, or its shard vouches for it.
+    /// Whether a leader was heard recently, or this follower is quiesced.
     pub(super) fn is_led(&self, clock: Clock) -> bool {
         self.is_vouched()
             || self.heard.is_some_and(|heard| clock.now.since(heard) < self.config.election_timeout)
     }
 
-    /// Nodes that say that this replica is no member any more, while too few do for it to leave.
+    /// Returns the nodes that report this replica's removal, while they are too few for it to leave.
     pub fn dismissed_by(&self) -> impl Iterator<Item = NodeId> {
         self.dismissals.nodes().filter(|_| !self.is_leader())
     }
 
-    /// Asks nodes that its configuration does not have whether this replica is still a member. Those that it knows
-    /// may have left the partition as well while it was away.
+    /// Asks nodes outside its configuration whether this replica is still a member. The members that it knows may also
+    /// have left while it was away.
     ///
-    /// The question is a pre-vote to the node's first replica. A later replica answers it too ([`Self::turn_away`]). A
-    /// pre-vote that such a node grants does not count.
+    /// The request is a pre-vote addressed to the node's initial replica. A later replica answers it too
+    /// ([`Self::turn_away`]). A pre-vote that such a node grants does not count.
     pub fn ask_strangers(&self, nodes: impl Iterator<Item = NodeId>, effects: &mut Effects) {
         if self.barred || self.generation.0 >= crate::codec::NUMBER_MAX {
             return;
@@ -347,8 +342,8 @@ impl Replica {
         }
     }
 
-    /// An operator confirms what one node says: that this replica is no member any more. False if none says
-    /// so now, or a leader counts it as a member.
+    /// Removes this replica, after an operator has confirmed a single node's removal notice. Returns false if there is
+    /// no current notice, or if a leader counts the replica as a member.
     pub fn forget(&mut self, clock: Clock, effects: &mut Effects) -> bool {
         self.dismissals.expire(clock.now, self.config.election_timeout);
         let told = self.dismissed_by().next().is_some() && !self.is_led(clock);
@@ -358,7 +353,7 @@ impl Replica {
         told
     }
 
-    /// How many nodes have to say that this replica is no member any more.
+    /// Returns how many nodes must report this replica's removal.
     fn dismissals_needed(&self) -> usize {
         let now = self.configuration();
         if !now.left().names(self.member()) {
@@ -377,11 +372,11 @@ impl Replica {
     }
 }
 
-/// Why a change is refused that would leave a voter's vote with another data directory.
+/// The message for a refused change that would move a voter to another data directory.
 const VOTES: &str =
     "a voter cannot go on with another data directory: make the node a learner, and name the directory then";
 
-/// Whether a partition can have such members, whoever they are.
+/// Checks the counts and the order of the requested members.
 fn is_possible(voters: &[NodeId], learners: &[NodeId]) -> Result<(), &'static str> {
     let sorted = |nodes: &[NodeId]| nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
     if !(1..=VOTERS_MAX).contains(&voters.len()) {

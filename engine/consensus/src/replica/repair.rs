@@ -1,8 +1,8 @@
 //! Repair: damaged entries get their bytes back from peers.
 //!
-//! The shard fetches the bytes and hands them over; it also finds the damage and reports it. A repair is a
-//! step of the log with a ticket like any other: entries count as undamaged when it is durable, and entries
-//! that were cut meanwhile stay cut. `replica/nack.rs` has the other way out, for entries that no peer has.
+//! The shard finds and reports the damage, and fetches the bytes. A repair is a log step with a ticket like any other.
+//! Entries count as undamaged when it is durable, and entries that were truncated meanwhile stay truncated.
+//! `replica/nack.rs` handles entries that no peer has.
 
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
@@ -12,7 +12,7 @@ use crate::state::damage::DamagedRange;
 use tidelog_types::{Clock, EntryMeta, Generation, Index, Position, RecordKind, Ticket};
 
 impl Replica {
-    /// Bytes of entries turned out to be damaged. Those that are not in the log (any more) are ignored.
+    /// Marks entries as damaged. Entries that are not in the log are ignored.
     pub fn damaged(&mut self, clock: Clock, range: DamagedRange, effects: &mut Effects) {
         let DamagedRange { first, last, generation } = range;
         // Entries that are not kept any more cannot be damaged.
@@ -25,8 +25,8 @@ impl Replica {
         }
         self.damage.insert(first, last);
         tidelog_types::Branch::LeaderDamaged.mark_if(self.is_leader());
-        // A leader goes on: it does not count itself for damaged entries, and fetches them from peers that
-        // have them. A single voter has nobody to fetch from.
+        // A leader stays in office. It does not count itself for damaged entries, and fetches them from peers. A sole
+        // member has no peer to fetch from.
         if self.is_alone() || !matches!(self.state, State::Leader(_)) {
             self.step_down(clock, effects);
         }
@@ -35,16 +35,15 @@ impl Replica {
         }
     }
 
-    /// The high-water mark of the only member, which damage keeps from leading. Its durable entries are committed, and
-    /// nobody else can tell it so. Suspect entries may never have been durable.
+    /// Returns the high-water mark of a sole member that cannot lead because of damage. Its durable entries are
+    /// committed, and no peer can tell it so. Suspect entries may never have been durable.
     pub(super) fn committed_alone(&self) -> Index {
         let suspect = self.damage.suspect_from(self.high_water.next());
         suspect.map_or(self.tickets.index(), Index::prev).max(self.high_water)
     }
 
-    /// A peer gave bytes of entries, verified: those among them that are damaged here become a step of the
-    /// log, [`LogOpKind::Repair`], for which the caller has the bytes at hand. How many of the entries are
-    /// taken.
+    /// Takes verified entries from a peer. The ones that are damaged here become [`LogOpKind::Repair`] steps, for which
+    /// the caller has the bytes. Returns the number of entries taken.
     pub fn repair(&mut self, clock: Clock, came: Entries<'_>, effects: &mut Effects) -> usize {
         let mut taken = 0;
         let mut rest = came.metas;
@@ -86,7 +85,7 @@ impl Replica {
             && self.log.generation_at(index.prev()) == Some(entry.prev_generation)
     }
 
-    /// Reads an entry that was damaged. False if it contradicts the log around it.
+    /// Applies the metadata of a repaired entry. Returns false if it contradicts the surrounding log.
     fn heal_meta(&mut self, entry: &EntryMeta, came: Entries<'_>) -> bool {
         let change = came.change_at(entry.position.index);
         if (entry.kind == RecordKind::Configuration) != change.is_some() {
@@ -106,28 +105,28 @@ impl Replica {
         fits
     }
 
-    /// The first entry that the log will hold when all that was ordered is in it: what a low-water mark on
-    /// its way lets go is gone when a repair that is ordered behind it gets there.
+    /// Returns the first index that is kept after the pending low-water mark. Entries below it would be gone by the
+    /// time a new repair is written.
     fn kept_from(&self) -> Index {
         self.ordered.marks().1.unwrap_or(Index(1))
     }
 
-    /// The first damaged entries that are to be fetched: no repair of them is under way.
+    /// Returns the first damaged range for which no repair is in progress.
     pub fn repair_wanted(&self) -> Option<DamagedRange> {
         self.repair_wanted_from(Index(1))
     }
 
-    /// The same at or behind `from`, for when no peer has the ones before.
+    /// Like `repair_wanted`, from index `from` on. Used when no peer has the earlier entries.
     pub fn repair_wanted_from(&self, from: Index) -> Option<DamagedRange> {
         let (first, last) = self.damage.wanted_from(from.max(self.kept_from()))?;
         let generation = self.log.generation_at(first)?;
-        // One generation at a time: a request names one.
+        // A request names only one generation.
         let last = self.log.last_within(Position::new(last, generation))?.index;
         Some(DamagedRange { first, last, generation })
     }
 
-    /// The replicas to ask for what is damaged first: the members, and behind them those of the configuration that
-    /// holds at that entry, whose denials count. Some of these may be gone, and never answer.
+    /// Returns the replicas to ask for the first damaged entry: the current members, then the voters at that entry,
+    /// whose denials count. Some of them may be gone and never answer.
     pub fn helpers(&self) -> Vec<Member> {
         let mut helpers: Vec<Member> = self.membership.members().collect();
         helpers.sort_unstable();
@@ -153,36 +152,35 @@ impl Replica {
         self.damage.count()
     }
 
-    /// How many of these are suspect.
+    /// The number of damaged entries that are suspect.
     pub fn suspect_entries(&self) -> u64 {
         self.damage.suspects()
     }
 
-    /// Whether it is known what the entry did, with or without its bytes: it was read when it was whole, or
-    /// has come back.
+    /// Whether the entry's effects are known, because it was read before it was damaged or has been repaired.
     pub fn knows(&self, index: Index) -> bool {
         !self.sessions.is_unknown(index)
     }
 
-    /// The first entry at or behind `from` of which it is not known what it did.
+    /// Returns the first entry at or after `from` whose effects are unknown.
     pub fn unknown_from(&self, from: Index) -> Option<Index> {
         self.sessions.unknown().first_from(from).map(|(first, _)| first)
     }
 
-    /// The last entry that may be applied to a state machine that has all up to `applied`: committed, durable
-    /// here, and nothing between damaged. Entries that were applied before they were damaged do not matter.
+    /// Returns the last entry that a state machine at `applied` may apply: committed, durable here, and with no damage
+    /// in between. Damage to entries that are already applied does not matter.
     pub fn applicable_behind(&self, applied: Index) -> Index {
         let end = self.high_water.min(self.counted());
         self.damage.first_from(applied.next()).map_or(end, |lost| end.min(lost.prev()))
     }
 
-    /// The first damaged entry at or behind `from`.
+    /// Returns the first damaged entry at or after `from`.
     pub fn damaged_from(&self, from: Index) -> Option<Index> {
         self.damage.first_from(from)
     }
 
-    /// Which of the entries asked for this replica can give to a peer: the last of those from `first` on that
-    /// are durable and whole here and are of `generation`. None: it has not even the first.
+    /// Returns the last index up to which this replica can supply the requested entries, which must be durable,
+    /// undamaged and of `generation`. Returns `None` if it cannot supply `first`.
     pub fn can_give(&self, first: Index, last: Index, generation: Generation) -> Option<Index> {
         if self.log.generation_at(first) != Some(generation) || first <= self.log.base().index {
             return None;
@@ -193,9 +191,8 @@ impl Replica {
         (first <= last).then_some(last)
     }
 
-    /// The first run of the entries asked for that this replica can give to a peer ([`Self::can_give`]),
-    /// where it may have to pass over the first ones, which it does not keep or which are damaged here, too:
-    /// those behind them are no less wanted.
+    /// Returns the first run of the requested entries that this replica can supply ([`Self::can_give`]). Leading
+    /// entries that are removed or damaged here are skipped, because the peer needs the later ones too.
     pub fn can_give_of(&self, first: Index, last: Index, generation: Generation) -> Option<(Index, Index)> {
         let mut from = first.max(self.log.base().index.next());
         if let Some((_, end)) = self.damage.run_from(from).filter(|(lost, _)| *lost == from) {
@@ -218,15 +215,15 @@ impl Replica {
         (end, self.tickets.covering(end).max(self.damage.covering(above, end)))
     }
 
-    /// Repairs become durable with their tickets.
+    /// Completes the repairs whose tickets are durable.
     pub(super) fn repairs_durable(&mut self, ticket: Ticket) {
         if let Some(damage) = self.damage.used() {
             damage.report(ticket);
         }
     }
 
-    /// Whether a leader has had damage above its mark for an election time-out: nothing behind it can be sent
-    /// or committed, and nobody gave it back. Others may lead instead, with or without these entries.
+    /// Whether a leader has had unrepaired damage above its high-water mark for an election time-out. Nothing after the
+    /// damage can be sent or committed, so another replica should lead, with or without these entries.
     pub(super) fn is_crippled(&mut self, clock: Clock) -> bool {
         let since =
             self.damage.used().and_then(|damage| damage.lasts_from(self.high_water.next(), clock.now));

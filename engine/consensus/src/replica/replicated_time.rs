@@ -1,18 +1,18 @@
-//! Replicated time: the stamps that a leader gives its entries.
+//! Replicated time: the timestamps that a leader gives its entries.
 //!
-//! A stamp is the highest time that a majority of the voters' wall clocks has reached, each clock as it was
-//! last reported plus the monotonic time since. So one wrong clock moves nothing, whether it is the leader's
-//! or a follower's, and between reports time runs at the monotonic clock's pace. The shards steady
-//! their clocks, so these report no steps either.
+//! A timestamp is the highest time that a majority of the voters' wall clocks has reached. Each clock counts as its
+//! last report plus the monotonic time since. So one wrong clock has no effect, whether it is the leader's or a
+//! follower's, and between reports time runs at the monotonic clock's pace. The shards smooth their clocks, so the
+//! reports have no jumps either.
 //!
-//! Time never goes back, and never stands still (invariant 37). If the log is ahead of the majority's clocks, it goes on
-//! from the last stamp a little slower than monotonic time, until the clocks have caught up. This module does not know
-//! what the stamps are used for.
+//! Time never goes back, and never stands still (invariant 37). If the log is ahead of the majority's clocks, time
+//! continues from the last timestamp a little slower than monotonic time, until the clocks have caught up. This module
+//! does not know what the timestamps are used for.
 
 use crate::membership::Membership;
 use tidelog_types::{Clock, Monotonic, NodeId, ReplicatedMs, SLEW_PART, WallMs};
 
-/// A voter's wall clock as it was reported, and when that was heard.
+/// A voter's reported wall clock, and the time at which the report arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Witness {
     wall: WallMs,
@@ -31,17 +31,17 @@ impl Witness {
     }
 }
 
-/// A leader's stamps.
+/// A leader's source of timestamps.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stamps {
-    /// The stamp made last and the turn that it was made in: a turn has one time.
+    /// The time of the latest turn and its timestamp. All entries of a turn get the same one.
     made: Option<(Monotonic, ReplicatedMs)>,
-    /// The last stamp that the clocks gave, or the first of this leadership, and when it was made.
+    /// The last timestamp taken from the clocks, or the first of this leadership, with its monotonic time.
     anchor: Option<(Monotonic, ReplicatedMs)>,
 }
 
 impl Stamps {
-    /// The stamp of an entry behind one with stamp `last`. `witness`: a peer's clock, if it is known.
+    /// Returns the timestamp for the entry after one with timestamp `last`. `witness` gives a peer's clock, if known.
     pub(super) fn stamp(
         &mut self,
         clock: Clock,

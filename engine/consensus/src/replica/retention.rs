@@ -1,15 +1,14 @@
 //! Retention: the log start that all replicas agree on, and this node's snapshot and low-water marks.
 //!
-//! The *log start* is agreed like everything else, as an entry, and takes effect when that is committed:
-//! readers see nothing below it, on any replica. The *low-water mark* is one node's own: the first index
-//! whose bytes it keeps. It rises only over entries that a durable snapshot or the committed log start covers
-//! (invariant 10), never goes back (invariant 2), and each rise is a log step of its own: it holds when its
-//! ticket is durable, not before. The shard decides when to raise it, because only the shard knows readers,
-//! backups and the state machine; the limits are checked here.
+//! The *log start* is replicated as an entry, and takes effect when that is committed. Readers see nothing below it on
+//! any replica. The *low-water mark* is local to a node: the first index whose bytes it keeps. It rises only over
+//! entries that a durable snapshot or the committed log start covers (invariant 10), and never goes back (invariant 2).
+//! Each rise is a log step, and takes effect only when its ticket is durable. The shard decides when to raise it,
+//! because only the shard knows readers, backups and the state machine. The limits are checked here.
 //!
-//! Time is replicated time ([`super::replicated_time`]): the age of an entry follows from its stamp and a
-//! majority's clocks, so that one wrong clock expires nothing and holds up nothing. A log without clients'
-//! entries is never shortened for its age, or each log start would sooner or later call for the next one.
+//! Ages use replicated time ([`super::replicated_time`]), so one wrong clock neither expires nor holds back entries. A
+//! log without clients' entries is never shortened by age, because each log start would sooner or later cause the next
+//! one.
 
 use super::catch_up::Beginning;
 use super::leader::Entry;
@@ -20,17 +19,17 @@ use core::time::Duration;
 use tidelog_types::memory::Unused;
 use tidelog_types::{Clock, EntryMeta, Index, Monotonic, NodeId, Position, RecordKind, ReplicatedMs, Ticket};
 
-/// The bounds of a log that needs no snapshot. Without either, everything is kept.
+/// The retention limits of a log that needs no snapshot. Without a limit, everything is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Retention {
-    /// Entries older than this may go.
+    /// Entries older than this may be removed.
     pub age: Option<Duration>,
-    /// The oldest entries may go when the log is longer than this.
+    /// The oldest entries may be removed when the log is larger than this.
     pub bytes: Option<u64>,
 }
 
 impl Retention {
-    /// Whether anything ever goes.
+    /// Whether any limit is set.
     pub const fn is_bounded(&self) -> bool {
         self.age.is_some() || self.bytes.is_some()
     }
@@ -45,12 +44,12 @@ pub struct Peer {
     pub matched: Index,
     /// When it last confirmed something new, or sending to it began.
     pub moved: Monotonic,
-    /// The entries that it needs are not in this log any more, and it gets no base: only a snapshot brings it
-    /// back.
+    /// Whether the peer needs a snapshot to catch up: this log no longer has the entries that it needs, and cannot give
+    /// it a base.
     pub needs_snapshot: bool,
 }
 
-/// This node's marks that are on their way to its disk.
+/// This node's marks that are not durable yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Ordered {
     pub(super) snapshot: Option<(Ticket, Position)>,
@@ -62,15 +61,15 @@ impl Unused for Ordered {
 }
 
 impl Ordered {
-    /// The snapshot's mark and the low-water mark that will hold when all that was ordered is durable.
+    /// Returns the pending snapshot mark and the pending low-water mark.
     pub(super) fn marks(&self) -> (Option<Position>, Option<Index>) {
         (self.snapshot.map(|(_, covered)| covered), self.low_water.map(|(_, first)| first))
     }
 }
 
 impl Replica {
-    /// First index that readers may see: what a committed log start says, 1 if there is none. The low-water
-    /// mark may be higher (a snapshot covers the rest) or lower (something holds the bytes).
+    /// Returns the first index that readers may see: the committed log start, or 1 if there is none. The low-water mark
+    /// may be higher (a snapshot covers the rest) or lower (something still needs the bytes).
     pub fn log_start(&self) -> Index {
         let start = self.beginning.as_deref().map_or(self.log_starts.committed(), Beginning::log_start);
         start.max(Index(1))
@@ -81,18 +80,18 @@ impl Replica {
         self.snapshot
     }
 
-    /// Whether a snapshot's mark is on its way to the disk.
+    /// Whether a snapshot mark or a base is not durable yet.
     pub fn is_marking(&self) -> bool {
         self.ordered.snapshot.is_some() || self.beginning.is_some()
     }
 
-    /// Whether a low-water mark, or a base, is on its way to the disk.
+    /// Whether a low-water mark or a base is not durable yet.
     pub fn is_raising(&self) -> bool {
         self.ordered.low_water.is_some() || self.beginning.is_some()
     }
 
-    /// The protocol's part of a snapshot up to `covered`. None if the sessions or the members as of that
-    /// entry cannot be told any more: ask again with a later entry.
+    /// Returns the protocol's part of a snapshot up to `covered`. Returns `None` if the sessions or the members at that
+    /// entry are no longer known; the caller retries with a later entry.
     ///
     /// # Panics
     /// If `covered` is not an entry that may be applied here.
@@ -102,7 +101,7 @@ impl Replica {
         self.meta_at(covered)
     }
 
-    /// The same of any entry of the log.
+    /// Like `snapshot_meta_at`, for any entry of the log.
     pub(super) fn meta_at(&self, covered: Index) -> Option<SnapshotMeta> {
         Some(SnapshotMeta {
             position: Position::new(covered, self.log.generation_at(covered)?),
@@ -114,8 +113,8 @@ impl Replica {
         })
     }
 
-    /// The replica learns from its durable snapshot about the entries that this covers: unknown ones among
-    /// them are known then. False, and nothing changed, if it is of another log.
+    /// Restores the effects of unknown entries from this node's durable snapshot, which covers them. Returns false, and
+    /// changes nothing, if the snapshot is of another log.
     pub fn recall(&mut self, meta: &SnapshotMeta) -> bool {
         let end = meta.position();
         if end != self.snapshot || !self.sessions.recall(&meta.sessions, end.index, self.high_water) {
@@ -129,35 +128,35 @@ impl Replica {
         true
     }
 
-    /// Whether a snapshot up to `covered` can be marked: this log has that entry, and keeps it as far as is known. A
-    /// low-water mark that is on its way to the disk comes before the snapshot's mark there.
+    /// Whether a snapshot up to `covered` can be marked: this log has that entry and will keep it. A pending low-water
+    /// mark counts, because it reaches the WAL before the snapshot mark.
     pub fn takes_snapshot(&self, covered: Position) -> bool {
         let kept = self.ordered.low_water.is_none_or(|(_, first)| covered.index >= first.prev());
         kept && self.log.generation_at(covered.index) == Some(covered.generation)
     }
 
-    /// The shard has made a snapshot that covers everything up to `covered`, durable and read back. Orders
-    /// its mark; the snapshot counts once that is durable.
+    /// Emits the mark for a snapshot up to `covered`, which the shard has made durable and read back. The snapshot is
+    /// valid once the mark is durable.
     ///
     /// # Panics
-    /// If it covers less than the last one or more than is committed, or another mark is under way, or if
-    /// [`Self::takes_snapshot`] says no.
+    /// If it covers no more than the last snapshot, or more than is committed, or another mark is pending, or
+    /// [`Self::takes_snapshot`] returns false.
     pub fn snapshot_taken(&mut self, covered: Position, effects: &mut Effects) {
         assert!(self.ordered.snapshot.is_none(), "one snapshot mark at a time");
         assert!(covered.index > self.snapshot.index, "a snapshot covers more than the one before");
-        // It was taken of what had been applied; entries of it that were damaged since do not matter.
+        // The snapshot is of applied entries, so later damage to them does not matter.
         assert!(covered.index <= self.high_water, "a snapshot covers what is committed");
         assert!(self.takes_snapshot(covered), "a snapshot is of this log: {covered:?}");
         let ticket = self.order(LogOpKind::SnapshotMark { covered }, effects);
         self.ordered.snapshot = Some((ticket, covered));
     }
 
-    /// Orders a rise of the low-water mark: entries below `first` are not needed here any more. It holds when
+    /// Raises the low-water mark, because entries below `first` are no longer needed here. The mark takes effect when
     /// it is durable.
     ///
     /// # Panics
-    /// If it does not rise, another one is under way, or neither the durable snapshot nor the committed log
-    /// start covers what would go (invariants 2, 10).
+    /// If the mark does not rise, another one is pending, or neither the durable snapshot nor the committed log start
+    /// covers the removed entries (invariants 2, 10).
     pub fn raise_low_water(&mut self, first: Index, effects: &mut Effects) {
         assert!(self.ordered.low_water.is_none(), "one low-water mark at a time");
         let marks = self.marks();
@@ -169,7 +168,7 @@ impl Replica {
         self.ordered.low_water = Some((ticket, first));
     }
 
-    /// Tickets were reported: marks that are durable now hold.
+    /// Applies the pending marks whose tickets are durable.
     pub(super) fn settle_marks(&mut self) {
         if let Some((ticket, covered)) = self.ordered.snapshot
             && self.tickets.is_durable(ticket)
@@ -190,8 +189,8 @@ impl Replica {
         }
     }
 
-    /// Proposes a later log start if `retention` asks for one. Its log step is among the effects. Only a
-    /// leader does, one at a time, and only over committed entries, clients' among them.
+    /// Proposes a later log start if `retention` requires one. Its log step is among the effects. Only a leader
+    /// proposes, one log start at a time, only over committed entries, and only if the log has clients' entries.
     pub fn retain(&mut self, clock: Clock, retention: Retention, effects: &mut Effects) -> Option<EntryMeta> {
         let now = self.agreed_time(clock)?;
         if self.log_starts.is_pending() || self.is_full(0) || self.hands_over() {
@@ -213,7 +212,7 @@ impl Replica {
         Some(entry)
     }
 
-    /// Whether there is anything that a later log start could let go of: clients' entries.
+    /// Whether the log has clients' entries that a later log start could release.
     pub fn may_expire(&self) -> bool {
         self.log_size.has_clients_from(self.log_start().max(self.log.base().index.next()))
     }
@@ -223,7 +222,7 @@ impl Replica {
         self.stamp
     }
 
-    /// Replicated time as a quorum's clocks have it now; only a leader knows.
+    /// Returns the current replicated time, or `None` if this replica does not lead.
     fn agreed_time(&mut self, clock: Clock) -> Option<ReplicatedMs> {
         let State::Leader(leader) = &mut self.state else { return None };
         Some(leader.stamp(clock, self.stamp, &self.membership))
@@ -249,12 +248,12 @@ impl Replica {
         self.log_size.ms_from(first)
     }
 
-    /// The first index from which on the log is at most `bytes` long, as far as it is known.
+    /// Returns the first index from which the log is at most `bytes` long, as far as is known.
     pub fn first_within_bytes(&self, bytes: u64) -> Index {
         self.log_size.first_within_bytes(bytes)
     }
 
-    /// The first index of what is younger than `age` by the stamp of the last entry, as far as it is known.
+    /// Returns the first index that is less than `age` older than the last entry, as far as is known.
     pub fn first_younger_than(&self, age: Duration) -> Index {
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         self.stamp

@@ -1,9 +1,9 @@
 //! Tickets: which entries of the log are durable here.
 //!
-//! An index can be cut and used again while an older write of it is still in flight, so a completion names
-//! the step that it completes, not the index, and credits only entries that were not cut since.
-//! [`Tickets::index`] never counts an entry whose own write has not been reported. This module does not know
-//! the entries. Messages that wait for a ticket are looked at again before they leave ([`Replica::release`]).
+//! An index can be truncated and reused while an older write of it is still in flight. So a completion names the step,
+//! not the index, and credits only entries that were not truncated since. [`Tickets::index`] never counts an entry
+//! whose own write has not been reported. This module does not know the entries. Messages that wait for a ticket are
+//! checked again before they are sent ([`Replica::release`]).
 
 use super::{Replica, State};
 use crate::message::Asserting;
@@ -15,30 +15,32 @@ use tidelog_types::{Generation, Index, Ticket};
 #[derive(Clone, Copy, Debug)]
 struct Pending {
     ticket: Ticket,
-    /// Entries up to here that no later cut removed are durable then.
+    /// The last entry that is durable then. A later truncation lowers it.
     last: Index,
-    /// The generation promised.
+    /// The generation of the hard state.
     generation: Generation,
 }
 
-/// Tickets given out and reported.
+/// The issued and reported tickets.
 #[derive(Clone, Debug)]
 pub(super) struct Tickets {
     issued: Ticket,
     reported: Ticket,
     index: Index,
     generation: Generation,
-    /// Ascending in every field: tickets strictly, since a cut lowers what earlier ones may credit.
+    /// The unreported tickets, ascending in every field. `last` ascends too, because a truncation lowers it in earlier
+    /// tickets.
     pending: VecDeque<Pending>,
-    /// Of these, the ones that promise another generation than the one before.
+    /// The pending tickets that change the generation.
     promises: Rare<VecDeque<Ticket>>,
     /// The generation of the newest ticket.
     newest: Generation,
 }
 
 impl Tickets {
-    /// After a recovery: all that was found is durable. `issued`: the step that began the replica, if it is
-    /// on its way to the disk; otherwise 0. The promise of an earlier replica may then be on its way, too.
+    /// Creates the state after a recovery, in which everything found is durable. `issued` is the ticket of the step
+    /// that created the replica if that is still pending, and otherwise 0. The hard state of an earlier replica may
+    /// then be pending too.
     pub(super) fn new(last: Index, generation: Generation, issued: Ticket) -> Tickets {
         let begins = (issued > Ticket(0)).then_some(Pending { ticket: issued, last, generation });
         Tickets {
@@ -52,7 +54,7 @@ impl Tickets {
         }
     }
 
-    /// The ticket of a step that leaves the log ending at `last` under `generation`.
+    /// Issues the ticket of a step that leaves the log ending at `last` under `generation`.
     pub(super) fn issue(&mut self, last: Index, generation: Generation) -> Ticket {
         self.issued = Ticket(self.issued.0 + 1);
         self.pending.push_back(Pending { ticket: self.issued, last, generation });
@@ -62,7 +64,7 @@ impl Tickets {
         self.issued
     }
 
-    /// Entries above `keep` were removed: no ticket given out so far may credit them any more.
+    /// Records a truncation above `keep`. No ticket issued so far may credit the removed entries.
     pub(super) fn cut(&mut self, keep: Index) {
         self.index = self.index.min(keep);
         for pending in self.pending.iter_mut().rev() {
@@ -73,7 +75,7 @@ impl Tickets {
         }
     }
 
-    /// The log reports `ticket` durable, and with it all before it.
+    /// Records that `ticket` and all earlier tickets are durable.
     pub(super) fn report(&mut self, ticket: Ticket) {
         assert!(ticket <= self.issued, "only what was asked for can become durable: {ticket}");
         while let Some(pending) = self.pending.front().filter(|p| p.ticket <= ticket) {
@@ -87,7 +89,7 @@ impl Tickets {
         }
     }
 
-    /// Generations that were promised and are not durable yet.
+    /// The number of generation changes that are not durable yet.
     pub(super) fn promises(&self) -> usize {
         self.promises.len()
     }
@@ -97,12 +99,11 @@ impl Tickets {
         self.index
     }
 
-    /// The generation whose promise is durable here.
+    /// The generation of the durable hard state.
     pub(super) fn generation(&self) -> Generation {
         self.generation
     }
 
-    /// Whether `ticket` has been reported.
     pub(super) fn is_durable(&self, ticket: Ticket) -> bool {
         ticket <= self.reported
     }
@@ -122,7 +123,7 @@ impl Tickets {
         P::ends(&self.pending);
     }
 
-    /// Gives back memory that it does not use now.
+    /// Frees unused memory.
     pub(super) fn shrink(&mut self) {
         self.pending.shrink_to_fit();
         self.promises.shrink_if(VecDeque::is_empty);
@@ -130,12 +131,12 @@ impl Tickets {
 }
 
 impl Replica {
-    /// Whether a message may still leave, now that its ticket is durable: it must assert what is still so.
+    /// Whether a message whose ticket is now durable may still be sent. Its assertions must still be true.
     pub fn release(&self, message: &Asserting) -> bool {
-        // The leader takes an answer as a sign that this replica follows it, until it hears otherwise. A refusal
-        // to an earlier leader has round 0.
+        // The leader takes an answer as a sign that this replica follows it, until it hears otherwise. A refusal to an
+        // earlier leader has round 0.
         let follows = |round: u64| round == 0 || self.leader.is_some();
-        // What it confirms may have been damaged while it waited.
+        // The confirmed entries may have been damaged while the message waited.
         let is_whole =
             |matched: Index| self.damage.first_from(self.high_water.next()).is_none_or(|lost| matched < lost);
         message.generation() == self.generation
@@ -158,7 +159,8 @@ mod tests {
 
     const G: Generation = Generation(1);
 
-    /// A replica left and a new one began while the disk hung. It told a generation that only the memory had.
+    /// Regression: a replica left and a new one began while the disk hung, and reported a generation that was not
+    /// durable.
     #[test]
     fn a_promise_taken_over_from_an_earlier_replica_is_durable_with_the_first_step() {
         let mut tickets = Tickets::new(Index::ZERO, Generation(8), Ticket(5));
@@ -226,7 +228,8 @@ mod tests {
     }
 
     proptest! {
-        /// Against a model that numbers every entry ever written: durable means that this very entry is.
+        /// Compares with a model that identifies every entry ever written: an index is durable only if its current
+        /// entry is.
         #[test]
         fn only_entries_whose_own_write_was_reported_count(steps in proptest::collection::vec((0u8..4, 0u64..6), 1..60)) {
             let mut tickets = Tickets::new(Index(0), G, Ticket(0));

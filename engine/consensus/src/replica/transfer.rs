@@ -1,13 +1,13 @@
-//! Planned transfers of leadership: a leader brings a named voter up to date and asks it to stand.
+//! Planned leadership transfers: a leader brings a chosen voter up to date and asks it to campaign.
 //!
 //! | Stage | Appends | Ends when |
 //! |---|---|---|
 //! | catching up | are admitted | the target has confirmed, within [`ROUND_PART`] of an election time-out, everything that the log held when that time began |
-//! | last part | are refused as busy | everything is committed and durable at the target, which is then asked to stand ([`Free::HandOver`]); its vote request ends the leadership |
+//! | final stage | are refused as busy | everything is committed and durable at the target, which is then asked to campaign ([`Free::HandOver`]); its vote request ends the leadership |
 //!
-//! Each stage takes at most an election time-out. A transfer that takes longer, or whose target refuses,
-//! loses its channel or stops answering, is aborted: the leader admits appends again and leads on. A leader
-//! makes no entry of any kind in the last part, because the target could not be elected without it.
+//! Each stage takes at most an election time-out. A transfer is aborted if it takes longer, or if its target refuses,
+//! loses its channel or stops answering. The leader then admits appends again. In the final stage a leader creates no
+//! entry of any kind, because the target could not be elected without it.
 //!
 //! Safety does not depend on any of this: the target needs its votes like any candidate, and the old leader
 //! leads until the vote request arrives.
@@ -23,22 +23,21 @@ use core::cmp::Reverse;
 use core::time::Duration;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 
-/// A target that confirms the log of a moment within one part in so many of an election time-out is close
-/// enough behind for the last part.
+/// The final stage begins once the target finishes a catch-up round within the election time-out divided by this.
 const ROUND_PART: u32 = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// The target is to confirm the log up to `end`, its end at `since`.
+    /// The target must confirm the log up to `end`, which was the last index at `since`.
     CatchingUp { since: Monotonic, end: Index },
-    /// The leader makes no entries.
+    /// The final stage, in which the leader creates no entries.
     Last { asked: bool },
 }
 
 /// A transfer under way.
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
-    /// Its number in this leadership: a late refusal of an earlier one does not abort it.
+    /// The transfer's number in this leadership, so that a late refusal of an earlier transfer does not abort it.
     number: u64,
     to: NodeId,
     stage: Stage,
@@ -52,7 +51,7 @@ pub(super) struct Transfer {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transfers {
     under_way: Option<Transfer>,
-    /// How many were begun.
+    /// The number of transfers begun.
     count: u64,
 }
 
@@ -64,16 +63,15 @@ impl Transfers {
         }
     }
 
-    /// Whether one is under way.
     pub(super) fn is_under_way(&self) -> bool {
         self.under_way.is_some()
     }
 }
 
 impl Replica {
-    /// Hands the leadership over to `to`, or without a name to the best placed voter, which is returned. If
-    /// the same transfer is under way already, it goes on. The leader leads until the target's vote request
-    /// arrives; if the transfer is aborted instead, [`Effects::transfer_aborted`] says why.
+    /// Transfers leadership to `to`, or to the best placed voter if that is `None`. Returns the target. If the same
+    /// transfer is already in progress, it continues. This replica leads until the target's vote request arrives. If
+    /// the transfer is aborted instead, [`Effects::transfer_aborted`] says why.
     ///
     /// # Errors
     /// If the transfer is not begun.
@@ -110,7 +108,7 @@ impl Replica {
         Ok(to)
     }
 
-    /// The voter that a transfer under way is to.
+    /// Returns the target of the transfer in progress.
     pub fn transferring_to(&self) -> Option<NodeId> {
         match &self.state {
             State::Leader(leader) => leader.transfers.under_way.as_ref().map(|transfer| transfer.to),
@@ -129,7 +127,7 @@ impl Replica {
         !peer.is_down() && peer.is_steady(clock.now, self.config.election_timeout, oldest_max)
     }
 
-    /// Entries that a peer has not confirmed.
+    /// Returns the number of entries that a peer has not confirmed.
     fn lag(&self, peer: &Progress) -> u64 {
         self.log.last().index.0.saturating_sub(peer.counted().0)
     }
@@ -159,8 +157,8 @@ impl Replica {
         if configuration.is_won(votes) { Ok(()) } else { Err(NoTransfer::NoQuorum) }
     }
 
-    /// The voter that is likely to take over soonest: first those whose disks did not stall not long ago. Of
-    /// equals, the partition's number chooses, so that the leaderships of one node go to all others.
+    /// Returns the voter that is likely to take over soonest, preferring disks that did not stall recently. The
+    /// partition's number breaks ties, so that one node's leaderships spread over all others.
     fn best_placed(&self, clock: Clock) -> Result<NodeId, NoTransfer> {
         self.best_of(clock, &|_, _| true).ok_or(NoTransfer::Nobody)
     }
@@ -178,30 +176,30 @@ impl Replica {
         able.max_by_key(rank).map(|(_, (peer, _))| peer.node)
     }
 
-    /// The voter to which a leadership may move for a reason that can wait, among those that `wanted`
-    /// accepts: nobody whose disk stalled not long ago, or that stands back.
+    /// Returns the target for a transfer that is not urgent, among the voters that `wanted` accepts. Only voters that
+    /// report a steady disk qualify.
     pub fn heir(&self, clock: Clock, wanted: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
         self.best_of(clock, &|node, peer| {
             wanted(node) && peer.disk.is_some_and(|disk| disk.health == Health::Steady)
         })
     }
 
-    /// Whether the last part of a transfer is under way: the leader makes no entries.
+    /// Whether a transfer is in its final stage, in which the leader creates no entries.
     pub(super) fn hands_over(&self) -> bool {
         let State::Leader(leader) = &self.state else { return false };
         let last_part = |transfer: &Transfer| matches!(transfer.stage, Stage::Last { .. });
         leader.transfers.under_way.as_ref().is_some_and(last_part)
     }
 
-    /// Appends are refused for an election time-out at most, however late the next tick is: aborts a transfer
-    /// whose time is up.
+    /// Aborts a transfer that has timed out, so that appends are refused for at most an election time-out even if the
+    /// next tick is late.
     pub(super) fn end_late_transfer(&mut self, clock: Clock, effects: &mut Effects) {
         if clock.now >= self.transfer_deadline() {
             self.go_on_transferring(clock, effects);
         }
     }
 
-    /// When a transfer is to be looked at though nothing comes in.
+    /// Returns the time at which the transfer must be checked even without input.
     pub(super) fn transfer_deadline(&self) -> Monotonic {
         let State::Leader(leader) = &self.state else { return Monotonic(u64::MAX) };
         match &leader.transfers.under_way {
@@ -211,7 +209,7 @@ impl Replica {
         }
     }
 
-    /// Something came in that may bring a transfer on, or its time is up.
+    /// Advances or aborts the transfer, after input or at its deadline.
     pub(super) fn go_on_transferring(&mut self, clock: Clock, effects: &mut Effects) {
         let (last, committed) = (self.log.last().index, self.high_water);
         let (now, timeout, generation) = (clock.now, self.config.election_timeout, self.generation);
@@ -252,7 +250,7 @@ impl Replica {
         }
     }
 
-    /// A heartbeat is due: a request to stand that may be lost is repeated with it.
+    /// Repeats the request to campaign with each heartbeat, because it may have been lost.
     pub(super) fn repeat_transfer(&mut self, clock: Clock, effects: &mut Effects) {
         let State::Leader(leader) = &mut self.state else { return };
         if let Some(Transfer { stage: Stage::Last { asked }, .. }) = &mut leader.transfers.under_way {
@@ -261,7 +259,7 @@ impl Replica {
         self.go_on_transferring(clock, effects);
     }
 
-    /// The target of a transfer does not stand.
+    /// Handles the target's refusal to campaign.
     pub(super) fn on_hand_over_refused(
         &mut self,
         from: NodeId,

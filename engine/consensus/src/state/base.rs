@@ -1,13 +1,13 @@
-//! The base of a log: everything that a replica must know to take the entries behind it.
+//! The base of a log: everything that a replica must know to accept the entries after it.
 //!
 //! A leader removes old entries. A replica that needs one of them cannot take the later ones either, because
 //! each entry follows the one before it. The base replaces the removed entries. It has two parts:
 //!
-//! - the position of the last removed entry, and the members as of that entry. The log begins behind it.
-//! - what a snapshot says of a *later* committed entry ([`SnapshotMeta`]): the sessions, replicated time and
-//!   the generations. Places of old requests are forgotten while a log grows, so nobody can tell the sessions
-//!   as of an entry that far back. The replica takes the entries in between without counting their requests
-//!   again ([`Sessions::adopt`]).
+//! - the position of the last removed entry, and the members as of that entry. The log begins after it.
+//! - the snapshot metadata of a *later* committed entry ([`SnapshotMeta`]): the sessions, replicated time and the
+//!   generations. The indexes of old requests are forgotten as a log grows, so the sessions as of the older entry
+//!   cannot be reconstructed. The replica accepts the entries in between without counting their requests again
+//!   ([`Sessions::adopt`]).
 //!
 //! Everything in a base is committed, so it is the same whoever sends it. `docs/formats/record.md` has the
 //! encoding. This module does not know who needs a base, or when one may be installed.
@@ -27,24 +27,23 @@ use tidelog_types::{Generation, Index, Position, ReplicatedMs};
 
 /// The version written now.
 const VERSION: u64 = 1;
-/// What it has beside the sessions, about: two configurations and some generations.
+/// The approximate size of a base without its sessions: two configurations and some generations.
 const OTHER_BYTES: usize = 24 << 10;
 
-/// The state of a log up to an entry behind which it begins.
+/// The state of a log up to the entry after which it begins.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Base {
     /// The entry before the first one kept.
     pub(crate) start: Position,
-    /// First index that readers may see: right behind `start`, or before it if a snapshot
-    /// covers what lies between.
+    /// The first index that readers may see: directly after `start`, or earlier if a snapshot covers the gap.
     pub(crate) log_start: Index,
-    /// The configuration as of that entry, with the entry that it is of.
+    /// The configuration as of `start`, with the position of its entry.
     pub(crate) configuration: Placed,
-    /// The rest, as of a committed entry at or behind `start`.
+    /// The remaining state, as of a committed entry at or after `start`.
     pub(crate) told: SnapshotMeta,
 }
 
-/// A log that begins behind a base, and holds no entry yet.
+/// A log that begins after a base, and holds no entry yet.
 #[derive(Debug)]
 pub(crate) struct Begun {
     pub(crate) log: Log,
@@ -56,13 +55,13 @@ pub(crate) struct Begun {
 }
 
 impl Base {
-    /// The base of a log that begins behind a snapshot.
+    /// Returns the base of a log that begins after a snapshot.
     pub(crate) fn of_snapshot(meta: &SnapshotMeta) -> Base {
         let (start, log_start) = (meta.position, meta.log_start);
         Base { start, log_start, configuration: meta.configuration.clone(), told: meta.clone() }
     }
 
-    /// The entry before the first one that follows.
+    /// The entry after which the log begins.
     pub fn start(&self) -> Position {
         self.start
     }
@@ -72,7 +71,7 @@ impl Base {
         &self.configuration.1
     }
 
-    /// The committed entry up to which it tells of requests.
+    /// The committed entry up to which the base includes the sessions' requests.
     pub fn told_to(&self) -> Position {
         self.told.position
     }
@@ -84,7 +83,7 @@ impl Base {
         (index <= self.told.position.index).then_some(run.generation)
     }
 
-    /// The log that begins behind it.
+    /// Returns the empty log that begins after this base.
     pub(crate) fn begin(&self) -> Begun {
         let start = self.start;
         let runs: Vec<Run> =
@@ -102,8 +101,8 @@ impl Base {
         }
     }
 
-    /// Forgets the oldest places of requests until the bytes are at most `bytes`.
-    /// False if that is not enough.
+    /// Drops the indexes of the oldest requests until the encoding fits into `bytes`. Returns false if that is not
+    /// enough.
     pub(crate) fn fit(&mut self, bytes: usize) -> bool {
         let mut kept = RETRIES_KEPT;
         while self.told.sessions.bytes() + OTHER_BYTES > bytes && kept > 0 {
@@ -113,7 +112,7 @@ impl Base {
         self.encode().len() <= bytes
     }
 
-    /// Its bytes.
+    /// Returns the encoding.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put(&mut out, VERSION);
@@ -127,10 +126,10 @@ impl Base {
         out
     }
 
-    /// From its bytes.
+    /// Decodes a base.
     ///
     /// # Errors
-    /// In which way they are not such.
+    /// If the bytes are not a valid base.
     pub fn decode(bytes: &[u8]) -> Result<Base, DecodeError> {
         let mut input = Input::new(bytes);
         let version = input.number()?;
@@ -156,7 +155,7 @@ impl Base {
     }
 }
 
-/// The parts of a replica's state that a base can say more of.
+/// The parts of a replica's state that a base can fill in.
 pub(crate) struct Known<'a> {
     pub(crate) log: &'a mut Log,
     pub(crate) sessions: &'a mut Sessions,
@@ -165,14 +164,14 @@ pub(crate) struct Known<'a> {
 }
 
 impl Base {
-    /// The last committed entry that it names and that `log` has: everything up to there is committed.
+    /// Returns the last entry named by this base that `log` also has. Everything up to it is committed.
     pub(crate) fn committed_in(&self, log: &Log) -> Index {
         let has = |at: &Position| log.generation_at(at.index) == Some(at.generation);
         [self.told.position, self.start].into_iter().find(has).map_or(Index::ZERO, |at| at.index)
     }
 
-    /// Makes entries known that a log with [`Self::start`] in it lost before it had read them. False, and the
-    /// sessions are as they were, if it contradicts that log.
+    /// Restores the effects of entries that were lost before they were read, in a log that contains [`Self::start`].
+    /// Returns false, and leaves the sessions unchanged, if the base contradicts that log.
     pub(crate) fn teach(&self, known: Known<'_>, high_water: Index) -> bool {
         let Known { log, sessions, configurations, log_starts } = known;
         let (start, told) = (self.start.index, &self.told);
@@ -180,7 +179,7 @@ impl Base {
         let lacks = |first: Option<(Index, Index)>| first.is_some_and(|(first, _)| first <= start);
         if lacks(sessions.unknown().first_from(Index(1))) {
             if log.generation_at(end.index) != Some(end.generation) {
-                // The log ends before that entry, or is cut before it will have it.
+                // The log ends before that entry, or will be truncated before it gets it.
                 *sessions = Sessions::adopt(&told.sessions, end.index);
             } else if !sessions.recall(&told.sessions, end.index, high_water) {
                 return false;
@@ -198,8 +197,8 @@ impl Base {
 }
 
 impl Restored {
-    /// The log begins behind the entry `start`. `keeps`: it has that entry, and what lies behind it stays;
-    /// otherwise nothing does. `bytes`: the [`Base`]; none if they are lost.
+    /// Replays a base record: the log begins after `start`. With `keeps`, the log contains `start` and keeps the later
+    /// entries; otherwise all entries are dropped. `bytes` is the encoded [`Base`], or `None` if it is lost.
     pub fn base(&mut self, start: Position, keeps: bool, bytes: Option<&[u8]>) {
         if self.fault.is_some() {
             return;
@@ -238,7 +237,7 @@ impl Restored {
 }
 
 impl Begun {
-    /// A log that begins behind an entry of which no more than its position is known.
+    /// Returns a log that begins after an entry of which only the position is known.
     fn unknown(start: Position) -> Begun {
         let mut log = Log::at(start, vec![Run { first: start.index, generation: start.generation }]);
         log.begin_behind(start.index);

@@ -1,9 +1,8 @@
-//! The configurations of a log: the one that holds at each index, as entries of the log say it.
+//! The configurations of a log: the one in force at each index.
 //!
-//! A configuration holds from its entry on, committed or not, and a cut undoes it. Before the first such
-//! entry the partition has the configuration that it was formed with. An entry whose bytes are lost may be a
-//! configuration that is not known here (*unknown*): then this log cannot tell who the members are from there
-//! on, until the entry comes back or a later configuration is known.
+//! A configuration is in force from its entry on, committed or not, and a truncation undoes it. Before the first such
+//! entry, the partition has its initial configuration. A configuration entry whose bytes are lost may be *unknown*. The
+//! log then cannot tell the members from there on, until the entry is repaired or a later configuration is known.
 //!
 //! Committed configurations are forgotten when the log's beginning has passed them, and when there are more
 //! than [`KEPT_MAX`].
@@ -17,50 +16,50 @@ use tidelog_types::{Generation, Index, Position};
 /// Most configurations kept, apart from those that are not committed.
 const KEPT_MAX: usize = 64;
 
-/// A configuration with the entry that it is of.
+/// A configuration with the position of its entry.
 pub(crate) type Placed = (Position, Arc<Configuration>);
 
 /// The configurations of one log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Configurations {
-    /// Ascending by index. None: only the one of formation.
+    /// Ascending by index. Empty if there is only the initial configuration.
     entries: Vec<Placed>,
-    /// Earlier ones than the first are forgotten; otherwise the one of formation was before it.
+    /// Whether configurations before the first one were forgotten. Otherwise the initial configuration precedes it.
     shortened: bool,
-    /// Entries that are configurations, and whose bytes are lost.
+    /// Configuration entries whose bytes are lost.
     unknown: IndexSet,
 }
 
 impl Configurations {
-    /// Of a log that begins behind an entry for which `placed` holds.
+    /// Creates the configurations of a log that begins after an entry at which `placed` is in force.
     pub(crate) fn from(placed: Placed) -> Configurations {
         let formed = placed.0 == Position::ZERO;
         let entries = if formed { Vec::new() } else { vec![placed] };
         Configurations { shortened: !formed, entries, unknown: IndexSet::default() }
     }
 
-    /// Only the newest one that is known.
+    /// Returns a copy with only the newest known configuration.
     pub(crate) fn newest_only(&self) -> Configurations {
         self.newest().cloned().map_or_else(Configurations::default, Configurations::from)
     }
 
-    /// The newest one that is known. None: the one of formation.
+    /// The newest known configuration, or `None` if that is the initial one.
     pub(crate) fn newest(&self) -> Option<&Placed> {
         self.entries.last()
     }
 
-    /// The entry of the newest one that is known.
+    /// The position of the newest known configuration.
     pub(crate) fn newest_at(&self) -> Position {
         self.newest().map_or(Position::ZERO, |(at, _)| *at)
     }
 
-    /// Whether a later one than the newest may be in the log: its bytes are lost.
+    /// Whether the log has an unknown configuration entry after the newest known one.
     pub(crate) fn is_uncertain(&self) -> bool {
         self.unknown.first_from(self.newest_at().index.next()).is_some()
     }
 
-    /// The one that holds at `index`, `formed` being the one of formation. None if
-    /// that is not known (any more).
+    /// Returns the configuration in force at `index`, or `None` if it is unknown or forgotten. `formed` is the initial
+    /// configuration.
     pub(crate) fn at(&self, index: Index, formed: &Arc<Configuration>) -> Option<Placed> {
         let after = self.entries.partition_point(|(at, _)| at.index <= index);
         let placed = match after.checked_sub(1).and_then(|last| self.entries.get(last)) {
@@ -72,28 +71,28 @@ impl Configurations {
         lost.is_none_or(|(lost, _)| lost > index).then_some(placed)
     }
 
-    /// All that are known, oldest first, without the one of formation.
+    /// Returns all known configurations, oldest first, without the initial one.
     pub(crate) fn known(&self) -> impl Iterator<Item = &Configuration> {
         self.entries.iter().map(|(_, configuration)| &**configuration)
     }
 
-    /// Whether a configuration may come behind the present ones. `formed` is the one of formation.
+    /// Whether `next` may follow the current configurations. `formed` is the initial configuration.
     pub(crate) fn fits(&self, next: &Reconfiguration, formed: Option<&Configuration>) -> bool {
         if self.is_uncertain() {
-            return true; // the one that it follows may be lost
+            return true; // its predecessor may be lost
         }
         let before = self.newest().map(|(_, configuration)| &**configuration).or(formed);
         let follows = |before: &Configuration| next.recovers || before.leads_to(&next.configuration);
         next.replaces == self.newest_at() && before.is_none_or(follows)
     }
 
-    /// One more entry at the end is a configuration.
+    /// Appends a configuration entry.
     pub(crate) fn push(&mut self, at: Position, configuration: Configuration) {
         assert!(at.index > self.newest_at().index, "configurations come in the order of the log");
         self.entries.push((at, Arc::new(configuration)));
     }
 
-    /// The entry is a configuration, and its bytes are lost before it was read.
+    /// Records a configuration entry whose bytes were lost before it was read.
     pub(crate) fn lose(&mut self, index: Index) {
         if !self.entries.iter().any(|(at, _)| at.index == index) {
             self.unknown.insert(index, index);
@@ -105,12 +104,12 @@ impl Configurations {
         self.unknown.contains(index)
     }
 
-    /// The first such entry at or behind `from`.
+    /// Returns the first unknown configuration entry at or after `from`.
     pub(crate) fn unknown_from(&self, from: Index) -> Option<Index> {
         self.unknown.first_from(from).map(|(first, _)| first)
     }
 
-    /// The entry is known again.
+    /// Records the content of a repaired configuration entry.
     pub(crate) fn find(&mut self, at: Position, configuration: Configuration) {
         self.unknown.remove(at.index, at.index);
         let place = self.entries.partition_point(|(before, _)| before.index < at.index);
@@ -119,7 +118,7 @@ impl Configurations {
         }
     }
 
-    /// A snapshot says which one holds at `covered`: what is unknown up to there does not matter any more.
+    /// Takes the configuration at `covered` from a snapshot. Unknown entries up to there no longer matter.
     pub(crate) fn recall(&mut self, placed: &Placed, covered: Index) {
         if self.unknown.first_from(Index(1)).is_some_and(|(first, _)| first <= covered) {
             self.unknown.remove(Index(1), covered);
@@ -129,7 +128,7 @@ impl Configurations {
         }
     }
 
-    /// Everything above `keep` is gone.
+    /// Removes everything above `keep`.
     pub(crate) fn cut(&mut self, keep: Index) {
         self.unknown.cut(keep);
         while self.entries.last().is_some_and(|(at, _)| at.index > keep) {
@@ -137,7 +136,7 @@ impl Configurations {
         }
     }
 
-    /// The log begins behind `base`, and everything up to `committed` stays in it.
+    /// Forgets old configurations of a log that begins after `base` and is committed up to `committed`.
     pub(crate) fn forget(&mut self, base: Index, committed: Index) {
         let passed = self.entries.partition_point(|(at, _)| at.index <= base).saturating_sub(1);
         let settled = self.entries.partition_point(|(at, _)| at.index <= committed);
@@ -148,7 +147,6 @@ impl Configurations {
         }
     }
 
-    /// Appends their bytes.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put(out, u64::from(self.shortened));
         put(out, self.entries.len() as u64);
@@ -160,10 +158,10 @@ impl Configurations {
         self.unknown.encode(out);
     }
 
-    /// Reads back those of a log that ends at `last`.
+    /// Decodes the configurations of a log that ends at `last`.
     ///
     /// # Errors
-    /// In which way the bytes are not such.
+    /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut Input<'_>, last: Index) -> Result<Configurations, DecodeError> {
         let shortened = match input.number()? {
             0 => false,
@@ -240,7 +238,7 @@ mod tests {
         all.find(position(8), Configuration::clone(&two().newest().unwrap().1));
         assert!(!all.is_uncertain());
         assert_eq!(learners_at(&all, 20), Some(2));
-        all.lose(Index(5)); // it was read before
+        all.lose(Index(5)); // it was already read
         assert_eq!(learners_at(&all, 6), Some(1));
     }
 

@@ -1,12 +1,11 @@
 //! Damaged entries: entries of this replica's log whose bytes are lost.
 //!
-//! A damaged entry is known by its index and generation, which fix its bytes (invariant 3), so any peer that
-//! has it can give it back. Until then it is **present** where logs are compared (votes, log matching),
-//! because it may have counted for a commitment. It is **absent** where this replica answers for the bytes:
-//! nothing at or behind it is applied, and above the high-water mark it holds back the replica's
-//! confirmations, also those of a leader to itself. A replica with damage does not begin to lead: it could
-//! not feed its followers, and it may not know the sessions that the entries opened or used.
-//! `replica/nack.rs` says how it may come to lead.
+//! A damaged entry is known by its index and generation, which determine its bytes (invariant 3), so any peer that has
+//! it can supply it. Until then it is **present** where logs are compared (votes, log matching), because it may have
+//! counted towards a commit. It is **absent** where this replica needs the bytes: nothing at or after it is applied,
+//! and above the high-water mark it holds back the replica's confirmations, including a leader's own. A damaged replica
+//! does not begin to lead: it could not replicate the entries, and it may not know the sessions that they opened or
+//! used. `replica/nack.rs` describes how it can still become leader.
 //!
 //! A *suspect* entry is damaged, and it cannot be told whether it was ever durable. This module does not know
 //! where the bytes come from; `replica/repair.rs` does.
@@ -39,13 +38,14 @@ struct Repair {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Damage {
     all: IndexSet,
-    /// The suspect ones among them.
+    /// The suspect entries among `all`.
     suspect: IndexSet,
-    /// Those whose bytes are on the way into the log, by ticket.
+    /// The repairs that are not durable yet, in ticket order.
     repairs: VecDeque<Repair>,
-    /// Since when a leader has damage above its mark: it can feed nobody behind it.
+    /// The time since which a leader has had damage above its high-water mark, which blocks replication.
     since: Option<Monotonic>,
-    /// A suspect entry of the write that the end of the last life interrupted. Nothing behind it was ever proven durable.
+    /// The first suspect entry of the write that was torn when the previous run ended. Nothing after it was ever proven
+    /// durable.
     pub(crate) torn: Option<Index>,
 }
 
@@ -72,8 +72,7 @@ impl Damage {
         self.all.insert(first, last);
     }
 
-    /// They are damaged, and it cannot be told whether they were ever durable: their write was under way when
-    /// the process ended.
+    /// Adds damaged entries that may never have been durable, because their write was in flight when the process ended.
     pub(crate) fn insert_suspect(&mut self, first: Index, last: Index) {
         self.all.insert(first, last);
         self.suspect.insert(first, last);
@@ -84,8 +83,7 @@ impl Damage {
         self.suspect.remove(first, last);
     }
 
-    /// Appends its bytes as they are when every repair that is under way has ended: all, then the suspect
-    /// ones.
+    /// Appends the encoding of the state after all pending repairs: the damaged entries, then the suspect ones.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut done = self.clone();
         for repair in &self.repairs {
@@ -95,17 +93,17 @@ impl Damage {
         done.suspect.encode(out);
     }
 
-    /// Reads back the damage of a log that ends at `last`.
+    /// Decodes the damage of a log that ends at `last`.
     ///
     /// # Errors
-    /// In which way the bytes are not such.
+    /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut Input<'_>, last: Index) -> Result<Damage, DecodeError> {
         let all = IndexSet::decode(input, last)?;
         let suspect = IndexSet::decode(input, last)?;
         Ok(Damage { all, suspect, ..Damage::default() })
     }
 
-    /// Entries above `keep` are gone, damaged or not, and repairs of them are for nothing.
+    /// Drops the damage and the repairs above `keep`.
     pub(crate) fn cut(&mut self, keep: Index) {
         self.all.cut(keep);
         self.suspect.cut(keep);
@@ -116,19 +114,19 @@ impl Damage {
         }
     }
 
-    /// Entries below `first` are not kept any more, damaged or not.
+    /// Drops the damage below `first`, where entries are no longer kept.
     pub(crate) fn let_go(&mut self, first: Index) {
         if first > Index(1) {
             self.remove(Index(1), first.prev());
         }
     }
 
-    /// The first damaged index at or behind `from`.
+    /// The first damaged index at or after `from`.
     pub(crate) fn first_from(&self, from: Index) -> Option<Index> {
         self.all.first_from(from).map(|(first, _)| first)
     }
 
-    /// The first suspect index at or behind `from`.
+    /// The first suspect index at or after `from`.
     pub(crate) fn suspect_from(&self, from: Index) -> Option<Index> {
         self.suspect.first_from(from).map(|(first, _)| first)
     }
@@ -138,22 +136,23 @@ impl Damage {
         self.all.count()
     }
 
-    /// How many of these are suspect.
+    /// The number of suspect entries.
     pub(crate) fn suspects(&self) -> u64 {
         self.suspect.count()
     }
 
-    /// The first run of damaged entries at or behind `from`.
+    /// The first run of damaged entries at or after `from`.
     pub(crate) fn run_from(&self, from: Index) -> Option<(Index, Index)> {
         self.all.first_from(from)
     }
 
-    /// The step `ticket` writes the bytes of these entries back.
+    /// Records that the step `ticket` rewrites these entries.
     pub(crate) fn repair(&mut self, ticket: Ticket, first: Index, last: Index) {
         self.repairs.push_back(Repair { ticket, first, last });
     }
 
-    /// Since when entries at or behind `from` have been damaged, as far as this was asked; none if none is.
+    /// Returns the time at which a call first saw the current damage at or after `from`, or `None` if there is no such
+    /// damage.
     pub(crate) fn lasts_from(&mut self, from: Index, now: Monotonic) -> Option<Monotonic> {
         match self.first_from(from) {
             Some(_) => Some(*self.since.get_or_insert(now)),
@@ -168,12 +167,12 @@ impl Damage {
         self.repairs.iter().find(|repair| repair.first <= index && index <= repair.last)
     }
 
-    /// Whether the entry is damaged and nothing is on the way that heals it.
+    /// Whether the entry is damaged and no repair of it is pending.
     pub(crate) fn is_wanted(&self, index: Index) -> bool {
         self.contains(index) && self.repairing(index).is_none()
     }
 
-    /// The first damage at or behind `from` that nothing is on the way for.
+    /// Returns the first damaged run at or after `from` without a pending repair.
     pub(crate) fn wanted_from(&self, from: Index) -> Option<(Index, Index)> {
         let mut from = from;
         while let Some((first, last)) = self.all.first_from(from) {
@@ -189,14 +188,14 @@ impl Damage {
         None
     }
 
-    /// The ticket after which everything of `from ..= to` is whole, given that all of its damage is being
-    /// repaired.
+    /// Returns the ticket that completes the repair of `from ..= to`. All damage in that range must have a pending
+    /// repair.
     pub(crate) fn covering(&self, from: Index, to: Index) -> Ticket {
         let within = self.repairs.iter().filter(|r| r.last >= from && r.first <= to);
         within.map(|r| r.ticket).max().unwrap_or(Ticket(0))
     }
 
-    /// `ticket` and all before it are durable: what they wrote back is whole.
+    /// Completes the repairs up to `ticket`, which is durable.
     pub(crate) fn report(&mut self, ticket: Ticket) {
         while let Some(repair) = self.repairs.front().filter(|r| r.ticket <= ticket).copied() {
             self.remove(repair.first, repair.last);

@@ -17,12 +17,12 @@ impl IndexSet {
         self.runs.is_empty()
     }
 
-    /// How many indexes.
+    /// The number of indexes in the set.
     pub(crate) fn count(&self) -> u64 {
         self.runs.iter().map(|(first, last)| last.0 - first.0 + 1).sum()
     }
 
-    /// Appends its bytes: the count of runs, then first and last index of each.
+    /// Appends the encoding: the count of runs, then the first and last index of each.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put(out, self.runs.len() as u64);
         for (first, last) in self.runs.iter() {
@@ -31,10 +31,10 @@ impl IndexSet {
         }
     }
 
-    /// A set of indexes up to `last`.
+    /// Decodes a set of indexes up to `end`.
     ///
     /// # Errors
-    /// In which way the bytes are not such a set.
+    /// If the bytes are not such a set.
     pub(crate) fn decode(input: &mut Input<'_>, end: Index) -> Result<IndexSet, DecodeError> {
         let mut ranges = IndexSet::default();
         let mut free = Index(1);
@@ -58,7 +58,7 @@ impl IndexSet {
         self.first_from(index).is_some_and(|(first, _)| first == index)
     }
 
-    /// The first run at or behind `from`, without what lies before `from`.
+    /// Returns the first run at or after `from`, clipped to begin no earlier than `from`.
     pub(crate) fn first_from(&self, from: Index) -> Option<(Index, Index)> {
         let at = self.runs.partition_point(|(_, last)| *last < from);
         self.runs.get(at).map(|(first, last)| (from.max(*first), *last))

@@ -1,14 +1,12 @@
 //! A partition's log as the protocol sees it: the generation of each index, and no bytes.
 //!
-//! The log is kept as runs of one generation, so a log of any length costs sixteen bytes for each leadership
-//! that wrote into it. It includes entries that are not durable yet. It begins behind its *base*, the entry
-//! before the first one kept (index 0 for a log that was never shortened): the base can still be compared
-//! with, entries below it cannot. Some generations from below the base are remembered for answering retries
-//! ([`RUNS_BELOW_MAX`]).
+//! The log is kept as runs of one generation, so a log of any length costs sixteen bytes for each leadership that wrote
+//! into it. It includes entries that are not durable yet. It begins after its *base*, the entry before the first one
+//! kept (index 0 for a log that was never shortened). Log matching can use the base, but no entry below it. Some
+//! generations from below the base are remembered for answering retries ([`RUNS_BELOW_MAX`]).
 //!
-//! Indexes are dense and generations never fall; a caller that breaks this has a bug and is stopped. The log
-//! does not know which entries are committed: its caller answers for never moving the base above the
-//! high-water mark.
+//! Indexes have no gaps and generations never fall; assertions check both. The log does not know which entries are
+//! committed, so the caller must never move the base above the high-water mark.
 
 use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, Position};
@@ -34,14 +32,14 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// A log that holds nothing behind `base`. `runs` are those known up to it, the base's own among them.
+    /// Creates a log without entries after `base`. `runs` are the known runs up to and including the base's.
     pub(crate) fn at(base: Position, runs: Vec<Run>) -> Log {
         let log = Log { runs, base, last: base.index };
         assert!(log.last() == base, "the base is the last entry that the runs tell of");
         log
     }
 
-    /// A log as it was saved. None if the parts are not one log's.
+    /// Rebuilds a saved log. Returns `None` if the parts are inconsistent.
     pub(crate) fn of_saved(runs: Vec<Run>, base: Index, last: Index) -> Option<Log> {
         let rising = runs.is_sorted_by(|a, b| a.first < b.first && a.generation < b.generation);
         let begins = runs.first().is_none_or(|run| {
@@ -66,7 +64,7 @@ impl Log {
         self.runs.iter().take_while(|run| run.first <= index).copied().collect()
     }
 
-    /// The last entry, or the base if there is none behind it.
+    /// The last entry, or the base if the log is empty.
     pub(crate) fn last(&self) -> Position {
         Position::new(self.last, self.runs.last().map_or(Generation::ZERO, |run| run.generation))
     }
@@ -76,7 +74,7 @@ impl Log {
         if index < self.base.index { None } else { self.remembered_generation(index) }
     }
 
-    /// The same also below the base, as far back as it is remembered.
+    /// Like `generation_at`, but also for remembered generations below the base.
     pub(crate) fn remembered_generation(&self, index: Index) -> Option<Generation> {
         if index > self.last {
             return None;
@@ -101,9 +99,9 @@ impl Log {
         after.checked_sub(1).and_then(|at| self.runs.get(at))
     }
 
-    /// The last entry, the base included, whose index and generation are both at or below those of `bound`:
-    /// where two logs that part below `bound` can next agree. Skips a whole generation at a time. None if
-    /// that lies below the base.
+    /// Returns the last entry, the base included, whose index and generation are both at or below those of `bound`, or
+    /// `None` if it is below the base. Two logs that diverge below `bound` can next agree there. This skips a whole
+    /// generation at a time.
     pub(crate) fn last_within(&self, bound: Position) -> Option<Position> {
         let after =
             self.runs.partition_point(|run| run.first <= bound.index && run.generation <= bound.generation);
@@ -117,7 +115,7 @@ impl Log {
         (within.index >= self.base.index).then_some(within)
     }
 
-    /// One more entry at the end.
+    /// Appends one entry.
     pub(crate) fn push(&mut self, entry: Position) {
         let last = self.last();
         assert!(entry.index == last.index.next(), "a log is dense: {:?} after {:?}", entry, last);
@@ -129,7 +127,7 @@ impl Log {
         self.last = entry.index;
     }
 
-    /// Entries of one generation at the end, from `first` up to `last`.
+    /// Appends the entries from `first` to `last`, all of one generation.
     pub(crate) fn push_run(&mut self, first: Position, last: Index) {
         self.push(first);
         assert!(first.index <= last, "a run has a first and a last entry");
@@ -145,7 +143,7 @@ impl Log {
         self.last = keep;
     }
 
-    /// The log begins behind `base` from now on. The base only rises.
+    /// Moves the base to `base`. The base only rises.
     pub(crate) fn begin_behind(&mut self, base: Index) {
         let generation = self.generation_at(base).expect("the base is an entry of the log");
         self.base = Position::new(base, generation);
@@ -153,8 +151,8 @@ impl Log {
         self.runs.drain(..below.saturating_sub(RUNS_BELOW_MAX));
     }
 
-    /// Learns the generations from before the first one that it remembers. `told` are the runs of the same log, as a base or a
-    /// snapshot has them up to an entry at or behind this log's base.
+    /// Restores the generations before the oldest remembered one. `told` are the runs of the same log from a base or a
+    /// snapshot, up to an entry at or after this log's base.
     pub(crate) fn recall(&mut self, told: &[Run]) {
         let Some(&oldest) = self.runs.first() else { return };
         let earlier = &told[..told.partition_point(|run| run.first <= oldest.first)];
@@ -169,7 +167,7 @@ impl Log {
         self.runs.last().into_iter().for_each(P::part);
     }
 
-    /// Gives back memory that it does not use now.
+    /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
         self.runs.shrink_to_fit();
     }

@@ -1,25 +1,25 @@
 //! The age and the size of a log: samples of (index, time, bytes) along it.
 //!
-//! Retention by age and size, and the bounds on how much a follower may hold back, need the index from which
-//! on the log is so many bytes long or so young. Exact answers would take memory for each entry. This keeps
-//! at most [`SAMPLES_MAX`] samples, evenly by bytes and by time but not closer than [`DISTANCE_MIN`], and is
-//! off by at most one of their distances: to the younger where the question is for bytes, to the older where
-//! it is for age. Two replicas may have different samples of the same log, so a bound that must be the same
-//! on all of them is agreed as an entry. It does not know which entries are committed.
+//! Retention by age and size, and the limits on how much a follower may hold back, need the index from which the log
+//! has a given size or age. Exact answers would take memory for each entry. This module keeps at most [`SAMPLES_MAX`]
+//! samples, spaced evenly by bytes and by time but no closer than [`DISTANCE_MIN`]. An answer is off by at most one
+//! spacing: towards younger entries for sizes, and towards older entries for ages. Two replicas may have different
+//! samples of the same log, so a bound that must be the same on all of them is replicated as an entry. This module does
+//! not know which entries are committed.
 
 use crate::codec::{DecodeError, Input, put};
 use std::collections::VecDeque;
 use tidelog_types::memory::Prefetch;
 use tidelog_types::{EntryMeta, Index, RecordKind, ReplicatedMs};
 
-/// Most samples kept; when there are more, every second one goes. With thousands of partitions these are most
-/// of the memory of one that was busy once: 6 KiB.
+/// The most samples kept; beyond it, every second one is dropped. At 6 KiB, they are most of the memory of a partition
+/// that was once busy.
 const SAMPLES_MAX: usize = 256;
-/// So many entries of a short log have one each.
+/// The number of entries of a short log that get one sample each.
 const EXACT: usize = 16;
-/// Most samples saved. A checkpoint has those of every partition, and is written each so many bytes of log.
+/// The most samples saved. Every checkpoint contains those of all partitions, and checkpoints are written regularly.
 const SAVED_MAX: usize = EXACT;
-/// More are no closer than this in bytes, unless they are this far from each other in time.
+/// The least distance of further samples in bytes, unless they are `MS_MIN` apart in time.
 const DISTANCE_MIN: u64 = 4 << 10;
 const MS_MIN: u64 = 100;
 
@@ -40,20 +40,20 @@ pub(crate) struct LogSize {
     last: Index,
     newest: ReplicatedMs,
     end: u64,
-    /// The bytes, and the time, at which the next sample is due: kept here, so that an entry between two
-    /// samples touches none.
+    /// The byte count and the time at which the next sample is due. They are cached so that most entries touch no
+    /// sample.
     due: (u64, ReplicatedMs),
     /// The last entry that is a client's.
     last_of_client: Index,
 }
 
 impl LogSize {
-    /// Nothing is known of what lies at or below `base`.
+    /// Creates the samples of a log of which nothing is known at or below `base`.
     pub(crate) fn begin(base: Index, stamp: ReplicatedMs) -> LogSize {
         LogSize { last: base, newest: stamp, ..LogSize::default() }
     }
 
-    /// Appends its bytes: of many samples some, evenly.
+    /// Appends the encoding, with the samples thinned out evenly.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let every = self.samples.len().div_ceil(SAVED_MAX).max(1);
         let saved = self.samples.iter().step_by(every);
@@ -65,7 +65,6 @@ impl LogSize {
         }
     }
 
-    /// Reads it back.
     pub(crate) fn decode(input: &mut Input<'_>) -> Result<LogSize, DecodeError> {
         let mut log_size = LogSize {
             last: Index(input.number()?),
@@ -89,7 +88,7 @@ impl LogSize {
         Ok(log_size)
     }
 
-    /// One more entry at the end.
+    /// Accounts for an appended entry.
     pub(crate) fn push(&mut self, entry: &EntryMeta) {
         if self.end >= self.due.0 || entry.timestamp >= self.due.1 {
             let sample = Sample { index: entry.position.index, timestamp: entry.timestamp, before: self.end };
@@ -111,7 +110,7 @@ impl LogSize {
         }
     }
 
-    /// Between two samples lies an equal part of the bytes that are held, or of the time.
+    /// Computes when the next sample is due, so that samples divide the held bytes or the time evenly.
     fn note_due(&mut self) {
         const PARTS: u64 = SAMPLES_MAX as u64 / 2;
         self.due = match (self.samples.front(), self.samples.back()) {
@@ -124,7 +123,7 @@ impl LogSize {
         };
     }
 
-    /// Everything above `keep` is gone. Cut bytes between the last sample kept and the next one stay counted.
+    /// Removes everything above `keep`. Truncated bytes between the last kept sample and the next one stay counted.
     pub(crate) fn cut(&mut self, keep: Index) {
         while let Some(sample) = self.samples.back().filter(|sample| sample.index > keep) {
             self.end = sample.before;
@@ -135,7 +134,7 @@ impl LogSize {
         self.last_of_client = self.last_of_client.min(keep);
     }
 
-    /// The log begins at `first`: older samples are of no use, but for the one that `first` lies behind.
+    /// Drops the samples before `first`, the new start of the log, except the one that covers it.
     pub(crate) fn begin_at(&mut self, first: Index) {
         while self.samples.get(1).is_some_and(|second| second.index <= first) {
             self.samples.pop_front();
@@ -167,7 +166,7 @@ impl LogSize {
         self.samples.get(self.samples.partition_point(|sample| sample.index <= index).saturating_sub(1))
     }
 
-    /// The lowest index known from which on the log is at most `bytes` long; behind the end if nothing is.
+    /// Returns the lowest known index from which the log is at most `bytes` long, or the index after the end.
     pub(crate) fn first_within_bytes(&self, bytes: u64) -> Index {
         let at = self.samples.partition_point(|sample| self.end - sample.before > bytes);
         self.samples.get(at).map_or(self.last.next(), |sample| sample.index)
@@ -190,7 +189,7 @@ impl LogSize {
         P::ends(&self.samples);
     }
 
-    /// Gives back memory that it does not use now.
+    /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
         self.samples.shrink_to_fit();
     }
@@ -260,7 +259,7 @@ mod tests {
         let mut log_size = LogSize::default();
         (1..=100).for_each(|i| log_size.push(&entry(i, 100, HOUR * i)));
         assert_eq!(log_size.first_after(ReplicatedMs(HOUR * 76)), Index(77));
-        // With more entries than samples by a part of the time.
+        // With more entries than samples, the answer is off by a fraction of the time span.
         (101..=10_000).for_each(|i| log_size.push(&entry(i, 100, HOUR * i)));
         assert!(log_size.samples.len() <= SAMPLES_MAX);
         for old in [1000, 5000, 9900] {

@@ -1,38 +1,36 @@
-//! Log starts: the first index that readers of a partition may see, as entries of the log say it.
+//! Log starts: the first index that readers of a partition may see, as set by entries of the log.
 //!
-//! A log start counts once its entry is committed. Until then it is remembered, because a cut may remove it.
+//! A log start takes effect once its entry is committed. Until then it is pending, because a truncation may remove it.
 
 use crate::codec::{DecodeError, Input, put};
 use std::collections::VecDeque;
 use tidelog_types::memory::Rare;
 use tidelog_types::{EntryMeta, Index};
 
-/// Log starts: the committed one, and those whose entries are not.
+/// The committed log start, and the pending ones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogStarts {
     committed: Index,
-    /// (index of the entry, first index kept), ascending in the first. At most as many as entries are
-    /// uncommitted.
+    /// Pairs of the entry's index and its log start, ascending by index. There are at most as many as uncommitted
+    /// entries.
     pending: Rare<VecDeque<(Index, Index)>>,
 }
 
 impl LogStarts {
-    /// With `committed` in force.
     pub(crate) fn at(committed: Index) -> LogStarts {
         LogStarts { committed, pending: Rare::default() }
     }
 
-    /// A snapshot says that readers see nothing below `first`.
+    /// Raises the committed log start to `first`, as given by a snapshot.
     pub(crate) fn raise(&mut self, first: Index) {
         self.committed = self.committed.max(first);
     }
 
-    /// Whether the entry of one is not committed yet.
+    /// Whether a log start is not committed yet.
     pub(crate) fn is_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Appends their bytes.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put(out, self.committed.0);
         put(out, self.pending.len() as u64);
@@ -42,7 +40,6 @@ impl LogStarts {
         }
     }
 
-    /// Reads them back.
     pub(crate) fn decode(input: &mut Input<'_>) -> Result<LogStarts, DecodeError> {
         let mut starts = LogStarts::at(Index(input.number()?));
         for _ in 0..input.count(16)? {
@@ -55,8 +52,7 @@ impl LogStarts {
         Ok(starts)
     }
 
-    /// One more entry: at the log's end, or one that was damaged and has come back,
-    /// whether it is known or not.
+    /// Records the log start of an appended or repaired entry, unless it is already recorded.
     pub(crate) fn push(&mut self, entry: &EntryMeta) {
         if let Some(first) = entry.log_start {
             let index = entry.position.index;
@@ -67,14 +63,14 @@ impl LogStarts {
         }
     }
 
-    /// Everything above `keep` is gone.
+    /// Removes everything above `keep`.
     pub(crate) fn cut(&mut self, keep: Index) {
         while self.pending.back().is_some_and(|(at, _)| *at > keep) {
             self.pending.pop_back();
         }
     }
 
-    /// Everything up to `mark` is committed.
+    /// Commits the log starts of the entries up to `mark`.
     pub(crate) fn commit(&mut self, mark: Index) {
         while let Some((at, first)) = self.pending.front().copied().filter(|(at, _)| *at <= mark) {
             assert!(first <= at, "a log start lies at or below its own entry");
@@ -83,12 +79,12 @@ impl LogStarts {
         }
     }
 
-    /// The highest that any entry says, committed or not.
+    /// The highest log start, committed or not.
     pub(crate) fn furthest(&self) -> Index {
         self.pending.iter().fold(self.committed, |most, (_, first)| most.max(*first))
     }
 
-    /// The highest that is committed.
+    /// The highest committed log start.
     pub(crate) fn committed(&self) -> Index {
         self.committed
     }

@@ -4,14 +4,14 @@
 //!
 //! | File | Holds |
 //! |---|---|
-//! | [`base`] | the state of a log up to an entry behind which another replica's log begins |
+//! | [`base`] | the state of a log up to an entry after which another replica's log begins |
 //! | [`log`] | the generation of each index |
 //! | [`log_size`] | samples of the log's age and size along it |
-//! | [`log_start`] | the first index that readers may see, as entries say it |
+//! | [`log_start`] | the first index that readers may see, as set by entries |
 //! | [`configurations`] | the members that the partition has from each entry on |
 //! | [`damage`] | entries whose bytes are lost here |
-//! | [`sessions`] | the place of each session's requests, and when a session expires |
-//! | [`snapshot_meta`] | the same of a prefix of the log, for a snapshot |
+//! | [`sessions`] | the indexes of each session's requests, and when a session expires |
+//! | [`snapshot_meta`] | the state of a prefix of the log, for a snapshot |
 //! | [`index_set`] | a set of indexes, as ranges |
 
 pub(crate) mod base;

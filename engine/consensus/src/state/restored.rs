@@ -26,10 +26,10 @@ pub enum RestoreFault {
         /// The entry.
         found: Position,
     },
-    /// The entry's generation was not promised before it.
+    /// The entry's generation is above the hard state that precedes it.
     #[error("{found:?} was written under a generation above the promised {promised}")]
     Unpromised {
-        /// The promise in force.
+        /// The generation of the hard state.
         promised: Generation,
         /// The entry.
         found: Position,
@@ -39,30 +39,30 @@ pub enum RestoreFault {
     Session {
         /// The entry.
         index: Index,
-        /// In which way.
+        /// The kind of mismatch.
         fault: Fault,
     },
-    /// A promise of a lower generation, or another vote in the same one.
+    /// A hard state with a lower generation, or with another vote in the same generation.
     #[error("promise ({found}, {vote:?}) after generation {promised}")]
     Promise {
-        /// The promise in force.
+        /// The generation of the previous hard state.
         promised: Generation,
-        /// The one found.
+        /// The generation found.
         found: Generation,
         /// Its vote.
         vote: Option<NodeId>,
     },
-    /// A cut of what is not there or is committed.
+    /// A truncation at an entry that is not in the log, or of committed entries.
     #[error("cut to {keep:?} of a log that ends at {last:?} with high-water mark {high_water}")]
     Cut {
         /// The last entry to keep.
         keep: Position,
         /// The log's end.
         last: Position,
-        /// The mark.
+        /// The high-water mark.
         high_water: Index,
     },
-    /// A log start that lets go more than what was committed with it.
+    /// A log start that lies after its own entry.
     #[error("entry {index} lets the log begin at {first}, behind itself")]
     LogStart {
         /// The entry.
@@ -70,44 +70,44 @@ pub enum RestoreFault {
         /// The log start that it asks for.
         first: Index,
     },
-    /// A configuration that does not follow the one before it, or an entry of that kind without its content.
+    /// A configuration that does not follow the previous one, or a configuration entry without valid content.
     #[error("entry {index} changes the members from what they were not")]
     Configuration {
         /// The entry.
         index: Index,
     },
-    /// A replica begins that was added before the one that was here.
+    /// A new replica that was not added later than the previous replica on this node.
     #[error("the replica that {found:?} added begins after the one that {before:?} added")]
     Replica {
-        /// The one before.
+        /// The entry that added the previous replica.
         before: Position,
-        /// The one found.
+        /// The entry that added the new replica.
         found: Position,
     },
     /// A snapshot's mark that names no entry of the log, or goes back.
     #[error("a snapshot covers {found:?}, after one that covers {before:?}, of a log that ends at {last:?}")]
     Snapshot {
-        /// The mark before.
+        /// The previous snapshot mark.
         before: Position,
-        /// The one found.
+        /// The mark found.
         found: Position,
         /// The log's end.
         last: Position,
     },
-    /// A base that does not fit the log before it, or is none.
+    /// A base that is invalid, or does not fit the preceding log.
     #[error("the log is to begin behind {start:?}, after one that ends at {last:?}")]
     Base {
-        /// The entry behind which it is to begin.
+        /// The entry after which the log should begin.
         start: Position,
         /// The log's end before.
         last: Position,
     },
-    /// A low-water mark that goes back, beyond the log's end, or over what nothing covers.
+    /// A low-water mark that goes back, passes the log's end, or removes entries that nothing covers.
     #[error("low-water mark {found} after {before}: a snapshot covers {covered}, the log ends at {last:?}")]
     LowWater {
-        /// The mark before.
+        /// The previous low-water mark.
         before: Index,
-        /// The one found.
+        /// The mark found.
         found: Index,
         /// A snapshot or a log start covers everything below this.
         covered: Index,
@@ -140,23 +140,23 @@ pub struct Restored {
     pub(crate) configurations: Configurations,
     /// The entry that added this replica ([`crate::Member::added`]).
     pub(crate) added: Position,
-    /// The partition does not have this replica any more: nothing of it is kept but its promise.
+    /// Whether the replica was removed from the partition. Its hard state is kept, but not its log.
     pub(crate) removed: bool,
-    /// The log step with which the replica began, if that was in this life of the log; its own steps follow.
+    /// The log step that created the replica, if that happened since the WAL was opened. Its own steps follow.
     pub(crate) ticket: Ticket,
-    /// The highest mark found. It may lie in front of its entries within one batch, so it is only believed as
-    /// far as the log reaches.
+    /// The highest high-water mark found. Within a batch it may precede its entries, so it counts only as far as the
+    /// log reaches.
     pub(crate) hint: Index,
     pub(crate) fault: Option<RestoreFault>,
 }
 
 impl Restored {
-    /// Of an empty log.
+    /// Returns the state of an empty log.
     pub fn new() -> Restored {
         Restored::default()
     }
 
-    /// Of the log of replica `added` that begins behind a snapshot: everything up to there is committed and
+    /// Returns the state of replica `added` whose log begins after a snapshot. Everything up to there is committed and
     /// applied.
     pub fn behind(meta: SnapshotMeta, added: Position) -> Restored {
         let SnapshotMeta { position, stamp, log_start, configuration, runs, sessions } = meta;
@@ -182,8 +182,8 @@ impl Restored {
         }
     }
 
-    /// A replica begins that this entry added. What came before is of an earlier one, which left the
-    /// partition: only its promise still holds.
+    /// Replays the start of the replica that the entry `added` added. Earlier records belong to a replica that left the
+    /// partition; only its hard state is kept.
     pub fn begin(&mut self, added: Position) {
         if self.fault.is_some() {
             return;
@@ -196,8 +196,8 @@ impl Restored {
         *self = Restored { generation, vote, added, ..Restored::default() };
     }
 
-    /// Of a replica that begins now, with the log step `ticket`, for the member that the entry `added` makes
-    /// of this node. `generation` and `vote` are what this node has promised in the partition before.
+    /// Returns the state of a new replica, which the entry `added` added and the log step `ticket` creates.
+    /// `generation` and `vote` are this node's earlier hard state in the partition.
     pub fn joining(
         added: Position,
         ticket: Ticket,
@@ -206,8 +206,8 @@ impl Restored {
         Restored { generation, vote, added, ticket, ..Restored::default() }
     }
 
-    /// The replica left its partition. Its promise stays, the entry that had added it, and the last
-    /// configuration that it knew, which says where the partition went.
+    /// Replays the replica's removal. Three things are kept: its hard state, the entry that added it, and its last
+    /// known configuration, which says where the partition went.
     pub fn remove(&mut self) {
         if self.fault.is_none() {
             let Restored { generation, vote, added, .. } = *self;
@@ -217,17 +217,17 @@ impl Restored {
         }
     }
 
-    /// Takes over the last configuration of a replica that runs.
+    /// Copies the last configuration of a running replica.
     pub fn learn_members(&mut self, replica: &crate::Replica) {
         self.configurations = replica.known_configurations().newest_only();
     }
 
-    /// The last configuration that is known; none if that is the one of formation.
+    /// The last known configuration, or `None` if that is the initial one.
     pub fn last_configuration(&self) -> Option<&Configuration> {
         self.configurations.newest().map(|(_, configuration)| &**configuration)
     }
 
-    /// The entry that added the replica; [`Position::ZERO`] if the partition was formed with it.
+    /// The entry that added the replica, or [`Position::ZERO`] for an initial member.
     pub fn added(&self) -> Position {
         self.added
     }
@@ -237,23 +237,23 @@ impl Restored {
         self.removed
     }
 
-    /// Whether nothing was ever written for the partition, but perhaps a promise.
+    /// Whether nothing but a hard state was ever written for the partition.
     pub fn is_empty(&self) -> bool {
         self.log.last() == Position::ZERO && self.fault.is_none()
     }
 
-    /// The next entry, which is no configuration.
+    /// Replays the next entry, which must not be a configuration.
     pub fn entry(&mut self, entry: &EntryMeta) {
         self.next(entry, None);
     }
 
-    /// The next entry, which is a configuration, with its payload. `node` is the one whose log this is.
+    /// Replays the next entry, a configuration with its `payload`. `node` is the owner of this log.
     pub fn configuration(&mut self, node: NodeId, entry: &EntryMeta, payload: &[u8]) {
         let content = Reconfiguration::decode(payload).ok();
         let goes_on = content.as_ref().is_some_and(|next| next.recovers && next.configuration.is_voter(node));
         self.next(entry, content);
         if goes_on && self.fault.is_none() {
-            // It is a new member from this entry on, unless it was added later.
+            // The replica is a new member from this entry on, unless it was added later.
             self.added = self.added.max(entry.position);
         }
     }
@@ -295,37 +295,37 @@ impl Restored {
         }
     }
 
-    /// Damaged entries. Either they are the next ones, and only their positions are known, or they are in the
-    /// log already, and their newest copies are damaged.
+    /// Replays damaged entries. They are either the next entries, of which only the positions are known, or entries
+    /// already in the log whose newest copies are damaged.
     pub fn damaged(&mut self, range: DamagedRange) {
         if self.place_damaged(range) {
             self.damage.insert(range.first, range.last);
         }
     }
 
-    /// The same of suspect entries: their write was under way when the last process ended, and it cannot be
-    /// told whether it had completed.
+    /// Like `damaged`, for suspect entries: their write was in flight when the last process ended, and may not have
+    /// completed.
     pub fn suspect(&mut self, range: DamagedRange) {
         if self.place_damaged(range) {
             self.damage.insert_suspect(range.first, range.last);
         }
     }
 
-    /// Says which entries were in a write that this opening of the log has found interrupted. Other suspect entries are of earlier
-    /// openings, and later writes may rest on them.
+    /// Marks the entries of the write that this opening of the WAL found torn. Other suspect entries stem from earlier
+    /// openings, and later writes may depend on them.
     pub fn interrupted(&mut self, was_written: impl Fn(Index) -> bool) {
         self.damage.torn =
             self.damage.suspect_from(self.high_water.next()).filter(|first| was_written(*first));
     }
 
-    /// The entry at `index`, which was said to be damaged, is a configuration: nobody can tell which.
+    /// Records that the damaged entry at `index` is a configuration with unknown content.
     pub fn lost_configuration(&mut self, index: Index) {
         if self.fault.is_none() && self.damage.contains(index) {
             self.configurations.lose(index);
         }
     }
 
-    /// Puts entries without their bytes into the log, unless they are in it. False if they do not fit.
+    /// Adds entries without their bytes to the log, unless it has them. Returns false if they do not fit.
     fn place_damaged(&mut self, range: DamagedRange) -> bool {
         if self.fault.is_some() {
             return false;
@@ -352,8 +352,8 @@ impl Restored {
         self.fault.is_none()
     }
 
-    /// A good copy of an entry that came before was written again, further on. If it was damaged, it is whole
-    /// now. `payload` is looked at if it is a configuration.
+    /// Replays a good copy of an earlier entry that was rewritten later in the WAL. It repairs the entry if that was
+    /// damaged. `payload` is used only for a configuration.
     pub fn moved(&mut self, entry: &EntryMeta, payload: &[u8]) {
         let index = entry.position.index;
         if self.fault.is_some() || !self.damage.contains(index) {
@@ -383,7 +383,7 @@ impl Restored {
         }
     }
 
-    /// Everything above `keep` was removed.
+    /// Replays a truncation of everything above `keep`.
     pub fn cut(&mut self, keep: Position) {
         if self.fault.is_some() {
             return;
@@ -402,7 +402,7 @@ impl Restored {
         self.configurations.cut(keep.index);
     }
 
-    /// A generation was promised, and a vote given in it or not.
+    /// Replays a hard state.
     pub fn promise(&mut self, generation: Generation, vote: Option<NodeId>) {
         if self.fault.is_some() {
             return;
@@ -416,7 +416,7 @@ impl Restored {
         }
     }
 
-    /// A hint: everything up to `mark` was committed.
+    /// Replays a hint that everything up to `mark` was committed.
     pub fn high_water(&mut self, mark: Index) {
         if self.fault.is_some() {
             return;
@@ -425,21 +425,21 @@ impl Restored {
         self.raise();
     }
 
-    /// The mark is believed as far as the log reaches.
+    /// Raises the high-water mark to the hint, as far as the log reaches.
     fn raise(&mut self) {
         self.high_water = self.hint.min(self.log.last().index).max(self.high_water);
         self.log_starts.commit(self.high_water);
     }
 
-    /// A durable snapshot covers everything up to `covered`: that was committed.
+    /// Replays the mark of a durable snapshot up to `covered`, which implies that `covered` was committed.
     pub fn snapshot_mark(&mut self, covered: Position) {
         if self.fault.is_some() {
             return;
         }
         if covered == self.snapshot {
-            return; // told again
+            return; // a repeated mark
         }
-        // Earlier versions marked a snapshot behind a low-water mark that was higher.
+        // Earlier versions could mark a snapshot after a higher low-water mark.
         let gone = covered.index < self.log.base().index;
         let there = gone || self.log.generation_at(covered.index) == Some(covered.generation);
         if !there || covered < self.snapshot {
@@ -451,7 +451,7 @@ impl Restored {
         self.high_water(covered.index);
     }
 
-    /// Entries below `first` are not kept any more: what lies below was committed and is covered.
+    /// Replays a low-water mark. The entries below `first` are committed, covered and no longer kept.
     pub fn low_water(&mut self, first: Index) {
         if self.fault.is_some() {
             return;
@@ -470,7 +470,7 @@ impl Restored {
         self.let_go(first);
     }
 
-    /// The log begins at `first`, whatever covers the entries below.
+    /// Drops the entries below `first`, without checking that they are covered.
     pub(crate) fn let_go(&mut self, first: Index) {
         self.log.begin_behind(first.prev());
         self.log_size.begin_at(first);
@@ -483,7 +483,7 @@ impl Restored {
         self.snapshot
     }
 
-    /// Whether the records were those of one log.
+    /// Checks that the records formed a consistent log.
     ///
     /// # Errors
     /// The first record that contradicts those before it.

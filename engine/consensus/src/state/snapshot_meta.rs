@@ -1,5 +1,4 @@
-//! The protocol's part of a snapshot: everything that a replica must know of a prefix of the log to begin
-//! behind it.
+//! The protocol's part of a snapshot: everything that a replica must know of a prefix of the log to begin after it.
 //!
 //! It holds the last entry covered, the members, replicated time, the generations of older entries and the
 //! sessions, so that a retry of a request below the snapshot still gets its index. `docs/formats/snapshot.md`
@@ -23,7 +22,7 @@ pub struct SnapshotMeta {
     pub(crate) position: Position,
     pub(crate) stamp: ReplicatedMs,
     pub(crate) log_start: Index,
-    /// The configuration as of that entry, with the entry that it is of.
+    /// The configuration as of `position`, with the position of its entry.
     pub(crate) configuration: Placed,
     pub(crate) runs: Vec<Run>,
     pub(crate) sessions: Sessions,
@@ -40,17 +39,17 @@ impl SnapshotMeta {
         &self.configuration.1
     }
 
-    /// The entry that this configuration is of; [`Position::ZERO`] if the partition was formed with it.
+    /// The entry of that configuration, or [`Position::ZERO`] for the initial configuration.
     pub fn configured_at(&self) -> Position {
         self.configuration.0
     }
 
-    /// Sessions open as of that entry.
+    /// The number of sessions as of the last covered entry.
     pub fn sessions(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Its bytes.
+    /// Returns the encoding.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for number in [
@@ -74,10 +73,10 @@ impl SnapshotMeta {
         out
     }
 
-    /// From its bytes.
+    /// Decodes the metadata.
     ///
     /// # Errors
-    /// In which way they are not such.
+    /// If the bytes are not valid snapshot metadata.
     pub fn decode(bytes: &[u8]) -> Result<SnapshotMeta, DecodeError> {
         let mut input = Input::new(bytes);
         let version = input.number()?;

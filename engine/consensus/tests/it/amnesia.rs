@@ -1,4 +1,4 @@
-//! Leaders that contradict what is committed here, bars, and generations that no election explains.
+//! Tests of leaders that contradict committed entries, of exclusion, and of generations that no election explains.
 
 use core::time::Duration;
 use tidelog_consensus::{
@@ -74,9 +74,8 @@ fn append(
     effects
 }
 
-/// A voter's directory was put back from an older copy, and with it and the one that was away another
-/// leader was elected, which lacks what was acknowledged. The old leader comes back: it used to end by a
-/// panic, and with it the last copy.
+/// A voter's directory was restored from an older copy. It and a node that was away elected a leader that lacks
+/// acknowledged entries. The returning old leader, which has the last copy, used to panic.
 #[test]
 fn a_leader_that_lacks_what_is_committed_here_is_not_followed_and_cuts_nothing() {
     let mut replica = replica();
@@ -88,13 +87,13 @@ fn a_leader_that_lacks_what_is_committed_here_is_not_followed_and_cuts_nothing()
         assert_eq!((replica.marks().last, replica.generation_at(Index(5))), (Index(5), Some(Generation(1))));
         assert!(replica.is_contradicted());
     }
-    // Once for each generation, not for each message; and the entry before an append says it as well.
+    // The report comes once per generation, not per message. An append's `prev` can trigger it too.
     assert!(append(&mut replica, 3, 2, position(3, 1), 1, 0).trouble.is_empty());
     let effects = append(&mut replica, 3, 3, position(3, 2), 0, 0);
     let (leader, generation) = (NodeId(3), Generation(3));
     let contradicted = Trouble::Contradicted { leader, generation, index: Index(3), high_water: Index(5) };
     assert_eq!(effects.trouble, [contradicted]);
-    // A leader that has it all is followed.
+    // A leader that has all committed entries is followed.
     let effects = append(&mut replica, 2, 4, position(5, 1), 1, 5);
     assert!(!replica.is_contradicted() && replica.marks().last == Index(6));
     let confirms = |(_, out): &(_, tidelog_consensus::Outgoing<Asserting>)| {
@@ -136,8 +135,7 @@ fn one_message_does_not_use_up_the_generations() {
     );
 }
 
-/// Replicas that are further apart than a step meet all the same: the lower one takes a step
-/// in each election time-out.
+/// Replicas that are more than one step apart still converge: the lower one takes a step in each election time-out.
 #[test]
 fn a_replica_that_was_away_for_millions_of_elections_catches_up() {
     let mut replica = replica();
@@ -162,7 +160,7 @@ fn a_replica_that_was_away_for_millions_of_elections_catches_up() {
     assert_eq!(replica.jumps(), 5);
 }
 
-/// An attack for a minute used to keep a replica away for a minute, which had been down meanwhile.
+/// A one-minute attack used to keep out, for a minute, a replica that had been down meanwhile.
 #[test]
 fn a_replica_believes_two_members_how_far_the_others_are() {
     let mut replica = replica();
@@ -185,8 +183,7 @@ fn a_replica_believes_two_members_how_far_the_others_are() {
     assert_eq!(says(2, beat), (far, Some(NodeId(2)), 0));
 }
 
-/// Somebody who spoke in the name of one node that was down, and then of another one, used to make
-/// every replica delete itself.
+/// An attacker that impersonated one stopped node and later another used to make every replica delete itself.
 #[test]
 fn what_single_nodes_say_over_time_removes_no_replica() {
     let mut replica = replica();
@@ -199,19 +196,19 @@ fn what_single_nodes_say_over_time_removes_no_replica() {
     };
     let removed = || Free::Removed { by: position(1 << 61, 1) };
     let beat = || Free::Heartbeat { generation: Generation(1), high_water: Index(0), round: 1 };
-    // A leader counts it.
+    // A leader counts the replica as a member.
     assert_eq!(says(0, 2, beat()), (false, vec![]));
     assert_eq!(says(1, 3, removed()), (false, vec![]));
     // It has no leader for a while, and then it has one again.
     assert_eq!(says(2 * TIMEOUT_MS, 3, removed()), (false, vec![3]));
     assert_eq!(says(2 * TIMEOUT_MS, 2, beat()), (false, vec![]));
-    // Two nodes say it, and not at the same time.
+    // Two nodes report the removal, but not at the same time.
     assert_eq!(says(10 * TIMEOUT_MS, 3, removed()), (false, vec![3]));
     assert_eq!(says(20 * TIMEOUT_MS, 2, removed()), (false, vec![2]));
     assert_eq!(says(21 * TIMEOUT_MS, 3, removed()), (true, vec![2, 3]), "now they do");
 }
 
-/// Only of what it lacks, and only by the leader that it follows, is a replica told that it lost something.
+/// A replica believes a report of lost entries only from its current leader, and only if it lacks the entry.
 #[test]
 fn a_bar_is_believed_only_where_it_is_so() {
     let lost = |replica: &mut Replica, from: u64, generation: u64, confirmed: Position| {

@@ -49,7 +49,7 @@ fn a_mark_may_come_before_its_entries_but_not_without_them() {
     assert_eq!((r.check(), r.high_water), (Ok(()), Index(3)));
 }
 
-/// The entry at its place is another one, and is committed: it says nothing of a log start.
+/// The committed entry at its index is another one, which sets no log start.
 #[test]
 fn a_log_start_that_was_cut_does_not_count() {
     for cut in [false, true] {
@@ -82,7 +82,7 @@ fn lost_entries_keep_their_places_until_they_are_cut_or_found() {
     r.cut(Position::new(Index(5), Generation(1)));
     assert!(r.damage.contains(Index(4)) && !r.damage.contains(Index(6)));
     r.moved(&entry(4, 1, 1), &[]);
-    r.moved(&entry(5, 1, 1), &[]); // whole already
+    r.moved(&entry(5, 1, 1), &[]); // not damaged
     assert_eq!(r.damage.first_from(Index(1)), Some(Index(3)));
     r.moved(&entry(3, 1, 1), &[]);
     assert!(r.check().is_ok() && r.damage.is_empty());

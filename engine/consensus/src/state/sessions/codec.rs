@@ -19,7 +19,7 @@ fn put_times(out: &mut Vec<u8>, times: &Times) {
     }
 }
 
-/// Times of entries `first ..= last`.
+/// Decodes the timestamps of entries `first ..= last`.
 fn times(input: &mut Input<'_>, first: u64, last: Index) -> Result<Times, DecodeError> {
     let mut before: Option<(u64, u64)> = None;
     (0..input.count(16)?)
@@ -73,18 +73,17 @@ impl Sessions {
         }
     }
 
-    /// The table of a log that ends at `last`, in which the entries `unknown` are not
-    /// known.
+    /// Decodes the table of a log that ends at `last`, and whose unknown entries are `unknown`.
     ///
     /// # Errors
-    /// In which way the bytes are not such a table.
+    /// If the bytes are not such a table.
     pub(crate) fn decode(
         input: &mut Input<'_>,
         last: Index,
         unknown: IndexSet,
     ) -> Result<Sessions, DecodeError> {
         let mut table = Sessions { forgotten: Index(input.number()?), unknown, ..Sessions::default() };
-        // A log that began behind a base may end before the entries that the base told of.
+        // A log that began after a base may end before the entries that the base covers.
         let last = last.max(table.forgotten);
         table.time = times(input, 1, last)?;
         let mut before = 0;
@@ -99,7 +98,7 @@ impl Sessions {
             session.runs = table.runs(input, id, session.forgotten, last)?;
             session.sums = sums(input, session.next() - 1 - session.forgotten)?;
             let opened = session.key.is_some() || table.unknown.contains(Index(id));
-            // One that expires is known to have been used: when it was opened.
+            // A session that expires has at least one use: its opening.
             let used = session.used.last().is_some() || session.expiry_ms == 0;
             if id <= before || id > last.0 || keyed > 1 || !opened || !used {
                 return Err(WRONG);
@@ -123,7 +122,7 @@ impl Sessions {
     ) -> Result<VecDeque<Run>, DecodeError> {
         let strict = self.unknown.is_empty();
         let mut runs = VecDeque::new();
-        // The sequence and the index behind what comes before.
+        // The sequence and the index that follow the previous run.
         let mut end = (forgotten.checked_add(1).ok_or(WRONG)?, id.checked_add(1).ok_or(WRONG)?);
         for _ in 0..input.count(24)? {
             let run = Run { sequence: input.number()?, index: input.number()?, count: input.number()? };
@@ -142,7 +141,7 @@ impl Sessions {
 
 fn sums(input: &mut Input<'_>, kept: u64) -> Result<VecDeque<Option<u32>>, DecodeError> {
     let count = input.count(8)?;
-    // While nothing is committed, more than are kept in the end may be there.
+    // Uncommitted requests may exceed the number that is kept in the end.
     if count as u64 > kept {
         return Err(WRONG);
     }

@@ -1,16 +1,17 @@
 //! Fences: the highest token of each resource in the log.
 //!
-//! Whoever holds a resource got a token with it, and every later holder gets a higher one. An entry may carry
-//! the token of its writer's holding. From then on the log takes no entry with a lower token of that resource, so
-//! a holder that does not know of its successor is refused here, whatever its clock says.
+//! The holder of a resource has a fencing token, and every later holder gets a higher one. An entry may carry its
+//! writer's token. From then on the log accepts no entry with a lower token for that resource. So a holder that does
+//! not know of its successor is refused here, whatever its clock says.
 //!
-//! The tokens follow from the log alone, its uncommitted end included, and are undone by cuts. So the changes that
-//! may still be undone are kept, and some settled ones: a snapshot is of what was applied, which may be a little
-//! behind what is committed.
+//! The tokens follow from the log alone, including its uncommitted end, and truncations undo them. So the changes that
+//! may still be undone are kept. Some committed changes are kept too, because a snapshot covers the applied entries,
+//! which may lag a little behind the committed ones.
 //!
-//! **The floor.** Resources of the consistent core come and go, and a replica may forget some of them ([`Fences::forget`]).
-//! Then its floor rises to the highest token that it forgot. Whoever admits an entry with a token up to the floor, of a
-//! resource that is not here, has to ask the core whether it is the newest one. So replicas need not forget the same.
+//! **The floor.** Resources of the consistent core come and go, and a replica may evict some of them
+//! ([`Fences::forget`]). Its floor then rises to the highest evicted token. Before a token up to the floor is admitted
+//! for a resource that is not here, the core must confirm that it is the newest one. So replicas need not evict the
+//! same resources.
 
 use super::Fault;
 use crate::codec::{DecodeError, Input, put};
@@ -18,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::memory::Unused;
 use tidelog_types::{Fence, Index, ResourceId};
 
-/// Most resources of one partition: each takes 24 bytes in every base of the log, which is one record.
+/// The most fenced resources of one partition. Each takes 24 bytes in every base of the log, which is one record.
 pub const FENCES_MAX: usize = 16 << 10;
-/// Most of them that programs number themselves: they cannot take the place of the consistent core's.
+/// The most resources that programs number themselves, so that they cannot crowd out those of the consistent core.
 pub const OWN_FENCES_MAX: usize = FENCES_MAX / 2;
-/// Entries below the high-water mark whose changes are told apart. (Logs of tests are short.)
+/// The number of entries below the high-water mark whose changes are kept individually. Tests have short logs.
 const TOLD_APART: u64 = if cfg!(test) { 4 } else { 1024 };
 const WRONG: DecodeError = DecodeError::Contradiction("fences");
 
@@ -31,7 +32,7 @@ const WRONG: DecodeError = DecodeError::Contradiction("fences");
 struct Raise {
     index: Index,
     resource: ResourceId,
-    /// The token before; 0: there was none.
+    /// The previous token, or 0 if there was none.
     before: u64,
 }
 
@@ -41,7 +42,7 @@ pub(super) struct Fences {
     tokens: BTreeMap<ResourceId, u64>,
     /// The newest changes, in the order of the log.
     raises: VecDeque<Raise>,
-    /// The highest token that was forgotten; 0: none was.
+    /// The highest evicted token, or 0 if there is none.
     floor: u64,
 }
 
@@ -50,18 +51,17 @@ impl Unused for Fences {
 }
 
 impl Fences {
-    /// The highest token of a resource; 0: there is none.
+    /// Returns the highest token of a resource, or 0 if there is none.
     pub(super) fn newest(&self, resource: ResourceId) -> u64 {
         self.tokens.get(&resource).copied().unwrap_or(0)
     }
 
-    /// The highest token that was forgotten of any resource; 0: none was.
     pub(super) fn floor(&self) -> u64 {
         self.floor
     }
 
-    /// Makes room if there are more than `most` resources: forgets that half of the consistent core's which have the lowest
-    /// tokens. Those stay that were raised above `high_water`, because a cut would undo that.
+    /// If there are more than `most` resources, evicts the half of the consistent core's resources that has the lowest
+    /// tokens. Resources raised above `high_water` stay, because a truncation may undo that raise.
     pub(super) fn forget(&mut self, most: usize, high_water: Index) {
         if self.tokens.len() <= most {
             return;
@@ -81,14 +81,14 @@ impl Fences {
         }
     }
 
-    /// Whether the log takes no token of a new resource with this number.
+    /// Whether there is no room for `resource` as a new resource.
     pub(super) fn is_full(&self, resource: ResourceId) -> bool {
         let is_own = !resource.is_named();
         let own_are_full = || self.tokens.range(..ResourceId::NAMED_FROM).nth(OWN_FENCES_MAX - 1).is_some();
         self.tokens.len() >= FENCES_MAX || is_own && self.tokens.len() >= OWN_FENCES_MAX && own_are_full()
     }
 
-    /// The fence of the entry `index`, which is the newest one.
+    /// Applies the fence of the newest entry, `index`.
     pub(super) fn raise(&mut self, index: Index, fence: Fence) {
         let before = self.newest(fence.resource);
         if fence.token > before {
@@ -97,7 +97,7 @@ impl Fences {
         }
     }
 
-    /// Forgets the single changes by entries far enough below `high_water`, which can no longer be undone. Returns
+    /// Drops the individual changes of entries far enough below `high_water`, which can no longer be undone. Returns
     /// the last of these entries.
     pub(super) fn settle(&mut self, high_water: Index) -> Index {
         let settled = Index(high_water.0.saturating_sub(TOLD_APART));
@@ -109,7 +109,7 @@ impl Fences {
         last
     }
 
-    /// Entries above `keep` are gone.
+    /// Undoes the changes of entries above `keep`.
     pub(super) fn cut(&mut self, keep: Index) {
         while let Some(raise) = self.raises.back().filter(|raise| raise.index > keep).copied() {
             self.raises.pop_back();
@@ -120,7 +120,7 @@ impl Fences {
         }
     }
 
-    /// Each change that is told apart, with the token that it led to.
+    /// Returns each recorded change with the token that it set.
     fn changes(&self) -> Vec<(Raise, u64)> {
         let mut later = BTreeMap::new();
         let back = self.raises.iter().rev().map(|raise| {
@@ -132,8 +132,8 @@ impl Fences {
         changes
     }
 
-    /// The next change of the resource behind the entry `index`, with its place and the token that it led to, and
-    /// the token before it.
+    /// Returns the resource's next change after the entry `index`, as its offset in `raises` and the token that it set.
+    /// Also returns the token before that change.
     fn around(&self, index: Index, resource: ResourceId) -> (Option<(usize, u64)>, u64) {
         let mut changes = self.changes().into_iter().enumerate();
         let next = changes.find(|(_, (raise, _))| raise.resource == resource && raise.index > index);
@@ -141,11 +141,11 @@ impl Fences {
         (next.map(|(at, (_, after))| (at, after)), then)
     }
 
-    /// Whether the entry `index` of the log, of which nothing was known, can have this fence. Up to `settled`,
-    /// changes are not told apart.
+    /// Checks that the formerly unknown entry `index` can have this fence. Individual changes are not known up to
+    /// `settled`.
     ///
     /// # Errors
-    /// If the log has a higher token before it, or a lower one behind it.
+    /// If the log has a higher token before the entry, or a lower one after it.
     pub(super) fn judge(&self, index: Index, settled: Index, fence: Fence) -> Result<(), Fault> {
         let (next, then) = self.around(index, fence.resource);
         let after = next.map_or(u64::MAX, |(_, after)| after);
@@ -156,7 +156,7 @@ impl Fences {
         Ok(())
     }
 
-    /// The entry `index` has this fence, which was judged.
+    /// Inserts the fence of the entry `index`, which `judge` has accepted.
     pub(super) fn patch(&mut self, index: Index, settled: Index, fence: Fence) {
         let Fence { resource, token } = fence;
         let (next, then) = self.around(index, resource);
@@ -164,7 +164,7 @@ impl Fences {
             return;
         }
         match next {
-            // That change was none: the token was there already.
+            // The later entry did not raise the token after all.
             Some((at, after)) if after == token => drop(self.raises.remove(at)),
             Some((at, _)) => {
                 if let Some(raise) = self.raises.get_mut(at) {
@@ -179,16 +179,16 @@ impl Fences {
         }
     }
 
-    /// Adds what the entries behind `end` did in `later`, the fences of a longer log. False if they contradict
-    /// these.
+    /// Adds the changes after `end` from `later`, the fences of a longer log. Returns false if they contradict these
+    /// fences.
     pub(super) fn go_on(&mut self, later: &Fences, end: Index) -> bool {
         let changes = later.changes();
-        // The tokens before all changes that are told apart there.
+        // The tokens of `later` before all its recorded changes.
         let mut settled = later.tokens.clone();
         settled.extend(changes.iter().rev().map(|(raise, _)| (raise.resource, raise.before)));
         for (resource, token) in settled {
-            // These may have forgotten a higher one. The later ones have forgotten nothing that is not known here: while there
-            // were unknown entries, they forgot nothing.
+            // `self` may have evicted a higher token. `later` has evicted nothing that is unknown here, because nothing
+            // is evicted while there are unknown entries.
             let is_sure = !resource.is_named() || token > self.floor;
             if is_sure && token > self.newest(resource) {
                 self.tokens.insert(resource, token);
@@ -210,7 +210,6 @@ impl Fences {
         self.tokens.is_empty() && self.floor == 0
     }
 
-    /// Appends the bytes.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put(out, self.floor);
         put(out, self.tokens.len() as u64);
@@ -226,10 +225,10 @@ impl Fences {
         }
     }
 
-    /// The fences of a log that ends at `last`.
+    /// Decodes the fences of a log that ends at `last`.
     ///
     /// # Errors
-    /// In which way the bytes are not such.
+    /// If the bytes are not valid.
     pub(super) fn decode(input: &mut Input<'_>, last: Index) -> Result<Fences, DecodeError> {
         let mut fences = Fences { floor: input.number()?, ..Fences::default() };
         let mut before = None;
@@ -265,7 +264,7 @@ fn take_resource(input: &mut Input<'_>) -> Result<ResourceId, DecodeError> {
 mod tests {
     use super::*;
 
-    /// Whoever makes up numbers of resources closes none of the consistent core's.
+    /// A program that numbers its own resources cannot crowd out those of the consistent core.
     #[test]
     fn programs_that_number_resources_leave_room_for_those_with_names() {
         let mut fences = Fences::default();

@@ -1,17 +1,16 @@
-//! Sessions: the index of each (session, sequence). And [`fences`]: the highest token of each resource.
+//! The session table: the index of each (session, sequence), and the highest token of each resource ([`fences`]).
 //!
-//! The table is a function of the log, its uncommitted end included, and is undone by cuts: the leader admits
-//! requests against the end of its own log, so a retry finds its first attempt wherever that is. A session is
-//! its opening entry; its id is that entry's index. Within a session, sequences are dense from 1, kept as
-//! runs of consecutive sequences at consecutive indexes. Only the newest [`RUNS_MAX`] runs and
-//! [`RETRIES_KEPT`] sequences are kept, and only committed ones are forgotten, because a cut must find
-//! everything that it undoes. For each sequence kept, the checksum of its payload is known, so that the same
-//! sequence with another payload is refused.
+//! The table is a function of the log, including its uncommitted end, and truncations undo it. The leader admits
+//! requests against the end of its own log, so a retry finds its first attempt wherever that is. A session's id is the
+//! index of its opening entry. Within a session, sequences run from 1 without gaps, and are kept as runs of consecutive
+//! sequences at consecutive indexes. Only the newest [`RUNS_MAX`] runs and [`RETRIES_KEPT`] sequences are kept. Only
+//! committed ones are forgotten, because a truncation must find everything that it undoes. Each kept sequence has the
+//! checksum of its payload, so that the same sequence with another payload is refused.
 //!
-//! **Expiry.** A session's opening entry says for how long it lives without use. It has expired for every
-//! entry whose stamp is so much later than the last entry that opened or used it. That follows from the log
-//! alone, so every replica sees the same, and a cut undoes it. The table keeps an expired session until a
-//! committed entry proves the expiry.
+//! **Expiry.** A session's opening entry sets its idle time-out. The session has expired for every entry whose
+//! timestamp is that much later than the last entry that opened or used it. This follows from the log alone, so every
+//! replica agrees, and a truncation undoes it. The table keeps an expired session until a committed entry proves the
+//! expiry.
 //!
 //! [`Sessions::apply`] lets each (session, sequence) into a log at most once, in order, and never after the
 //! session expired. An entry that does not fit is refused with its [`Fault`] and changes nothing. The table
@@ -40,19 +39,19 @@ use tidelog_types::{
 };
 use times::Times;
 
-/// Most runs kept of one session. A session that writes alone has one; interleaved with others, this is how
-/// many of its newest requests can be answered with their index when they are asked again.
+/// The most runs kept per session. A session that writes alone has one run. If it is interleaved with others, this is
+/// the number of its newest requests whose retries get their index.
 pub const RUNS_MAX: usize = 1024;
-/// Sequences of one session that can be answered with their index when they are asked again: its newest.
+/// The number of a session's newest sequences whose retries get their index.
 pub const RETRIES_KEPT: usize = 4096;
-/// Most sessions of one partition that have not expired; opening more is refused. (Entries of a log are
-/// always accepted.)
+/// The most unexpired sessions of one partition. Requests to open more are refused, but log entries are always
+/// accepted.
 pub const SESSIONS_MAX: usize = 4096;
-/// The shortest life without use that a session gets because the table is filling up.
+/// The shortest idle time-out that a session gets because the table is filling up.
 const SCARCE_LIFE: Duration = Duration::from_secs(60);
 /// Most sessions in the table, those included whose expiry is not committed yet.
 const TABLE_MAX: usize = 2 * SESSIONS_MAX;
-/// Every so many openings, sessions that expired are let go of.
+/// Expired sessions are dropped once per this many openings.
 const SWEEP_EVERY: usize = 64;
 
 /// Consecutive sequences at consecutive indexes.
@@ -68,13 +67,13 @@ impl Run {
         self.index + (self.count - 1)
     }
 
-    /// The sequence behind the last one.
+    /// The sequence after the last one.
     fn end(&self) -> u64 {
         self.sequence + self.count
     }
 }
 
-/// Why an entry does not fit behind the log.
+/// The reason why an entry cannot follow the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Fault {
     /// No entry of the log opened the session, or it has expired.
@@ -93,7 +92,7 @@ pub enum Fault {
         /// The sequence of the entry.
         found: Sequence,
     },
-    /// The log has a higher token of the resource before it, or a lower one behind it.
+    /// The log has a higher token of the resource before the entry, or a lower one after it.
     #[error("the token of resource {resource} is {newest}, the entry has {found}")]
     Fence {
         /// The resource.
@@ -111,10 +110,10 @@ pub enum Fault {
     },
 }
 
-/// Where a request of a session stands.
+/// The status of a session's request relative to the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Standing {
-    /// The next one: may be appended.
+    /// The next request, which may be appended.
     Next,
     /// In the log, at this index.
     At(Index),
@@ -122,9 +121,9 @@ pub(crate) enum Standing {
     Reused(Index),
     /// In the log, too long ago to know where.
     TooOld,
-    /// One before it is missing.
+    /// An earlier request is missing.
     Gap {
-        /// The sequence that is.
+        /// The missing sequence.
         expected: Sequence,
     },
     /// No such session, or it has expired.
@@ -134,7 +133,7 @@ pub(crate) enum Standing {
 /// Why no session can be opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Full {
-    /// As many as may be are open: none expires before this time.
+    /// The limit is reached, and no session expires before this time.
     Until(ReplicatedMs),
     /// Enough have expired, and their expiry is about to be committed.
     ForNow,
@@ -145,7 +144,7 @@ pub(crate) enum Full {
 pub(crate) enum Barred {
     /// The log has this higher token of the resource.
     Newer(u64),
-    /// The partition has fences of as many resources as it may have.
+    /// The limit of fenced resources is reached.
     Full,
 }
 
@@ -156,10 +155,10 @@ pub(crate) struct Sessions {
     sessions: FixedMap<SessionId, Session>,
     /// The newest session of each key.
     keys: Rare<BTreeMap<SessionKey, SessionId>>,
-    /// The table as of an earlier entry than this cannot be told: a place, or a session, was forgotten. In a
-    /// log that began behind a base the entries up to here may still have to come ([`Sessions::adopt`]).
+    /// The table cannot be reconstructed as of an earlier entry, because a request's index or a session was forgotten.
+    /// In a log that began after a base, the entries up to here may not have arrived yet ([`Sessions::adopt`]).
     forgotten: Index,
-    /// The log's stamps.
+    /// The log's timestamps.
     time: Times,
     fences: Rare<Fences>,
     /// Unknown entries: damaged before they were read.
@@ -172,7 +171,7 @@ impl Sessions {
         self.keys.get(&key).copied().filter(|id| self.sessions.get(id).is_some_and(|s| !s.is_expired(at)))
     }
 
-    /// The highest token of a resource; 0: there is none.
+    /// Returns the highest token of a resource, or 0 if there is none.
     pub(crate) fn newest_token(&self, resource: ResourceId) -> u64 {
         self.fences.newest(resource)
     }
@@ -182,13 +181,13 @@ impl Sessions {
         self.sessions.get(&request.session).is_some_and(|session| session.next() == request.sequence.0)
     }
 
-    /// The highest token that was forgotten of any resource of the consistent core; 0: none was.
+    /// Returns the highest evicted token of any resource of the consistent core, or 0 if there is none.
     pub(crate) fn token_floor(&self) -> u64 {
         self.fences.floor()
     }
 
-    /// Forgets tokens of the consistent core's if there are those of more than `most` resources. Nothing is forgotten while
-    /// there are unknown entries: they may have raised what is known too low.
+    /// Evicts tokens of the consistent core if there are more than `most` resources. Nothing is evicted while there are
+    /// unknown entries, because they may have raised the known tokens.
     pub(crate) fn forget_tokens(&mut self, most: usize, high_water: Index) {
         if let Some(fences) = self.fences.used().filter(|_| self.unknown.is_empty()) {
             fences.forget(most, high_water);
@@ -204,8 +203,7 @@ impl Sessions {
         }
     }
 
-    /// Whether another session may be opened by a client at that time; if not, when the first one of those
-    /// that are open can expire.
+    /// Checks that a client may open another session at time `at`. The error says when there will be room.
     pub(crate) fn room(&self, at: ReplicatedMs) -> Result<(), Full> {
         if self.sessions.len() < SESSIONS_MAX {
             return Ok(());
@@ -218,10 +216,10 @@ impl Sessions {
         Err(Full::Until(first.unwrap_or(ReplicatedMs(u64::MAX))))
     }
 
-    /// The milliseconds that a session opened now is to live without use, if `configured` is the usual time.
-    /// From half of [`SESSIONS_MAX`] on it is shorter, the shorter the fewer places are left. One client that
-    /// opens all the sessions it can thus blocks others for a minute, and not for the whole usual time. The
-    /// opening entry carries the result, so it is the same on every replica.
+    /// Returns the idle time-out in milliseconds for a session opened now. It is `configured` until half of
+    /// [`SESSIONS_MAX`] are in use, and then shrinks with the free slots. A client that opens all the sessions it can
+    /// thus blocks others for a minute, not for the whole configured time. The opening entry carries the result, so it
+    /// is the same on every replica.
     pub(crate) fn life_of_next(&self, configured: Duration) -> u64 {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let (free, half) =
@@ -237,7 +235,7 @@ impl Sessions {
         self.sessions.get(&session).is_some_and(|session| session.is_expired(at) && !session.is_expired(end))
     }
 
-    /// Where a request for an entry stamped `at` stands, whose payload has the checksum `sum`.
+    /// Returns the status of a request with payload checksum `sum`, for an entry with timestamp `at`.
     pub(crate) fn standing(&self, request: SessionRef, at: ReplicatedMs, sum: u32) -> Standing {
         let session = self.sessions.get(&request.session).filter(|session| !session.is_expired(at));
         let Some(session) = session else { return Standing::Expired };
@@ -256,19 +254,19 @@ impl Sessions {
         }
     }
 
-    /// The highest stamp of the log up to `index`, as far as it is known.
+    /// The highest timestamp of the log up to `index`, as far as it is known.
     pub(crate) fn time_at(&self, index: Index) -> Option<ReplicatedMs> {
         self.time.at(index).map(|(_, stamp)| stamp)
     }
 
-    /// The entry becomes the log's last one. `high_water`: what can no longer be cut.
+    /// Applies the log's new last entry. Entries up to `high_water` can no longer be truncated.
     ///
     /// # Errors
-    /// If it does not fit; then nothing changed.
+    /// If the entry does not fit. Nothing has changed then.
     pub(crate) fn apply(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
         let (index, stamp) = (entry.position.index, entry.timestamp);
         if index <= self.forgotten {
-            return Ok(()); // the table that this one began with has it
+            return Ok(()); // the adopted table already includes it
         }
         if let Some(fence) = entry.fence {
             let (resource, newest) = (fence.resource, self.fences.newest(fence.resource));
@@ -315,7 +313,7 @@ impl Sessions {
         }
         let fresh = Session::default();
         let session = self.sessions.get(&id).unwrap_or(&fresh);
-        // Unknown entries behind the last one known may have held the sequences between.
+        // Unknown entries after the last known one may have held the skipped sequences.
         let (next, after) = (session.next(), session.runs.back().map_or(id.0, Run::last_index));
         let skipped = sequence.0.checked_sub(next);
         let fits = skipped == Some(0)
@@ -323,7 +321,7 @@ impl Sessions {
         if !fits {
             return Err(Fault::Sequence { session: id, expected: Sequence(next), found: sequence });
         }
-        // Only an unknown entry with a sequence of it can have kept it alive.
+        // Only an unknown entry with a skipped sequence can have kept the session alive.
         if skipped == Some(0) && session.is_expired(entry.timestamp) {
             return Err(Fault::Unknown { session: id });
         }
@@ -337,7 +335,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Lets go of the sessions whose expiry is proven by an entry that can no longer be cut.
+    /// Drops the sessions whose expiry is proven by an entry that can no longer be truncated.
     fn sweep(&mut self, high_water: Index) {
         let Some((proof, now)) = self.time.at(high_water) else { return };
         let (before, unknown) = (self.sessions.len(), &self.unknown);
@@ -353,8 +351,8 @@ impl Sessions {
         }
     }
 
-    /// Entries above `keep` are gone, and with them all that they did. `keep` is at or above every mark given
-    /// to [`Sessions::apply`], so what it undoes is all known.
+    /// Undoes all entries above `keep`. `keep` is at or above every high-water mark given to [`Sessions::apply`], so
+    /// none of these entries was forgotten.
     pub(crate) fn cut(&mut self, keep: Index) {
         let keep = keep.max(self.forgotten); // what was adopted is committed
         let before = self.sessions.len();
@@ -363,7 +361,7 @@ impl Sessions {
         self.time.cut(keep);
         self.fences.cut(keep);
         self.sessions.values_mut().for_each(|session| session.cut(keep));
-        // Known only by entries that are gone now: nobody can say any more that there was such a session.
+        // Drop sessions that were known only from the truncated entries.
         self.sessions
             .retain(|_, session| session.key.is_some() || !session.runs.is_empty() || session.forgotten > 0);
         if self.sessions.len() < before {
@@ -371,7 +369,7 @@ impl Sessions {
         }
     }
 
-    /// The newest session of each key, from the sessions.
+    /// Rebuilds the map from each key to its newest session.
     fn find_keys(&mut self) {
         self.keys.clear();
         for (id, session) in &self.sessions {
@@ -382,7 +380,7 @@ impl Sessions {
         }
     }
 
-    /// Whether a session has a key that another one had when it was opened.
+    /// Whether a session was opened with a key that another session still had.
     fn keys_contradict(&self) -> bool {
         if self.keys.len() == self.sessions.len() {
             return false;
@@ -392,13 +390,13 @@ impl Sessions {
         keyed.sort_unstable_by_key(|(key, id, _)| (*key, *id));
         keyed.windows(2).any(|pair| {
             let [(key, _, older), (other, _, newer)] = pair else { return false };
-            // Its own opening may be thinned out; then it was used later still.
+            // The time of its opening may have been thinned out. Its first known use is then later still.
             key == other && newer.used.first().is_none_or(|(_, stamp)| !older.is_expired(stamp))
         })
     }
 
-    /// The table as of entry `index`; none if it cannot be told, because what was told apart up to it was
-    /// forgotten, or an entry up to it is unknown.
+    /// Returns the table as of entry `index`, or `None` if the needed history was forgotten or an entry up to `index`
+    /// is unknown.
     pub(crate) fn as_of(&self, index: Index) -> Option<Sessions> {
         let known = self.unknown.first_from(Index(1)).is_none_or(|(first, _)| first > index);
         let told = |(id, session): (&SessionId, &Session)| {
@@ -411,23 +409,23 @@ impl Sessions {
         })
     }
 
-    /// How many are open.
+    /// The number of sessions in the table.
     pub(crate) fn len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// The table of a log that begins behind a base. `told` is a table as of the committed entry `end`, which
-    /// the log may not have yet: entries up to there change nothing when they come.
+    /// Returns the table of a log that begins after a base. `told` is a table as of the committed entry `end`, which
+    /// the log may not have yet. Entries up to `end` change nothing when they arrive.
     pub(crate) fn adopt(told: &Sessions, end: Index) -> Sessions {
         Sessions { forgotten: told.forgotten.max(end), ..told.clone() }
     }
 
-    /// The last entry that the table tells of although the log may end before it.
+    /// The last entry that the table is known to include, even if the log ends before it.
     pub(crate) fn told_to(&self) -> Index {
         self.forgotten
     }
 
-    /// Forgets the places of all but the newest `count` sequences of each session.
+    /// Forgets the indexes of all but the newest `count` sequences of each session.
     pub(crate) fn keep_newest(&mut self, count: usize) {
         self.sessions.values_mut().for_each(|session| session.keep_newest(count as u64));
     }
@@ -574,9 +572,8 @@ mod tests {
     }
 
     proptest! {
-        /// After any appends and cuts the table is what applying the remaining log gives; whether a session
-        /// has expired follows from the stamps of the remaining log alone, and the checksum of each entry is
-        /// known.
+        /// After any appends and truncations, the table equals the one built from the remaining log. Expiry follows
+        /// from the remaining timestamps alone, and the checksum of each entry is known.
         #[test]
         fn the_table_is_a_function_of_the_log(steps in proptest::collection::vec((0u8..9, 0u64..8), 1..80)) {
             let mut log: Vec<EntryMeta> = Vec::new();

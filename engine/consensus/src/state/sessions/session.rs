@@ -8,18 +8,17 @@ use tidelog_types::{Index, ReplicatedMs, SessionKey};
 /// A session of the table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Session {
-    /// None: the entry that opened it is unknown.
+    /// The session's key, or `None` if its opening entry is unknown.
     pub(super) key: Option<SessionKey>,
-    /// It expires when it was not used for so many ms; 0: never, or not known.
+    /// The idle time-out in milliseconds. It is 0 if the session never expires, or if the time-out is unknown.
     pub(super) expiry_ms: u64,
     /// The entries that opened and used it.
     pub(super) used: Times,
-    /// The highest sequence whose place was forgotten.
+    /// The highest sequence whose index was forgotten.
     pub(super) forgotten: u64,
-    /// Ascending in both fields, and dense behind `forgotten` but for unknown entries.
+    /// Ascending by sequence and index. Sequences after `forgotten` have no gaps, except for unknown entries.
     pub(super) runs: VecDeque<Run>,
-    /// Checksums of the payloads of its last sequences, as far as they are known. The last one is of the last
-    /// sequence.
+    /// The payload checksums of the newest sequences, where known. The last one belongs to the last sequence.
     pub(super) sums: VecDeque<Option<u32>>,
 }
 
@@ -29,32 +28,32 @@ impl Session {
         self.runs.back().map_or(self.forgotten + 1, Run::end)
     }
 
-    /// When it expires, if it is not used again.
+    /// Returns the time at which the session expires unless it is used again.
     pub(super) fn expires_at(&self) -> Option<ReplicatedMs> {
         let used = self.used.last().filter(|_| self.expiry_ms > 0)?;
         Some(ReplicatedMs(used.0.saturating_add(self.expiry_ms)))
     }
 
-    /// Whether it has expired at that time, for a log that does not use it again before.
+    /// Whether the session has expired at time `at`, unless it is used before.
     pub(super) fn is_expired(&self, at: ReplicatedMs) -> bool {
         self.expires_at().is_some_and(|end| end <= at)
     }
 
-    /// Whether all of it is known.
+    /// Whether the opening entry and all kept sequences are known.
     pub(super) fn is_dense(&self) -> bool {
         let mut next = self.forgotten + 1;
         self.key.is_some()
             && self.runs.iter().all(|run| core::mem::replace(&mut next, run.end()) == run.sequence)
     }
 
-    /// Where a sequence is.
+    /// Returns the index of a sequence's entry.
     pub(super) fn place(&self, sequence: u64) -> Option<Index> {
         let after = self.runs.partition_point(|run| run.sequence <= sequence);
         let run = after.checked_sub(1).and_then(|at| self.runs.get(at))?;
         (sequence < run.end()).then(|| Index(run.index + (sequence - run.sequence)))
     }
 
-    /// Where in `sums` a sequence's checksum is.
+    /// Returns the offset of a sequence's checksum in `sums`.
     fn sum_at(&self, sequence: u64) -> Option<usize> {
         let behind = self.next().checked_sub(sequence)?;
         self.sums.len().checked_sub(usize::try_from(behind).ok()?)
@@ -70,7 +69,7 @@ impl Session {
         self.sums.get(self.sum_at(sequence)?).copied().flatten()
     }
 
-    /// A sequence that is in the log has this checksum.
+    /// Sets the checksum of a sequence that is in the log.
     pub(super) fn set_sum(&mut self, sequence: u64, sum: u32) {
         if let Some(at) = self.sum_at(sequence)
             && let Some(known) = self.sums.get_mut(at)
@@ -79,7 +78,7 @@ impl Session {
         }
     }
 
-    /// So many sequences follow whose checksums are not known.
+    /// Adds `count` sequences with unknown checksums.
     pub(super) fn skip_sums(&mut self, count: u64) {
         match usize::try_from(count) {
             Ok(count) if count < RETRIES_KEPT => self.sums.extend(core::iter::repeat_n(None, count)),
@@ -87,7 +86,7 @@ impl Session {
         }
     }
 
-    /// The next sequence, or a later one of a log with unknown entries, is at `index`.
+    /// Appends `sequence` at `index`. It is the next sequence, or a later one if the log has unknown entries.
     pub(super) fn push(&mut self, sequence: u64, index: u64, sum: u32) {
         self.skip_sums(sequence - self.next());
         self.sums.push_back(Some(sum));
@@ -97,7 +96,7 @@ impl Session {
         }
     }
 
-    /// Everything above `keep` is gone.
+    /// Undoes all entries above `keep`.
     pub(super) fn cut(&mut self, keep: Index) {
         let before = self.next();
         while let Some(run) = self.runs.back_mut().filter(|run| run.last_index() > keep.0) {
@@ -112,7 +111,7 @@ impl Session {
         self.used.cut(keep);
     }
 
-    /// Forgets the places of all but the newest `count` sequences. All of them are known and committed.
+    /// Forgets the indexes of all but the newest `count` sequences. All sequences must be known and committed.
     pub(super) fn keep_newest(&mut self, count: u64) {
         let first = self.next().saturating_sub(count);
         while let Some(run) = self.runs.front_mut().filter(|run| run.sequence < first) {
@@ -127,8 +126,8 @@ impl Session {
         self.sums.drain(..self.sums.len().saturating_sub(kept));
     }
 
-    /// Forgets the oldest places above the bounds, as far as they can no longer be cut. Returns the last
-    /// entry of those.
+    /// Forgets the oldest sequences beyond the limits, as far as they are committed. Returns the index of the last one
+    /// forgotten.
     pub(super) fn trim(&mut self, runs_max: usize, high_water: Index) -> Index {
         let mut last = Index::ZERO;
         loop {

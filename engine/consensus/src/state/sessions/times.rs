@@ -1,8 +1,7 @@
-//! When something was at which time: the entries at which a stamp rose, in the order of the log.
+//! A history of timestamps: the entries at which the timestamp rose, in log order.
 //!
-//! The log as a whole has one, and so has each session for the entries that used it. A cut undoes what its
-//! entries said, so only what is settled is thinned out: of the entries far enough below the high-water mark,
-//! the newest stays.
+//! The log has one history, and each session has one for the entries that used it. A truncation undoes entries, so only
+//! committed history is thinned out: of the entries far enough below the high-water mark, only the newest stays.
 
 use super::Sessions;
 use super::fences::Fences;
@@ -10,40 +9,37 @@ use std::collections::{BTreeMap, VecDeque};
 use tidelog_types::memory::{Prefetch, Unused};
 use tidelog_types::{Index, ReplicatedMs};
 
-/// Entries below the high-water mark whose stamps are told apart: a table of the past can be told as far
-/// back, and a snapshot is of what was applied, which may be a little behind what is committed.
+/// The number of entries below the high-water mark whose timestamps are kept. The table can be reconstructed that far
+/// back. A snapshot needs this, because the applied entries may lag a little behind the committed ones.
 const TOLD_APART: u64 = 1024;
-/// The same for a log that never had a session. No table of its past needs a stamp, and thousands of partitions would
-/// each keep 16 KiB of them, in memory and in every checkpoint.
+/// Like `TOLD_APART`, for a log that never had a session. Such a log needs no old timestamps, and thousands of
+/// partitions would each keep 16 KiB of them, in memory and in every checkpoint.
 const TOLD_APART_UNUSED: u64 = 4;
 
-/// Entries and their stamps, where those rose. Ascending in both.
+/// The entries at which the timestamp rose, with their timestamps. Both ascend.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Times(VecDeque<(Index, ReplicatedMs)>);
 
 impl Times {
-    /// The newest.
     pub(super) fn last(&self) -> Option<ReplicatedMs> {
         self.0.back().map(|(_, stamp)| *stamp)
     }
 
-    /// The oldest that is known.
     pub(super) fn first(&self) -> Option<(Index, ReplicatedMs)> {
         self.0.front().copied()
     }
 
-    /// All of them.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (Index, ReplicatedMs)> {
         self.0.iter().copied()
     }
 
-    /// The newest at or before an entry.
+    /// Returns the last rise at or before `index`.
     pub(super) fn at(&self, index: Index) -> Option<(Index, ReplicatedMs)> {
         let after = self.0.partition_point(|(at, _)| *at <= index);
         after.checked_sub(1).and_then(|at| self.0.get(at)).copied()
     }
 
-    /// The entry `index`, mostly the newest one, has this stamp.
+    /// Records the timestamp of the entry `index`, which is usually the newest one.
     pub(super) fn note(&mut self, index: Index, stamp: ReplicatedMs) {
         let at = match self.0.back() {
             Some((last, _)) if *last >= index => self.0.partition_point(|(at, _)| *at < index),
@@ -57,14 +53,14 @@ impl Times {
         }
     }
 
-    /// Everything above `keep` is gone.
+    /// Removes everything above `keep`.
     pub(super) fn cut(&mut self, keep: Index) {
         while self.0.back().is_some_and(|(at, _)| *at > keep) {
             self.0.pop_back();
         }
     }
 
-    /// Everything up to `high_water` stays.
+    /// Thins out the history far enough below `high_water`.
     pub(super) fn settle(&mut self, high_water: Index) {
         self.thin_out(high_water, TOLD_APART);
     }
@@ -78,7 +74,7 @@ impl Times {
 }
 
 impl Sessions {
-    /// Thins out the stamps of the log as a whole.
+    /// Thins out the timestamps of the log as a whole.
     pub(super) fn settle_time(&mut self, high_water: Index) {
         let never_had_one =
             self.sessions.is_empty() && self.forgotten == Index::ZERO && self.unknown.is_empty();
@@ -90,7 +86,7 @@ impl Sessions {
         P::ends(&self.time.0);
     }
 
-    /// Gives back memory that it does not use now.
+    /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
         self.time.0.shrink_to_fit();
         self.keys.shrink_if(BTreeMap::is_empty);
@@ -110,8 +106,8 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// In whatever order entries become known, the times are those of the log, and a cut leaves those of
-        /// what it keeps.
+        /// The history does not depend on the order in which entries become known, and a truncation leaves the history
+        /// of the kept entries.
         #[test]
         fn times_are_a_function_of_the_entries(
             steps in proptest::collection::vec((0u64..3, any::<u64>()), 1..40),

@@ -1,28 +1,28 @@
 //! Unknown entries: they were damaged before this replica had read them, so they may have opened sessions or
 //! used them.
 //!
-//! While there are any, the table is lenient exactly by them: a session may be missing from it if its opening
-//! entry is unknown, and sequences may be skipped as far as unknown entries can have held them.
-//! [`Sessions::patch`] makes one known from the entry itself, [`Sessions::recall`] all of a prefix from a
-//! table of that prefix. When the last one is known, the table is that of a log without unknown entries, and
-//! strict again. Nobody is admitted against a table with unknown entries.
+//! While there are unknown entries, the table tolerates exactly what they can explain: a session may be missing if its
+//! opening entry is unknown, and sequences may be skipped as far as unknown entries can have held them.
+//! [`Sessions::patch`] resolves one entry from the entry itself. [`Sessions::recall`] resolves a whole prefix from a
+//! table of that prefix. When the last entry is resolved, the table equals that of a log without unknown entries, and
+//! is strict again. No request is admitted against a table with unknown entries.
 
 use super::session::Session;
 use super::{Fault, RUNS_MAX, Run, Sessions};
 use crate::state::index_set::IndexSet;
 use tidelog_types::{EntryMeta, Index, RecordKind, Sequence, SessionId, SessionKey, SessionRef};
 
-/// Most checksums of a session that are put together again: as many as may be uncommitted, and more.
+/// The most checksums of a session that are merged. It exceeds the number that may be uncommitted.
 const SUMS_MAX: u64 = 1 << 17;
 
 impl Sessions {
-    /// An unknown entry splits a run at most once, so the newest [`RUNS_MAX`] runs of the table without it
-    /// are among these.
+    /// Returns the number of runs to keep. An unknown entry splits a run at most once, so these include the newest
+    /// [`RUNS_MAX`] runs of the complete table.
     pub(super) fn runs_max(&self) -> usize {
         RUNS_MAX.saturating_add(usize::try_from(self.unknown.count()).unwrap_or(usize::MAX))
     }
 
-    /// The entries `first ..= last` become the log's last ones, and what they are is not known.
+    /// Appends the unknown entries `first ..= last`.
     pub(crate) fn append_unknown(&mut self, first: Index, last: Index) {
         let first = first.max(self.forgotten.next()); // what was adopted is known
         if first <= last {
@@ -30,21 +30,21 @@ impl Sessions {
         }
     }
 
-    /// Whether it is not known what an entry of the log did.
+    /// Whether the effects of an entry are unknown.
     pub(crate) fn is_unknown(&self, index: Index) -> bool {
         self.unknown.contains(index)
     }
 
-    /// Whether there is any such entry, kept or not.
+    /// Whether any entry is unknown, even one that is no longer kept.
     pub(crate) fn has_unknown(&self) -> bool {
         !self.unknown.is_empty()
     }
 
-    /// `entry`, which is in the log, was read: if it was unknown, it is known now. `high_water`: what can no
-    /// longer be cut.
+    /// Applies `entry`, which is in the log and was just read, if it was unknown. Entries up to `high_water` can no
+    /// longer be truncated.
     ///
     /// # Errors
-    /// If it contradicts what is known; then nothing changed.
+    /// If the entry contradicts the table. Nothing has changed then.
     pub(crate) fn patch(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
         let (at, stamp) = (entry.position.index, entry.timestamp);
         if !self.unknown.contains(at) {
@@ -66,7 +66,7 @@ impl Sessions {
                 session.used.note(at, stamp);
                 (Some(id), before)
             }
-            // Somebody wrote into a session that this entry must have opened.
+            // Another entry used a session with this id, so this entry must have opened it.
             _ if self.sessions.contains_key(&SessionId(at.0)) => {
                 return Err(Fault::Unknown { session: SessionId(at.0) });
             }
@@ -94,7 +94,7 @@ impl Sessions {
         };
         self.unknown.remove(at, at);
         if self.unknown.is_empty() {
-            // The whole log is known: what was put up with until now must have been right.
+            // The whole log is known, so all tolerated gaps must be filled.
             let wrong =
                 self.sessions.iter().find(|(_, session)| !session.is_dense()).map(|(id, s)| (*id, s.next()));
             if let Some((wrong, next)) = wrong {
@@ -127,8 +127,8 @@ impl Sessions {
         }
     }
 
-    /// The session that keeps `entry` from having opened session `id` under `key`: one that was open under it
-    /// then, or one that was opened under it while this one was open.
+    /// Returns a session that rules out that `entry` opened session `id` under `key`: one with the same key whose
+    /// lifetime overlaps.
     fn contradicted_key(&self, key: SessionKey, id: SessionId, entry: &EntryMeta) -> Option<SessionId> {
         let of_key = self.sessions.iter().filter(|(_, session)| session.key == Some(key));
         let contradicts = |(other, session): &(&SessionId, &Session)| {
@@ -142,8 +142,8 @@ impl Sessions {
         of_key.filter(contradicts).map(|(other, _)| *other).next()
     }
 
-    /// The table of the log's first entries up to `end` is `before`: what was not known of them is known now.
-    /// `high_water`: what can no longer be cut. False, and nothing changed, if the two contradict each other.
+    /// Resolves the unknown entries up to `end` from `before`, the table as of `end`. Entries up to `high_water` can no
+    /// longer be truncated. Returns false, and changes nothing, if the tables contradict each other.
     pub(crate) fn recall(&mut self, before: &Sessions, end: Index, high_water: Index) -> bool {
         if self.unknown.first_from(Index(1)).is_none_or(|(first, _)| first > end) {
             return true;
@@ -161,7 +161,7 @@ impl Sessions {
             }
             let goes_on = match table.sessions.get_mut(id) {
                 Some(known) => known.go_on(session, end),
-                // It had expired by then.
+                // The session must have expired by `end`.
                 None => {
                     session.runs.back().is_none_or(|run| run.last_index() <= end.0)
                         && (session.key.is_none() || then.is_some_and(|then| session.is_expired(then)))
@@ -186,7 +186,7 @@ impl Sessions {
         true
     }
 
-    /// Every entry is known: the table is bounded as any other.
+    /// Applies the usual limits, once every entry is known.
     fn trim(&mut self, high_water: Index) {
         for session in self.sessions.values_mut() {
             self.forgotten = self.forgotten.max(session.trim(RUNS_MAX, high_water));
@@ -200,15 +200,15 @@ impl Sessions {
 }
 
 impl Session {
-    /// Adds the part behind `end` of `other`, the same session with unknown entries up to there. False if it
-    /// does not go on from this one.
+    /// Adds the part of `other` after `end`. `other` is the same session, with unknown entries up to `end`. Returns
+    /// false if it does not continue this one.
     fn go_on(&mut self, other: &Session, end: Index) -> bool {
         if other.key.is_some_and(|key| Some(key) != self.key) {
             return false;
         }
         other.used.iter().filter(|(at, _)| *at > end).for_each(|(at, stamp)| self.used.note(at, stamp));
         if other.forgotten >= self.next() {
-            // So much came behind that this one's part is forgotten.
+            // So many sequences followed that the earlier ones are forgotten.
             (self.forgotten, self.runs) = (other.forgotten, other.runs.clone());
             self.sums.clone_from(&other.sums);
             return true;
@@ -233,17 +233,17 @@ impl Session {
         true
     }
 
-    /// Puts a sequence in between, at `index`. `opened`: the session's own index.
+    /// Inserts a sequence at `index`. `opened` is the index of the session's opening entry.
     ///
     /// # Errors
-    /// The sequence that would fit there, if it cannot have been this one.
+    /// The sequence that would fit at `index`, if `sequence` does not.
     fn patch(&mut self, sequence: u64, index: u64, opened: u64) -> Result<(), u64> {
         let after = self.runs.partition_point(|run| run.index < index);
         let before = after.checked_sub(1).and_then(|at| self.runs.get(at)).copied();
         let behind = self.runs.get(after).copied();
         let least = before.map_or(self.forgotten + 1, |run| run.end());
         if sequence <= self.forgotten && before.is_none() {
-            return Ok(()); // so long ago that where it is need not be known
+            return Ok(()); // so old that its index is no longer kept
         }
         let fits = index > opened
             && before.is_none_or(|run| run.last_index() < index)
@@ -285,7 +285,7 @@ mod tests {
     use proptest::prelude::*;
     use tidelog_types::{Fence, ReplicatedMs, ResourceId};
 
-    /// The log with these indexes lost.
+    /// Returns the table of `log` with the entries `lost` unknown.
     fn without(log: &[EntryMeta], lost: &[u64]) -> Sessions {
         let mut sessions = Sessions::default();
         for entry in log {
@@ -391,8 +391,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4096))]
 
-        /// Whatever is lost, in whatever order it is found again, before or after a cut: once nothing is
-        /// missing the table is that of the log.
+        /// Entries are lost, and repaired in any order, before or after a truncation. Once none is missing, the table
+        /// equals that of the log.
         #[test]
         fn a_patched_table_is_that_of_the_log(
             log in log(),
@@ -417,8 +417,8 @@ mod tests {
             prop_assert_eq!(sessions, applied(&log));
         }
 
-        /// Whatever is forgotten, lost, found again or cut: the token of a resource is the log's, or it is not known and not
-        /// above the floor.
+        /// After any evictions, losses, repairs and truncations, a resource's token is either the log's, or unknown and
+        /// at most the floor.
         #[test]
         fn no_token_is_known_too_low(
             log in fenced_log(),
@@ -451,7 +451,7 @@ mod tests {
                     known == true_one || known == 0 && true_one <= table.token_floor()
                 })
             };
-            // A table of a prefix tells of what was lost in it.
+            // The table of a prefix resolves the entries lost in it.
             let end = end.min(log.len());
             let (mut table, mut high_water) = build(&log, &lost);
             let (told, _) = build(&log[..end], &[]);
@@ -460,7 +460,7 @@ mod tests {
                 table.patch(&log[*index as usize - 1], Index::ZERO).unwrap();
             }
             prop_assert!(holds(&table, &log), "{table:?}");
-            // And it is the same as bytes, and after a cut.
+            // The property also survives encoding and a truncation.
             high_water = high_water.max(Index(end as u64));
             table.forget_tokens(most, high_water);
             let mut bytes = Vec::new();
@@ -474,7 +474,7 @@ mod tests {
             prop_assert!(holds(&table, &log), "{table:?}");
         }
 
-        /// A table of a prefix makes all entries of it known at once; those behind it stay unknown.
+        /// The table of a prefix resolves all its entries at once. Later entries stay unknown.
         #[test]
         fn a_recalled_table_is_that_of_the_log(
             log in log(),
