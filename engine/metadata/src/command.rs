@@ -9,48 +9,49 @@ use crate::register::Stated;
 use serde::{Deserialize, Serialize};
 use tidelog_types::{Incarnation, Index, NodeId, PartitionId, ResourceId};
 
-/// Most items of a command's list that are carried out. A longer [`Command::Keep`] is refused. Of the nodes' own commands the
-/// rest is left out: their senders look at the state, and send again what is missing.
+/// The most items of a command's list that are applied. A longer [`Command::Keep`] is refused. The nodes' own commands
+/// are cut short instead: their senders check the state and resend what is missing.
 pub const ITEMS_MAX: usize = 1024;
 
 /// A command to the core.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// Leaders of partitions say who the members are. Only nodes send it.
+    /// Reports the members of partitions, as their leaders know them. Only nodes send it.
     Report(Vec<(PartitionId, Members)>),
-    /// The core's leader has decided these changes. Only the core's leader sends it.
+    /// Stores planned membership changes. Only the core's leader sends it.
     Plan(Vec<Planned>),
-    /// A node that leaves holds nothing any more, and is no member of the core. Only the core's leader sends it.
+    /// Records that a leaving node holds no replicas and has left the core. Only the core's leader sends it.
     Left(NodeId),
-    /// A node that was admitted is a member of the core. Only the core's leader sends it.
+    /// Records that an admitted node has become a member of the core. Only the core's leader sends it.
     Joined(NodeId),
-    /// Nodes have made these statements about themselves. Only the core's leader sends it.
+    /// Records the nodes' statements about themselves. Only the core's leader sends it.
     Record(Vec<Stated>),
-    /// A node is to hold and lead nothing, or may hold and lead again.
+    /// Drains a node of its replicas and leaderships, or ends the drain.
     Drain {
         /// The node.
         node: NodeId,
-        /// Whether it is to hold nothing.
+        /// Whether the node is drained.
         drained: bool,
     },
-    /// A node is to leave the cluster as soon as it holds nothing.
+    /// Removes a node from the cluster as soon as it holds no replicas.
     Remove {
         /// The node.
         node: NodeId,
-        /// It gives up replicas that no other node can take, too. The last replica of a partition always stays.
+        /// Whether to also drop replicas that no other node can take. The last replica of a partition always stays.
         force: bool,
     },
-    /// The move of a partition is to be taken back.
+    /// Cancels the move of a partition.
     Cancel(PartitionId),
-    /// Partitions move only off drained nodes, or also get missing replicas, and level the loads.
+    /// Freezes or unfreezes the map. While it is frozen, partitions move only off drained nodes; missing replicas are
+    /// not added and loads are not balanced.
     Freeze(bool),
-    /// A replica is to be on another node.
+    /// Moves a replica to another node.
     Move {
         /// The partition.
         partition: PartitionId,
         /// The node that has the replica.
         from: NodeId,
-        /// The node that is to have it.
+        /// The destination node.
         to: NodeId,
     },
     /// Sets a key of the key space.
@@ -59,9 +60,9 @@ pub enum Command {
         key: Vec<u8>,
         /// Its value.
         value: Vec<u8>,
-        /// The version that the key must have now; 0: it must not be there.
+        /// The version that the key must have now. 0 means that the key must not exist.
         expected: Option<u64>,
-        /// The lease with which the key goes; 0: none.
+        /// The lease to attach the key to, or 0 for none.
         lease: u64,
     },
     /// Deletes a key of the key space.
@@ -77,23 +78,23 @@ pub enum Command {
         resource: String,
         /// The name of the program.
         holder: String,
-        /// The time of the lease, in milliseconds.
+        /// The duration of the lease, in milliseconds.
         time_ms: u32,
     },
-    /// A program takes part in the tasks of a group.
+    /// Adds a program to a group of tasks.
     Join {
         /// The name of the group.
         group: String,
-        /// How many tasks it has, for a new one; 0: there must be such a group.
+        /// The number of tasks, if the group is new. With 0, the group must already exist.
         tasks: u32,
         /// The name of the program.
         holder: String,
-        /// The time of its lease, in milliseconds.
+        /// The duration of the program's lease, in milliseconds.
         time_ms: u32,
     },
-    /// Programs that hold these leases are there.
+    /// Renews these leases.
     Keep(Vec<u64>),
-    /// A program does not need this lease any more.
+    /// Ends a lease at its holder's request.
     Revoke(u64),
     /// A program gives a task back.
     GiveBack {
@@ -104,9 +105,9 @@ pub enum Command {
         /// The token with which it was held.
         token: u64,
     },
-    /// The time of these leases is over, if they were kept so often. Only the core's leader sends it.
+    /// Ends timed-out leases, unless their renewal count differs from the given one. Only the core's leader sends it.
     Expire(Vec<(u64, u64)>),
-    /// The core's leader has decided who gets tasks. Only the core's leader sends it.
+    /// Assigns tasks to members of groups. Only the core's leader sends it.
     Assign(Vec<Assignment>),
     /// A node says whether its disk is full. Only nodes send it.
     ReportDisk {
@@ -117,16 +118,17 @@ pub enum Command {
     },
     /// A second or more has passed since the last such command. Only the core's leader sends it, while there are leases.
     Tick,
-    /// A node is to be a member of the cluster, in place of any data directory that it had. Only the core's leader sends it.
+    /// Admits a node to the cluster, replacing any data directory that it had. Only the core's leader sends it.
     Admit {
         /// The node, its data directory and its statement.
         stated: Stated,
         /// The directory that the sender's register has for the node. If it has another one by now, nothing changes.
         replaces: Option<Incarnation>,
     },
-    /// Leaders of partitions ask for consent to the last steps of the orders with these numbers. Only nodes send it.
+    /// Confirms the last steps of the orders with these numbers, at the request of the partitions' leaders. Only nodes
+    /// send it.
     Confirm(Vec<(PartitionId, u64)>),
-    /// The state machine has failed at this entry. It is to go on here, without that entry and those in between.
+    /// Skips the entry at which the state machine failed, and all entries from there up to this one.
     Skip(Index),
 }
 
@@ -152,16 +154,16 @@ impl Command {
         matches!(self, Command::Report(_) | Command::ReportDisk { .. } | Command::Confirm(_))
     }
 
-    /// The entry that a payload skips, if it is a [`Command::Skip`].
+    /// Returns the entry that a payload skips, if it is a [`Command::Skip`].
     pub fn skipped_by(payload: &[u8]) -> Option<Index> {
-        // Its two numbers take 20 bytes at most, so longer commands need not be decoded.
+        // A skip's two numbers take at most 20 bytes, so longer commands need not be decoded.
         match Command::decode(Some(payload).filter(|payload| payload.len() <= 20)?) {
             Some(Command::Skip(index)) => Some(index),
             _ => None,
         }
     }
 
-    /// The part of the command that is carried out: see [`ITEMS_MAX`].
+    /// Returns the part of the command that is applied. See [`ITEMS_MAX`].
     pub(crate) fn bounded(mut self) -> Command {
         match &mut self {
             Command::Report(items) => items.truncate(ITEMS_MAX),
@@ -174,13 +176,13 @@ impl Command {
         self
     }
 
-    /// Its bytes: the payload of its record. [`Command::decode`] takes all of them. Limits are for `apply`, which answers with
-    /// the reason.
+    /// Returns the payload of the command's record. [`Command::decode`] accepts every such payload. Limits are checked
+    /// by `apply`, which answers with the reason.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("commands are made of numbers, texts and lists")
     }
 
-    /// From the payload of a record; none if the bytes are no command that this program knows.
+    /// Decodes the payload of a record. Returns `None` if the bytes are not a command that this version knows.
     pub fn decode(payload: &[u8]) -> Option<Command> {
         postcard::take_from_bytes(payload)
             .ok()
@@ -189,26 +191,26 @@ impl Command {
     }
 }
 
-/// What came of a command.
+/// The result of a command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It was carried out.
+    /// The command was applied.
     Done {
         /// The version of the map afterwards; for a change of the key space, its own version.
         version: u64,
     },
-    /// Nothing has changed: why, for people.
+    /// Nothing has changed. The text gives the reason for people.
     Refused(String),
     /// Nothing has changed: the key has another version than was expected.
     Conflict {
-        /// Its version; 0: it is not there.
+        /// The key's version, or 0 if it does not exist.
         version: u64,
     },
     /// A program has a lease.
     Granted {
-        /// The lease. This number is its token, too.
+        /// The lease's id, which is also its token.
         lease: u64,
-        /// The number of the resource in fences. That of a group is not used: each of its tasks has one.
+        /// The resource's number in fences. A group's number is not used, because each of its tasks has its own.
         resource: ResourceId,
     },
     /// Nothing has changed: another program holds the resource.
@@ -216,19 +218,19 @@ pub enum Outcome {
         /// Its name.
         holder: String,
     },
-    /// Leases were kept, except for these, which had ended.
+    /// The leases were renewed, except for these, which had ended.
     Lost(Vec<u64>),
-    /// Nothing has changed, and the same command may be carried out a moment later: why not yet, for people.
+    /// Nothing has changed, but the same command may succeed a moment later. The text gives the reason for people.
     NotYet(String),
 }
 
 impl Outcome {
-    /// Appends its bytes.
+    /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend(postcard::to_allocvec(self).expect("outcomes are made of numbers and texts"));
     }
 
-    /// From the result of an append; none if the bytes are no outcome.
+    /// Decodes the result of an append. Returns `None` if the bytes are not an outcome.
     pub fn decode(result: &[u8]) -> Option<Outcome> {
         postcard::from_bytes(result).ok()
     }

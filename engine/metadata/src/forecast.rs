@@ -1,7 +1,7 @@
 //! Forecasts of the moves after a command. The planner runs to its end on a copy of the map.
 //!
-//! The forecast takes all moves of a plan to end together. In a cluster they end one by one, so it may choose other
-//! partitions among equals. Nodes that fail or come back meanwhile are not foreseen.
+//! The forecast assumes that all moves of a plan end together. In a cluster they end one by one, so the planner may
+//! choose other partitions among equals. Nodes that fail or return meanwhile are not foreseen.
 
 use crate::command::{Command, Outcome};
 use crate::map::{Map, Members};
@@ -19,7 +19,7 @@ pub struct Forecast {
     pub nodes: Vec<NodeView>,
     /// Nodes whose disks are full.
     pub full: Vec<NodeId>,
-    /// Replicas that each partition is to have.
+    /// The replication factor.
     pub replication: usize,
     /// Partitions move only off drained nodes.
     pub frozen: bool,
@@ -27,7 +27,7 @@ pub struct Forecast {
     pub sites: BTreeMap<NodeId, Site>,
 }
 
-/// A partition that comes to rest on other nodes than it is on.
+/// A partition whose final nodes differ from its current ones.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Relocation {
     /// The partition.
@@ -39,7 +39,7 @@ pub struct Relocation {
 }
 
 impl Forecast {
-    /// The partitions that would move after these commands, with those that move already.
+    /// Returns the partitions that would move after these commands, including those that are already moving.
     ///
     /// # Errors
     /// The reason, if the core would refuse a command.
@@ -52,7 +52,7 @@ impl Forecast {
             }
         }
         loop {
-            // The core plans while moves are under way, so it does not take back the move of an operator.
+            // The core plans while moves are in progress, so it does not undo an operator's move.
             let version = map.version();
             map.apply(Command::Plan(plan(&map, &self.sites)));
             let carried_out = map.orders().filter_map(|(partition, order)| {
@@ -77,7 +77,7 @@ impl Forecast {
 mod tests {
     use super::*;
 
-    /// Eight partitions on the nodes 1 to 3, and so many nodes.
+    /// Returns a cluster of `nodes` nodes, with eight partitions on nodes 1 to 3.
     fn cluster(nodes: u64) -> Forecast {
         let members = Members { voters: [1, 2, 3].map(NodeId).to_vec(), ..Members::default() };
         let view = |id| PartitionView {
@@ -101,7 +101,7 @@ mod tests {
         assert_eq!(Forecast { full: vec![NodeId(4)], ..cluster(4) }.after(drain()), Ok(vec![]));
     }
 
-    /// The forecast moved the partition back, and said that nothing would move.
+    /// Regression: the forecast moved the partition back, and reported that nothing would move.
     #[test]
     fn the_move_of_an_operator_is_levelled_by_another_partition() {
         let mut level = cluster(4);

@@ -1,8 +1,8 @@
-//! Groups of tasks: work that is spread over the programs that are there.
+//! Groups of tasks: work that is spread over the live programs.
 //!
-//! A program joins a group with one lease, and the core's leader gives it some of the group's tasks. If its lease ends, others
-//! get them. If another program joins, the leader asks for tasks back, as few as make the loads level; a task goes to the other
-//! program only when its holder has given it back. A group with one task elects a leader.
+//! A program joins a group with one lease, and the core's leader assigns it some of the group's tasks. If its lease
+//! ends, others get them. If another program joins, the leader asks for as few tasks back as are needed to balance the
+//! loads. A task is reassigned only after its holder has given it back. A group with one task elects a leader.
 //!
 //! Every task is a resource with tokens of its own: see [`crate::leases`].
 
@@ -18,11 +18,11 @@ pub const TASKS_MAX: u32 = 1024;
 /// Part of the work of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Task {
-    /// The token of its last holding; 0: nobody ever held it.
+    /// The token of the task's last assignment, or 0 if it was never assigned.
     pub token: u64,
-    /// The lease of the member that holds it; 0: nobody does.
+    /// The lease of the member that holds the task, or 0 if it is free.
     pub lease: u64,
-    /// The member is to give it back.
+    /// Whether the holder was asked to give the task back.
     pub asked_back: bool,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// A member leaves. Returns how many are left.
+    /// Removes a member, and returns the number of remaining members.
     pub(crate) fn leave(&mut self, lease: u64, changed: u64) -> usize {
         self.members.retain(|member| *member != lease);
         for task in self.tasks.iter_mut().filter(|task| task.lease == lease) {
@@ -47,7 +47,7 @@ impl Group {
     }
 }
 
-/// The core's leader has decided about a task.
+/// A decision of the core's leader about a task.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Assignment {
     /// The group.
@@ -56,12 +56,13 @@ pub struct Assignment {
     pub task: u32,
     /// The token that the task had when this was decided.
     pub token: u64,
-    /// The lease of the member that gets the task; none: its holder is to give it back.
+    /// The lease of the member that gets the task. `None` asks the holder to give it back.
     pub to: Option<u64>,
 }
 
 impl Leases {
-    /// A program joins a group, which begins with its first member. `tasks` is 0 if the program does not know their number.
+    /// Adds a program to a group, which is created with its first member. `tasks` is 0 if the program does not know
+    /// their number.
     pub(crate) fn join(
         &mut self,
         at: Position,
@@ -117,7 +118,7 @@ impl Leases {
         Outcome::Granted { lease: id, resource }
     }
 
-    /// Carries out what the core's leader has decided, as far as tasks are still as it has seen them.
+    /// Applies the leader's assignments, except for tasks that have changed since it decided.
     pub(crate) fn assign(&mut self, at: Position, all: &[Assignment]) {
         let new = token(at);
         for Assignment { group: name, task: number, token, to } in all {
@@ -162,7 +163,7 @@ impl Leases {
         }
     }
 
-    /// What the core's leader does next about tasks: as much as one command takes.
+    /// Returns the leader's next assignments, as many as fit into one command.
     pub(crate) fn assignments(&self) -> Vec<Assignment> {
         let groups = self.groups.from(b"").filter(|(_, group)| !group.members.is_empty());
         groups
@@ -188,7 +189,7 @@ fn spread(name: &str, group: &Group, since: u64) -> Vec<Assignment> {
     let tasks = || (0u32..).zip(&group.tasks);
     let assignment =
         |number, task: &Task, to| Assignment { group: name.to_owned(), task: number, token: task.token, to };
-    // Those that were asked back will be free.
+    // Tasks that were asked back count as free.
     for (number, task) in tasks().filter(|(_, task)| task.lease == 0 || task.asked_back) {
         let Some((load, member)) = loads.pop_first() else { break };
         loads.insert((load + 1, member));
@@ -196,7 +197,7 @@ fn spread(name: &str, group: &Group, since: u64) -> Vec<Assignment> {
             decided.push(assignment(number, task, Some(member)));
         }
     }
-    // Always from the one with the most: otherwise tasks would move between members that have enough.
+    // Always take from the most loaded member. Otherwise tasks would move between members that have enough.
     while let (Some((load, member)), Some((has, most))) = (loads.first().copied(), loads.last().copied())
         && has >= load + 2
         && let Some((number, task)) = held.get_mut(&most).and_then(Vec::pop)

@@ -1,6 +1,6 @@
 //! The last changes of the key space, for programs that watch it.
 //!
-//! How far they go back is a function of the changes alone, so every node can serve the same watch, and a snapshot has them.
+//! The retained history depends on the changes alone, so every node can serve the same watch. Snapshots include it.
 //!
 //! A summary stands for the dropped changes: ranges of keys, each with the version of its last dropped change. A
 //! watch whose prefix meets no range with a later version has missed nothing, however many other keys have changed.
@@ -9,25 +9,25 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// So many changes are kept.
+/// The most changes kept.
 const CHANGES_MAX: usize = 16 << 10;
-/// So many bytes of their keys and values are kept.
+/// The most bytes of keys and values kept.
 pub(crate) const BYTES_MAX: usize = 4 << 20;
 /// Most ranges in the summary. When there are more, neighbours are merged until half of them are left.
 const RANGES_MAX: usize = 256;
 
-/// A change of a key. Those that were made together have the same version: the deletions at the end of a lease.
+/// A change of a key. The deletions at the end of a lease share one version.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Change {
     /// The version.
     pub version: u64,
     /// The key.
     pub key: Vec<u8>,
-    /// Its value; none: it was deleted.
+    /// The new value, or `None` if the key was deleted.
     pub value: Option<Vec<u8>>,
 }
 
-/// See the module.
+/// The retained changes, and a summary of the dropped ones.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct History {
     changes: VecDeque<Arc<Change>>,
@@ -68,7 +68,7 @@ impl Summary {
         }
     }
 
-    /// Merges the neighbours that have the longest prefixes in common: only a watch of a still longer prefix lies between them.
+    /// Merges the neighbours with the longest common prefixes. Only a watch of a still longer prefix fits between them.
     fn merge(&mut self) {
         let common = |a: &Range, b: &Range| a.last.iter().zip(&b.first).take_while(|(a, b)| a == b).count();
         let neighbours = self.ranges.iter().zip(self.ranges.iter().skip(1));
@@ -85,7 +85,7 @@ impl Summary {
         }
     }
 
-    /// No dropped change of a key with this prefix is later than this version.
+    /// Returns an upper bound on the versions of dropped changes of keys with this prefix.
     fn last_of(&self, prefix: &[u8]) -> u64 {
         let ranges = self.ranges.iter().skip(self.ranges.partition_point(|range| *range.last < *prefix));
         let met = ranges.take_while(|range| *range.first <= *prefix || range.first.starts_with(prefix));
@@ -101,7 +101,7 @@ impl History {
     pub(crate) fn add(&mut self, change: Change) {
         self.bytes += size(&change);
         self.changes.push_back(Arc::new(change));
-        // All changes of a version go together.
+        // All changes of a version are dropped together.
         while let Some(first) = self.changes.front()
             && (self.changes.len() > CHANGES_MAX || self.bytes > BYTES_MAX || first.version == self.dropped)
         {
@@ -113,13 +113,13 @@ impl History {
         }
     }
 
-    /// Nobody can watch from this version or an earlier one.
+    /// Clears the history, so that no watch can start at `version` or earlier.
     pub(crate) fn begin_after(&mut self, version: u64) {
         let summary = Summary { unknown: version, ranges: Vec::new() };
         *self = History { dropped: version, summary, ..History::default() };
     }
 
-    /// The first version from which it can be watched.
+    /// The first version from which a watch can start.
     pub(crate) fn first(&self) -> u64 {
         self.dropped + 1
     }

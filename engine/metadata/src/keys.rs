@@ -1,4 +1,4 @@
-//! The key space: small values that the programs of a cluster agree on, such as settings, and places of things.
+//! The key space: small values that the programs of a cluster agree on, such as settings and locations.
 //!
 //! Every change has a number, its *version*. The versions of all keys are one sequence, so of two values the one with
 //! the higher version was written later. A change may name the version that the key must have, and is refused
@@ -12,30 +12,30 @@ use std::collections::BTreeSet;
 
 /// Most bytes of a key.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// Most bytes of a value: it fits an answer, with its key.
+/// Most bytes of a value, so that it fits into an answer together with its key.
 pub const VALUE_BYTES_MAX: usize = 24 << 10;
 /// Most bytes of all keys and values together.
 pub const SPACE_BYTES_MAX: u64 = 64 << 20;
-/// What an entry costs beside its key and value.
+/// The overhead counted for an entry, beside its key and value.
 const ENTRY_BYTES: u64 = 64;
 
-/// What a key has.
+/// The value of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Value {
     pub(crate) version: u64,
     pub(crate) bytes: Vec<u8>,
-    /// The lease that it goes with; 0: none.
+    /// The lease that the key is attached to, or 0 for none.
     pub(crate) lease: u64,
 }
 
-/// See the module.
+/// The key space.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Keys {
     /// The version of the last change.
     pub(crate) version: u64,
     pub(crate) values: Pages<Value>,
     pub(crate) history: History,
-    /// Of all entries.
+    /// The total size of all entries.
     bytes: u64,
 }
 
@@ -44,8 +44,8 @@ fn size(key: &[u8], value: &[u8]) -> u64 {
 }
 
 impl Keys {
-    /// Sets a key. `expected`: the version that it must have; 0: there must be no such key. `lease`: it goes with this
-    /// one; 0: none.
+    /// Sets a key. `expected` is the version that it must have, where 0 means that it must not exist. `lease` is the
+    /// lease to attach it to, or 0 for none.
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>, expected: Option<u64>, lease: u64) -> Outcome {
         if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
             return Outcome::Refused(format!(
@@ -77,7 +77,7 @@ impl Keys {
         Outcome::Done { version: self.version }
     }
 
-    /// Deletes a key. `expected`: the version that it must have. A key that is not there is no change.
+    /// Deletes a key, which must have the version `expected`. Deleting an absent key changes nothing.
     pub(crate) fn delete(&mut self, key: &[u8], expected: Option<u64>) -> Outcome {
         let before = self.values.get(key);
         if let Some(conflict) = conflict(before, expected) {
@@ -99,8 +99,8 @@ impl Keys {
         }
     }
 
-    /// Versions are above `floor` from now on. Those up to it may have been given to changes that are lost: whoever watches reads
-    /// the keys again.
+    /// Raises the version to `floor`. Lower versions may have been given to changes that are lost, so watchers must
+    /// read the keys again.
     pub(crate) fn rise_above(&mut self, floor: u64) {
         if self.version < floor {
             self.version = floor;
@@ -109,17 +109,17 @@ impl Keys {
         }
     }
 
-    /// The lease that a key goes with; 0: none.
+    /// Returns the lease that a key is attached to, or 0 for none.
     pub(crate) fn lease_of(&self, key: &[u8]) -> u64 {
         self.values.get(key).map_or(0, |value| value.lease)
     }
 
-    /// An empty key space after so many changes.
+    /// Returns an empty key space at `version`.
     pub(crate) fn at(version: u64, history: History) -> Keys {
         Keys { version, history, ..Keys::default() }
     }
 
-    /// Adds a page of a snapshot. False if it is none.
+    /// Adds a page of a snapshot. Returns false if the page is invalid.
     pub(crate) fn restore(&mut self, page: Page<Value>) -> bool {
         self.bytes += page.iter().map(|entry| size(&entry.0, &entry.1.bytes)).sum::<u64>();
         let known = page.iter().all(|entry| (1..=self.version).contains(&entry.1.version));
@@ -127,7 +127,7 @@ impl Keys {
     }
 }
 
-/// Why a change is not made: the key has another version than the one that was expected.
+/// Returns a conflict if the key's version is not the expected one.
 fn conflict(before: Option<&Value>, expected: Option<u64>) -> Option<Outcome> {
     let version = before.map_or(0, |before| before.version);
     expected.is_some_and(|expected| expected != version).then_some(Outcome::Conflict { version })

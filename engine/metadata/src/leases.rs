@@ -1,15 +1,14 @@
-//! Leases: what a program holds for as long as it says that it is there.
+//! Leases: a program holds a resource for as long as it keeps renewing its lease.
 //!
-//! A program is granted a lease for a resource, and keeps it again and again. When it has not done so for the lease's
-//! time, the core's leader ends the lease, and another program may have the resource. No clock is read here: the leader
-//! says that the time is over, and names the number of times that the lease was kept until then. If it was kept once
-//! more meanwhile, it does not end.
+//! If a lease is not renewed for its duration, the core's leader ends it, and another program may have the resource. No
+//! clock is read here. The leader reports that the time is over, and names the lease's renewal count at that moment. If
+//! the lease was renewed again meanwhile, it does not end.
 //!
 //! A new leader does not know how long a holder has been silent. So leaders also count whole seconds in the log ([`Seconds`]).
 //!
-//! Each lease has a **token**, which is higher than those of all leases before. Appends name it, and a partition refuses a
-//! token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not know that its time is over
-//! changes nothing behind the next holder.
+//! Each lease has a **token**, which is higher than those of all earlier leases. Appends name it, and a partition
+//! refuses a token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not know that its
+//! lease has ended cannot write after the next holder.
 
 use crate::command::{ITEMS_MAX, Outcome};
 use crate::groups::Group;
@@ -20,7 +19,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidelog_types::{Generation, Position, ResourceId};
 
-/// Shortest and longest time of a lease, in milliseconds.
+/// The shortest and longest duration of a lease, in milliseconds.
 pub const LEASE_TIME_MS: core::ops::RangeInclusive<u32> = 1000..=3_600_000;
 /// Most leases at a time.
 pub const LEASES_MAX: u64 = 65_536;
@@ -30,11 +29,11 @@ pub const NAME_BYTES_MAX: usize = 256;
 pub const ATTACHED_MAX: usize = 1024;
 /// See [`ATTACHED_MAX`].
 pub const ATTACHED_BYTES_MAX: usize = 16 << 10;
-/// Most resources, the tasks of groups included. When there is no room for another one, those are forgotten that were free for
-/// longest.
+/// The most resources, including the tasks of groups. To make room, the resources that have been free longest are
+/// evicted.
 pub const RESOURCES_MAX: u64 = 64 << 10;
 
-/// What a lease is for.
+/// The subject of a lease.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Claim {
     /// The resource of this name.
@@ -43,17 +42,17 @@ pub enum Claim {
     Group(String),
 }
 
-/// A lease that did not end. Its id is its token.
+/// An active lease. Its id is its token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Lease {
     pub(crate) claim: Claim,
     pub(crate) holder: String,
     pub(crate) time_ms: u32,
-    /// How often it was kept.
+    /// The number of renewals.
     pub(crate) kept: u64,
-    /// [`Seconds::count`] when it was granted or kept last.
+    /// [`Seconds::count`] at the grant or the last renewal.
     pub(crate) kept_at: u64,
-    /// The keys that go with it. A lease that is kept while a snapshot is read does not copy them.
+    /// The attached keys. They are shared, so that a renewal during a snapshot does not copy them.
     pub(crate) keys: Arc<BTreeSet<Vec<u8>>>,
 }
 
@@ -68,7 +67,7 @@ impl Lease {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Seconds {
     count: u64,
-    /// The count when the core lost the end of its log. Any lease may have been kept in that end.
+    /// The count when the core lost the end of its log. Any lease may have been renewed in the lost part.
     lost_at: u64,
     /// The generation of the last tick.
     generation: Generation,
@@ -79,23 +78,24 @@ impl Seconds {
         (self.count, self.generation) = (self.count + 1, at.generation);
     }
 
-    /// Whether the holder was silent for the whole time of its lease. The first tick may have come right after it was heard.
+    /// Whether the holder was silent for the lease's whole duration. The first tick may have come right after the
+    /// renewal.
     fn outlast(self, lease: &Lease) -> bool {
         let ticks = self.count.saturating_sub(lease.kept_at.max(self.lost_at));
         ticks > u64::from(lease.time_ms.div_ceil(1000))
     }
 }
 
-/// A resource that was held, and is not forgotten.
+/// A resource that is or was held, and was not evicted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Resource {
-    /// Its lease; 0: nobody holds it.
+    /// The current lease, or 0 if the resource is free.
     pub(crate) lease: u64,
     /// The token of the entry that began or ended its last lease.
     pub(crate) changed: u64,
 }
 
-/// The highest token that was granted of each resource that is not forgotten, by the resource's number. Copies cost little.
+/// The highest granted token of each resource that was not evicted, by resource number. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Granted {
     tokens: Pages<u64>,
@@ -104,7 +104,7 @@ pub struct Granted {
 }
 
 impl Granted {
-    /// Of one resource; 0: none was, or it is forgotten.
+    /// Returns the highest token of a resource, or 0 if none was granted or the resource was evicted.
     pub fn newest(&self, resource: ResourceId) -> u64 {
         self.tokens.get(&resource.get().to_be_bytes()).copied().unwrap_or(0)
     }
@@ -114,7 +114,8 @@ impl Granted {
         self.last
     }
 
-    /// Tokens below this one are over: the core has lost the end of its log since, and may not know who came after them.
+    /// Returns the lowest valid token. Lower ones predate a loss of the end of the core's log, so their successors may
+    /// be unknown.
     pub fn since(&self) -> u64 {
         self.since
     }
@@ -137,7 +138,7 @@ impl Granted {
     }
 }
 
-/// See the module.
+/// All leases, resources and groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Leases {
     /// By id.
@@ -152,12 +153,12 @@ pub(crate) struct Leases {
     pub(crate) members: Pages<u64>,
     /// Free resources and groups without members, by [`free_key`].
     pub(crate) free: Pages<Claim>,
-    /// Leases, and resources.
+    /// The number of leases. `numbers` is the number of resources.
     pub(crate) count: u64,
     pub(crate) numbers: u64,
 }
 
-/// The number of a resource in fences: the first 16 bytes of the SHA-256 of its name, with the highest bit set.
+/// Returns a resource's number in fences: the first 16 bytes of the SHA-256 of its name, with the highest bit set.
 ///
 /// A resource that is made again, after the core has lost the end of its log, has its old number. So partitions still refuse
 /// its earlier holders. Nobody can find a name that has the number of another one.
@@ -166,7 +167,7 @@ pub fn resource_id(name: &str) -> ResourceId {
     ResourceId::named(hash.iter().take(16).fold(0, |number, byte| number << 8 | u128::from(*byte)))
 }
 
-/// The number of a task in fences: that of its name, such as `jobs#3`. No other name has a `#`.
+/// Returns a task's number in fences, which is that of its name, such as `jobs#3`. No other name contains a `#`.
 pub fn task_id(group: &str, task: u32) -> ResourceId {
     resource_id(&format!("{group}#{task}"))
 }
@@ -180,7 +181,7 @@ pub(crate) fn free_key(changed: u64, claim: &Claim) -> Vec<u8> {
     [&changed.to_be_bytes()[..], &[kind], name.as_bytes()].concat()
 }
 
-/// A member of a group, as a key. Names have no control characters.
+/// Returns the key of a group's member. The separator is safe, because names have no control characters.
 pub(crate) fn member(group: &str, holder: &str) -> Vec<u8> {
     format!("{group}\n{holder}").into_bytes()
 }
@@ -196,13 +197,13 @@ pub(crate) fn number(key: &[u8]) -> u64 {
 
 const INDEX_BITS: u32 = 48;
 
-/// Tokens and versions are above this number from a generation on. When a core goes on without the end of its log, its
-/// generations leave out 65,536, and this number rises above all that it gave there.
+/// Returns the lower bound of tokens and versions from `generation` on. When the core is recovered without the end of
+/// its log, it skips 65,536 generations, and the bound rises above all numbers issued in the lost part.
 pub(crate) fn floor(generation: Generation) -> u64 {
     (generation.0 >> 16).min(u16::MAX.into()) << INDEX_BITS
 }
 
-/// The token of what the entry at this position grants. Tokens rise with the log.
+/// Returns the token that the entry at `at` grants. Tokens rise with the log.
 pub(crate) fn token(at: Position) -> u64 {
     floor(at.generation) | at.index.0 & ((1 << INDEX_BITS) - 1)
 }
@@ -212,11 +213,11 @@ pub(crate) fn untimely(time_ms: u32) -> Option<Outcome> {
     (!LEASE_TIME_MS.contains(&time_ms)).then(|| Outcome::Refused(why.into()))
 }
 
-/// Whether a resource, a group or a holder can have this name. Others are for the numbers of resources, and for tasks such as
-/// `jobs#3`.
+/// Checks the name of a resource, a group or a holder. The refused names are reserved for resource numbers, and for
+/// tasks such as `jobs#3`.
 ///
 /// # Errors
-/// What names are like.
+/// A description of valid names.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_number = name.trim_start_matches('+').bytes().all(|byte| byte.is_ascii_digit());
     let good =
@@ -237,27 +238,28 @@ pub(crate) fn unusable(what: &str, name: &str) -> Option<Outcome> {
 }
 
 impl Leases {
-    /// The core has lost the end of its log: what it granted before `floor` may have had later holders. So all those leases are
-    /// over. Their holders hear that, and others get the resources when the time of the leases has passed.
+    /// Invalidates all leases below `floor`, after the core has lost the end of its log, in which they may have had
+    /// successors. Their holders are told so. Others get the resources once the leases' durations have passed.
     pub(crate) fn rise_above(&mut self, floor: u64) {
         if floor > self.granted.since {
             (self.granted.since, self.seconds.lost_at) = (floor, self.seconds.count);
         }
     }
 
-    /// The leases whose time is over by the ticks, with the number of times that they were kept. There are none before a tick of
-    /// this generation: the state may not show a loss of the log's end yet, and holders get a second to find the new leader.
+    /// Returns the leases that have timed out by the ticks, with their renewal counts. There are none before a tick of
+    /// this generation: the state may not show a loss of the log's end yet, and holders get a second to find the new
+    /// leader.
     pub(crate) fn overdue(&self, generation: Generation) -> impl Iterator<Item = (u64, u64)> {
         let leases = self.behind(0).take_while(move |_| self.seconds.generation == generation);
         leases.filter(|(_, lease)| self.seconds.outlast(lease)).map(|(id, lease)| (id, lease.kept))
     }
 
-    /// Whether a lease is from before that: nobody can keep it.
+    /// Whether a lease was invalidated by a loss of the log's end, so that it cannot be renewed.
     fn is_over(&self, id: u64) -> bool {
         id < self.granted.since
     }
 
-    /// The lease that a program has from before that, if it asks for another one under the same name.
+    /// Returns the invalidated lease that `holder` has for `claim`, if any.
     pub(crate) fn over_of(&self, claim: &Claim, holder: &str) -> Option<u64> {
         let id = match claim {
             Claim::Resource(name) => self.resources.get(name.as_bytes())?.lease,
@@ -266,7 +268,7 @@ impl Leases {
         self.leases.get(&key(id)).filter(|lease| self.is_over(id) && lease.holder == holder).map(|_| id)
     }
 
-    /// Gives a resource to a holder. Whoever asks again gets the same lease.
+    /// Grants a resource to a holder. A repeated request gets the same lease.
     pub(crate) fn grant(&mut self, at: Position, resource: String, holder: String, time_ms: u32) -> Outcome {
         if let Some(refused) = untimely(time_ms) {
             return refused;
@@ -299,8 +301,8 @@ impl Leases {
         Outcome::Granted { lease: id, resource: number }
     }
 
-    /// Makes room for `more` resources. It forgets as few as it needs, those that were free for longest, so its work is bounded
-    /// by the tasks of two groups. A forgotten name gets a higher token later, because tokens rise over all resources.
+    /// Makes room for `more` resources by evicting as few as needed, longest free first. The work is bounded by the
+    /// tasks of two groups. An evicted name later gets a higher token, because tokens rise over all resources.
     fn make_room(&mut self, more: u64) -> Result<(), Outcome> {
         let (mut left, mut forgotten) = (self.numbers, Vec::new());
         let mut free = self.free.from(b"");
@@ -335,7 +337,7 @@ impl Leases {
         Ok(())
     }
 
-    /// Makes a lease, and returns its id. `new`: the resources that begin with it.
+    /// Creates a lease, and returns its id. `new` is the number of resources created with it.
     pub(crate) fn add(
         &mut self,
         at: Position,
@@ -383,7 +385,7 @@ impl Leases {
         }
     }
 
-    /// Holders say that they are there. Those leases are named that have ended.
+    /// Renews leases. The outcome lists those that have ended.
     pub(crate) fn keep(&mut self, ids: &[u64]) -> Outcome {
         if ids.len() > ITEMS_MAX {
             return Outcome::Refused(format!("one command keeps at most {ITEMS_MAX} leases: send several"));
@@ -400,7 +402,7 @@ impl Leases {
         Outcome::Lost(lost)
     }
 
-    /// A lease ends, and what it was for is free. `kept`: only if it was kept so often.
+    /// Ends a lease and frees its claim. If `kept` is given, the lease's renewal count must equal it.
     pub(crate) fn end(&mut self, at: Position, id: u64, kept: Option<u64>) -> Option<Lease> {
         let lease = self.leases.get(&key(id))?;
         if kept.is_some_and(|kept| kept != lease.kept) {
@@ -444,7 +446,7 @@ impl Leases {
         Ok(())
     }
 
-    /// A key does not go with this lease any more.
+    /// Detaches a key from a lease.
     pub(crate) fn detach(&mut self, id: u64, name: &[u8]) {
         self.leases.change(&key(id), |lease| Arc::make_mut(&mut lease.keys).remove(name));
     }
@@ -461,7 +463,7 @@ impl Leases {
         Some((task_id(name, task), group.tasks.get(task as usize)?.lease))
     }
 
-    /// Every lease behind this one, in order.
+    /// Returns all leases with an id above `id`, in order.
     pub(crate) fn behind(&self, id: u64) -> impl Iterator<Item = (u64, &Lease)> {
         let first = id.saturating_add(1).to_be_bytes();
         self.leases.from(first).map(|(id, lease)| (number(id), lease))

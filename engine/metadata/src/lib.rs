@@ -1,25 +1,25 @@
-//! The state of the consistent core: what the nodes of a cluster agree on beside the logs of their partitions.
+//! The state of the consistent core: the metadata that the nodes of a cluster agree on, beside their partitions' logs.
 //!
 //! The core is one more partition of the cluster. Its log holds [`Command`]s, and [`Core`] is its state
 //! machine: the same commands lead to the same state on every node.
 //!
 //! | Module | Content |
 //! |---|---|
-//! | `map` | the partition map: which nodes hold a partition, and which are to hold it |
+//! | `map` | the partition map: the current and the desired members of each partition |
 //! | `register` | the admitted data directory of each node, and the address that it has stated |
-//! | `order` | what the leader of a partition does to carry out a change of the map |
+//! | `order` | the steps by which a partition's leader carries out a change of the map |
 //! | `plan` | the next changes: nodes that leave, missing replicas, zones, loads |
 //! | `stalls` | changes that wait for an operator |
 //! | `strays` | learners that moves have left behind |
-//! | `forecast` | where partitions would come to rest after a command: for dry runs |
+//! | `forecast` | the final placement of partitions after a command, for dry runs |
 //! | `seats` | the members of the core itself |
 //! | `keys`, `history`, `pages` | the key space, and its last changes |
 //! | `leases`, `groups` | leases of resources and their tokens, and tasks that are spread over programs |
-//! | `command`, `query` | what goes into the core's log, and what can be asked |
+//! | `command`, `query` | the commands in the core's log, and the queries of its state |
 //!
-//! - **Promises.** Applying a command never fails, whatever its bytes are: a command that makes no sense changes
-//!   nothing, and is answered with the reason. Its work is bounded, however large the state is. Plans are made by the core's leader alone. `apply` only stores
-//!   them, so nodes with programs of different versions agree.
+//! - **Guarantees.** Applying a command never fails, whatever its bytes are. An invalid command changes nothing, and is
+//!   answered with the reason. Its work is bounded, however large the state is. Plans are made by the core's leader
+//!   alone. `apply` only stores them, so nodes that run different versions agree.
 //! - **Not known here.** Which nodes are up, clocks, and how orders are carried out.
 //!
 //! `docs/formats/core.md` describes the bytes.
@@ -75,13 +75,12 @@ pub struct Core {
     map: Map,
     keys: Keys,
     leases: Leases,
-    /// The entry at which the last skip began; 0: there was none.
+    /// The entry at which the last skip began, or 0 if there was none.
     skipped: Index,
 }
 
 impl Core {
-    /// The state before the first command. It follows from the cluster's formation: `placement` names the nodes that
-    /// each partition was formed with.
+    /// Returns the state before the first command. `placement` gives the initial members of each partition.
     pub fn founded(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Core {
         Core {
             map: Map::founded(placement, replication),
@@ -101,23 +100,23 @@ impl Core {
         &self.leases.granted
     }
 
-    /// Every lease, with the number of times that it was kept, and its time in milliseconds.
+    /// Returns every lease's id, renewal count and duration in milliseconds.
     pub fn leases(&self) -> impl Iterator<Item = (u64, u64, u32)> {
         self.leases.behind(0).map(|(id, lease)| (id, lease.kept, lease.time_ms))
     }
 
-    /// The leases whose time is over by the seconds that leaders have counted, with the number of times that they were kept.
-    /// `generation`: of the leader that asks.
+    /// Returns the leases that have timed out by the seconds counted in the log, with their renewal counts.
+    /// `generation` is that of the calling leader.
     pub fn overdue(&self, generation: Generation) -> impl Iterator<Item = (u64, u64)> {
         self.leases.overdue(generation)
     }
 
-    /// What its leader is to do next about the tasks of groups.
+    /// Returns the task assignments that the core's leader should propose next.
     pub fn assignments(&self) -> Vec<Assignment> {
         self.leases.assignments()
     }
 
-    /// The entry at which the last [`Command::Skip`] began; 0: there was none.
+    /// The entry at which the last [`Command::Skip`] began, or 0 if there was none.
     pub fn skipped(&self) -> Index {
         self.skipped
     }
@@ -127,7 +126,7 @@ impl Core {
         self.skipped = first;
     }
 
-    /// Carries out a command, and returns what came of it. `at`: of its entry in the core's log.
+    /// Applies the command of the entry `at` in the core's log, and returns its outcome.
     pub fn apply(&mut self, at: Position, command: &[u8]) -> Outcome {
         let floor = leases::floor(at.generation);
         self.map.rise_above(floor);
@@ -192,14 +191,14 @@ impl Core {
         outcome
     }
 
-    /// A program that asks again needs a lease with a new token, if the one that it has is over.
+    /// Ends the holder's invalidated lease, so that its repeated request gets a new token.
     fn end_over(&mut self, at: Position, claim: &Claim, holder: &str) {
         if let Some(id) = self.leases.over_of(claim, holder) {
             self.end_lease(at, id, None);
         }
     }
 
-    /// Ends leases, as long as no more keys go with them than one lease may have. The leader names the others again.
+    /// Ends leases until their keys would exceed the limit for one lease. The leader proposes the rest again.
     fn expire(&mut self, at: Position, over: &[(u64, u64)]) {
         let mut keys = 0;
         for (id, kept) in over {
@@ -211,19 +210,19 @@ impl Core {
         }
     }
 
-    /// A lease ends, and its keys with it.
+    /// Ends a lease, and deletes its keys.
     fn end_lease(&mut self, at: Position, id: u64, kept: Option<u64>) {
         if let Some(lease) = self.leases.end(at, id, kept) {
             self.keys.delete_all(&lease.keys);
         }
     }
 
-    /// Answers a question about the state. None: there is nothing yet of what was asked for.
+    /// Answers a query of the state. Returns `None` if there is nothing to report yet.
     pub fn answer(&self, query: &Query) -> Option<Answer> {
         query::answer(&self.map, &self.keys, &self.leases, query)
     }
 
-    /// The state as bytes. They are made as they are read, from a copy that commands do not change.
+    /// Returns a reader of the encoded state. It encodes lazily, from a copy that later commands do not change.
     pub fn save(&self) -> impl Read + Send + use<> {
         let mut head = vec![SNAPSHOT_VERSION];
         add_piece(&mut head, &self.map);
@@ -244,7 +243,7 @@ impl Core {
     /// Replaces the state by a saved one.
     ///
     /// # Errors
-    /// If the bytes are none, or are of a later version.
+    /// If the bytes are not a valid state, or are of a later version.
     pub fn restore(&mut self, saved: &mut dyn Read) -> io::Result<()> {
         let mut version = [0];
         saved.read_exact(&mut version)?;
@@ -296,14 +295,14 @@ fn piece(part: &impl serde::Serialize) -> Vec<u8> {
     piece
 }
 
-/// The pages of a map as parts, and their end.
+/// Returns the encoded pages of a map, followed by an end marker.
 fn pages<V: Clone + serde::Serialize + Send + Sync + 'static>(
     map: &Pages<V>,
 ) -> impl Iterator<Item = Vec<u8>> + Send + use<V> {
     map.shared().into_iter().map(|page| piece(&*page)).chain([0u32.to_le_bytes().to_vec()])
 }
 
-/// A map, from its pages.
+/// Reads a map from its pages.
 fn take_pages<V: Clone + serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Result<Pages<V>> {
     let mut map = Pages::default();
     while let Some(page) = take_piece(saved)? {
@@ -314,7 +313,7 @@ fn take_pages<V: Clone + serde::de::DeserializeOwned>(saved: &mut dyn Read) -> i
     Ok(map)
 }
 
-/// The next part of a state; none: it was the last one.
+/// Reads the next part of a state. Returns `None` at an end marker.
 fn take_piece<T: serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Result<Option<T>> {
     let mut length = [0; 4];
     saved.read_exact(&mut length)?;
@@ -330,7 +329,7 @@ fn take_piece<T: serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Resul
     Ok(Some(part))
 }
 
-/// Pieces that are made one after the other, as a reader.
+/// A reader over lazily encoded pieces.
 struct Pieces<I> {
     piece: Cursor<Vec<u8>>,
     rest: I,
@@ -351,7 +350,7 @@ impl<I: Iterator<Item = Vec<u8>>> Read for Pieces<I> {
     }
 }
 
-/// The partitions of a cluster with so many, in order.
+/// Returns the ids of `partitions` partitions, in order.
 fn all(partitions: usize) -> impl Iterator<Item = PartitionId> {
     (0..partitions as u64).map(PartitionId)
 }

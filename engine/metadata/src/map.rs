@@ -1,10 +1,10 @@
 //! The partition map.
 //!
-//! The log of a partition says who its members *are*. The map has a copy of that, as the partition's leader has
-//! reported it, and it says by [`Order`]s who they are *to be*. An order ends when a report shows that it was
-//! carried out, or that somebody else has changed the members.
+//! A partition's log determines its *current* members. The map has a copy of them, as reported by the partition's
+//! leader, and its [`Order`]s give the *desired* members. An order ends when a report shows that it was carried out, or
+//! that something else has changed the members.
 //!
-//! Reports are ordered by the entry of the configuration that they are of, so a late one changes nothing.
+//! Reports are ordered by the position of their configuration entry, so a late one changes nothing.
 
 use crate::command::{Command, Outcome};
 use crate::forecast::Forecast;
@@ -18,25 +18,25 @@ use std::sync::Arc;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, PartitionId, Position};
 
-/// Most nodes that have marks. A cluster has fewer; who names nodes that do not exist cannot fill the state.
+/// The most nodes that have marks. Real clusters have fewer. The limit keeps made-up node ids from filling the state.
 const MARKED_MAX: usize = 1024;
 
 /// The members of a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
-    /// The entry that made them members; [`Position::ZERO`]: the partition was formed with them.
+    /// The configuration entry that set these members, or [`Position::ZERO`] for the initial members.
     pub at: Position,
-    /// In ascending order.
+    /// The voters, in ascending order.
     pub voters: Vec<NodeId>,
-    /// In ascending order.
+    /// The learners, in ascending order.
     pub learners: Vec<NodeId>,
-    /// The members on data directories that the cluster was not formed with, in ascending order. Each has the
+    /// The members on data directories that were admitted after bootstrap, in ascending order. Each has the
     /// [`tag`](directory_tag) of its directory.
     pub directories: Vec<(NodeId, u32)>,
 }
 
-/// A number that tells the data directories of a node apart; 0 for the one that the cluster was formed with. Clients see it, so it
-/// is not the whole name.
+/// Returns a number that distinguishes the data directories of a node, or 0 for its directory at bootstrap. Clients see
+/// the number, so it is not the whole incarnation.
 pub fn directory_tag(directory: Option<Incarnation>) -> u32 {
     // The truncation is intended.
     directory.map_or(0, |directory| (directory.0 as u32).max(1))
@@ -73,12 +73,12 @@ impl Members {
             == (&other.voters, &other.learners, &other.directories)
     }
 
-    /// Whether the node is one of them.
+    /// Whether the node is a voter or a learner.
     pub fn has(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.learners.contains(&node)
     }
 
-    /// Whether a partition can have them.
+    /// Whether these are valid members of a partition.
     fn are_possible(&self) -> bool {
         let sorted = |nodes: &[NodeId]| nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
         (1..=VOTERS_MAX).contains(&self.voters.len())
@@ -91,29 +91,29 @@ impl Members {
     }
 }
 
-/// What the map knows of a partition.
+/// The map's entry for a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Held {
     /// Its members.
     pub members: Members,
-    /// A leader has reported them. Until then they are those of the cluster's formation, and may have changed.
+    /// Whether a leader has reported the members. Until then they are the initial members, and may be outdated.
     pub reported: bool,
 }
 
-/// The zone that a node has stated, and the orders of operators about it.
+/// A node's zone, and the marks that operators have set on it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeMarks {
-    /// Nodes of one zone are likely to fail together: a rack, a building. Empty: the node shares no zone.
+    /// The failure domain, such as a rack or a building. If it is empty, the node shares no zone.
     pub zone: String,
-    /// The node is to hold and lead nothing.
+    /// Whether the node is drained of replicas and leaderships.
     pub drained: bool,
-    /// The node is to leave the cluster when it holds nothing any more.
+    /// Whether the node leaves the cluster once it holds no replicas.
     pub leaves: bool,
-    /// It leaves even if partitions have too few replicas then.
+    /// Whether it leaves even if partitions then have too few replicas.
     pub forced: bool,
 }
 
-/// See the module.
+/// The partition map, with the marks and the register of the nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Map {
     /// Rises with every change.
@@ -122,7 +122,7 @@ pub struct Map {
     /// Copies of the map share what has not changed.
     partitions: Vec<Arc<Held>>,
     orders: BTreeMap<PartitionId, Order>,
-    /// Nodes of which operators have said something.
+    /// The nodes that have marks.
     nodes: BTreeMap<NodeId, NodeMarks>,
     register: Register,
     /// Nodes that were admitted, and are no members of the core yet.
@@ -155,7 +155,7 @@ impl Map {
         }
     }
 
-    /// A copy of the map that gave these answers. In it, every node is on its first data directory.
+    /// Rebuilds a map from the answers in `told`. In it, every node is on its first data directory.
     pub(crate) fn of(told: &Forecast) -> Map {
         let plain = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
         let held = |view: &PartitionView| Held { members: plain(&view.members), reported: view.reported };
@@ -175,12 +175,12 @@ impl Map {
         }
     }
 
-    /// Rises with every change. It is not the index of the core's log.
+    /// The map's version, which rises with every change. It is not an index of the core's log.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Versions are above `floor` from now on: those up to it may have been given to maps that are lost.
+    /// Raises the version to `floor`, because lower versions may have been given to maps that are lost.
     pub(crate) fn rise_above(&mut self, floor: u64) {
         self.version = self.version.max(floor);
     }
@@ -190,12 +190,12 @@ impl Map {
         self.partitions.len()
     }
 
-    /// Replicas that each partition is to have.
+    /// The replication factor.
     pub fn replication(&self) -> usize {
         self.replication as usize
     }
 
-    /// A partition; none if there is no such one.
+    /// Returns a partition's entry, or `None` if there is no such partition.
     pub fn held(&self, partition: PartitionId) -> Option<&Held> {
         self.partitions.get(usize::try_from(partition.get()).ok()?).map(Arc::as_ref)
     }
@@ -210,8 +210,8 @@ impl Map {
         self.orders.get(&partition)
     }
 
-    /// The members that the leader of a partition is to propose next, if its committed members are `now`. None without an
-    /// order, and while this map has another configuration of the partition.
+    /// Returns the members that a partition's leader should propose next, given its committed members `now`. Returns
+    /// `None` if there is no order, or if this map has another configuration of the partition.
     pub fn next_step(&self, partition: PartitionId, now: &Members) -> Option<Members> {
         let order = self.order(partition)?;
         (self.held(partition)?.members.at == now.at).then(|| now.step_towards(&order.to))
@@ -222,17 +222,17 @@ impl Map {
         self.orders.iter().map(|(partition, order)| (*partition, order))
     }
 
-    /// What operators have said about a node.
+    /// Returns the marks of a node.
     pub fn marks(&self, node: NodeId) -> Option<&NodeMarks> {
         self.nodes.get(&node)
     }
 
-    /// All nodes of which operators have said something.
+    /// Returns all nodes that have marks.
     pub fn marked(&self) -> impl Iterator<Item = (NodeId, &NodeMarks)> {
         self.nodes.iter().map(|(node, marks)| (*node, marks))
     }
 
-    /// Whether the node is to hold nothing.
+    /// Whether the node is drained, leaving or gone, and so should hold nothing.
     pub fn is_drained(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|marks| marks.drained || marks.leaves) || self.is_gone(node)
     }
@@ -242,7 +242,7 @@ impl Map {
         self.nodes.get(&node).is_some_and(|marks| marks.leaves) || self.is_gone(node)
     }
 
-    /// The data directory that was admitted for a node; none: the cluster was formed with it.
+    /// Returns the data directory that was admitted for a node, or `None` for its directory at bootstrap.
     pub fn directory(&self, node: NodeId) -> Option<Incarnation> {
         self.register.directory(node)
     }
@@ -259,7 +259,7 @@ impl Map {
         Some(Statement { number: *number, address: address.clone(), zone })
     }
 
-    /// The statement that [`Command::Record`] would keep; none if it would change nothing.
+    /// Returns the statement that [`Command::Record`] would store, or `None` if it would change nothing.
     pub fn news(&self, &Stated { node, incarnation, joined, ref statement }: &Stated) -> Option<Statement> {
         statement
             .after(self.statement(node).as_ref())
@@ -314,7 +314,7 @@ impl Map {
         self.frozen
     }
 
-    /// Whether any partition has the node as a member, or is to have it.
+    /// Whether the node is a current or desired member of any partition.
     pub fn holds(&self, node: NodeId) -> bool {
         self.partitions.iter().any(|held| held.members.has(node))
             || self.orders.values().any(|order| order.names(node))
@@ -361,7 +361,7 @@ impl Map {
                 changed
             }
             Command::Drain { node, drained } => {
-                // Whoever lets a node work again does not want it to leave either.
+                // Ending a drain also cancels a removal.
                 let drain = |marks: &mut NodeMarks| {
                     (marks.drained, marks.leaves, marks.forced) =
                         (drained, marks.leaves && drained, marks.forced && drained);
@@ -390,7 +390,7 @@ impl Map {
                 self.full.len() < MARKED_MAX && self.full.insert(node)
             }
             Command::ReportDisk { node, full: false } => self.full.remove(&node),
-            _ => false, // not of the map
+            _ => false, // not a command for the map
         };
         if changed {
             self.version += 1;
@@ -398,7 +398,7 @@ impl Map {
         Outcome::Done { version: self.version }
     }
 
-    /// The leader of a partition says who its members are.
+    /// Applies a leader's report of its partition's members. Returns whether the map changed.
     fn report(&mut self, partition: PartitionId, members: Members) -> bool {
         let Some(held) = usize::try_from(partition.get()).ok().and_then(|at| self.partitions.get_mut(at))
         else {
@@ -415,12 +415,12 @@ impl Map {
         true
     }
 
-    /// A change of a partition's members begins, or takes the place of the one under way.
+    /// Starts a planned membership change, replacing any that is in progress. Returns whether the map changed.
     fn give(&mut self, planned: Planned) -> bool {
         let Planned { partition, after, replaces, voters, learners, reason } = planned;
         let Some(held) = self.held(partition) else { return false };
         let before = self.orders.get(&partition).map(|order| order.number);
-        // What the plan rests on may have changed since it was made.
+        // The state that the plan was based on may have changed since.
         if !held.reported || held.members.at != after || before != replaces {
             return false;
         }
@@ -450,8 +450,8 @@ impl Map {
         self.orders.insert(partition, Order { number: self.version + 1, from, to, reason, confirmed: false });
     }
 
-    /// A change is not wanted any more: the members are to be those that there were before it. False if no change is under
-    /// way, or it is taken back already.
+    /// Cancels a partition's change, so that its members return to their earlier state. Returns false if no change is
+    /// in progress, or if it is already cancelled.
     fn cancel(&mut self, partition: PartitionId) -> Result<bool, Outcome> {
         if self.held(partition).is_none() {
             return Err(Outcome::Refused(format!("the cluster has no partition {partition}")));
@@ -469,13 +469,13 @@ impl Map {
             (self.held(partition).map(|held| held.members.clone()).unwrap_or_default(), order.confirmed);
         let learners = from.learners.iter().copied().filter(|node| order.from.has(*node)).collect();
         self.begin(partition, from.clone(), (from.voters, learners), Reason::Cancelled);
-        // The step that was consented to may still be taken.
+        // A step that was already confirmed may still be taken.
         self.orders.entry(partition).and_modify(|order| order.confirmed = confirmed);
         Ok(true)
     }
 
-    /// A replica is to be on another node. True if that is new: who does not know whether the command arrived gives it
-    /// again.
+    /// Orders the move of a replica. Returns false if it is already ordered or done, so that the command can be retried
+    /// safely.
     fn move_replica(&mut self, partition: PartitionId, from: NodeId, to: NodeId) -> Result<bool, Outcome> {
         let refused = |why| Err(Outcome::Refused(why));
         let Some(held) = self.held(partition).cloned() else {
@@ -512,7 +512,7 @@ impl Map {
         Ok(true)
     }
 
-    /// Changes what is said of a node. A node of which nothing is said is forgotten.
+    /// Changes a node's marks. A node without marks is dropped from the table.
     fn mark(&mut self, node: NodeId, change: impl FnOnce(&mut NodeMarks)) -> Result<bool, Outcome> {
         let before = self.nodes.get(&node).cloned().unwrap_or_default();
         let mut after = before.clone();
@@ -530,7 +530,7 @@ impl Map {
         Ok(before != after)
     }
 
-    /// The node has this data directory and this statement from now on.
+    /// Stores a node's data directory and statement.
     fn record(&mut self, Stated { node, incarnation, joined, statement }: Stated) -> Result<(), Outcome> {
         let Statement { number, address, zone } = statement;
         if zone.len() > ZONE_BYTES_MAX {
@@ -544,7 +544,7 @@ impl Map {
         Ok(())
     }
 
-    /// A node is to be a member of the cluster on this data directory. It stays, if it was about to leave.
+    /// Admits a node with this data directory. This cancels a pending removal.
     fn admit(&mut self, stated: Stated, replaces: Option<Incarnation>) -> Result<(), Outcome> {
         let Stated { node, incarnation, joined, .. } = stated;
         let before = self.register.get(node).map(|it| it.incarnation);
@@ -569,10 +569,10 @@ impl Map {
         Ok(())
     }
 
-    /// A node is no member of the core any more.
+    /// Records that a leaving node has left the core. Returns whether the map changed.
     fn leave(&mut self, node: NodeId) -> bool {
         let leaves = self.nodes.get(&node).is_some_and(|marks| marks.leaves);
-        // It may hold something again since that was seen.
+        // The node may have got a replica since the leader checked.
         if !leaves || self.holds(node) {
             return false;
         }
@@ -710,7 +710,7 @@ mod tests {
         assert!(map.order(P).is_none());
     }
 
-    /// The voters were those that the order began with, so a leader with an old map began it again.
+    /// Regression: the voters equalled the order's initial ones, so a leader with an old map began the order again.
     #[test]
     fn a_leader_with_an_old_map_does_nothing() {
         let mut map = map();

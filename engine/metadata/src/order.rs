@@ -1,29 +1,30 @@
-//! A change of a partition's members that the core wants, and the steps in which the partition's leader carries
-//! it out.
+//! Orders: membership changes that the core requests, and the steps in which a partition's leader carries them out.
 //!
-//! A leader takes a step only from the very configuration that its copy of the map has for the partition. The next step
-//! waits until the map has the report of this one. So a leader whose map is old does nothing: the configuration in its log
-//! is another one. For that reason a cancelled order ends only with a new configuration, even if the members stay the same.
+//! A leader takes a step only from exactly the configuration that its copy of the map has for the partition. The next
+//! step waits until the map has the report of this one. So a leader with an outdated map does nothing, because its log
+//! has another configuration. For the same reason, a cancelled order ends only with a new configuration, even if the
+//! members stay the same.
 //!
-//! The step that ends a voter's replica cannot be undone, and may come hours after the one before. So the leader asks the core
-//! once more when the new voters have caught up ([`Order::confirmed`]). An order that was cancelled meanwhile gets no consent.
+//! The step that removes a voter's replica cannot be undone, and may come hours after the previous one. So the leader
+//! asks the core again when the new voters have caught up ([`Order::confirmed`]). An order that was cancelled meanwhile
+//! is not confirmed.
 
 use crate::map::Members;
 use serde::{Deserialize, Serialize};
 use tidelog_types::NodeId;
 
-/// See the module.
+/// A membership change of one partition, requested by the core.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Order {
-    /// The version of the map that it came with.
+    /// The version of the map that introduced the order.
     pub number: u64,
-    /// The members that it begins with.
+    /// The members when the order was given.
     pub from: Members,
-    /// The members that there are to be. Its position is not used.
+    /// The desired members. Their position is not used.
     pub to: Members,
-    /// Why.
+    /// The reason for the change.
     pub reason: Reason,
-    /// The leader has said that the new voters have caught up, and the order was still wanted then.
+    /// Whether the leader has reported that the new voters have caught up, while the order was still current.
     pub confirmed: bool,
 }
 
@@ -32,15 +33,15 @@ pub struct Order {
 pub enum Reason {
     /// This node is drained, or leaves the cluster.
     Drained(NodeId),
-    /// The partition has fewer replicas than it is to have.
+    /// The partition has fewer replicas than the replication factor.
     Missing,
     /// Two of its replicas are in one zone.
     Zones,
     /// Other nodes hold fewer partitions.
     Load,
-    /// The move before was cancelled, or could not be finished: the members stay as they were.
+    /// The previous move was cancelled or could not be finished, so the members stay as they were.
     Cancelled,
-    /// An operator wants it.
+    /// An operator requested the move.
     Operator,
     /// This node has a new data directory, which takes the place of the lost one.
     Replaced(NodeId),
@@ -61,12 +62,12 @@ impl core::fmt::Display for Reason {
 }
 
 impl Order {
-    /// Whether the order has the node among its members to come.
+    /// Whether the node is among the desired members.
     pub(crate) fn names(&self, node: NodeId) -> bool {
         self.to.has(node)
     }
 
-    /// Whether the order ends because the members have changed from `before` to `now`: they are the ones wanted, or somebody
+    /// Whether the change of members from `before` to `now` ends the order: they are the desired ones, or something
     /// else has changed the voters.
     pub(crate) fn ends(&self, before: &Members, now: &Members) -> bool {
         let overtaken = now.voters != before.voters && now.voters != before.step_towards(&self.to).voters;
@@ -78,7 +79,7 @@ impl Order {
         !self.confirmed && now.voters.iter().any(|node| !next.has(*node))
     }
 
-    /// The nodes that are to get a vote or a new replica, and those that are to lose their vote.
+    /// Returns the nodes that get a vote or a new replica, and those that lose their vote.
     pub fn moved(&self) -> (Vec<NodeId>, Vec<NodeId>) {
         let (from, to) = (&self.from, &self.to);
         let comes = |node: &NodeId| {
@@ -92,9 +93,9 @@ impl Order {
 impl Members {
     /// The members after the next step from these to `to`. Their position is not used.
     ///
-    /// 1. A voter whose data directory is to be another one becomes a learner.
+    /// 1. A voter whose data directory is being replaced becomes a learner.
     /// 2. New voters, and new directories of learners, begin as learners.
-    /// 3. The members become the ones wanted.
+    /// 3. The members become the desired ones.
     pub fn step_towards(&self, to: &Members) -> Members {
         let is_new = |node: &NodeId| {
             to.has(*node) && (!self.has(*node) || self.directory(*node) != to.directory(*node))
@@ -116,7 +117,7 @@ impl Members {
 mod tests {
     use super::*;
 
-    /// `renewed`: the node that is on a new data directory; 0: none.
+    /// `renewed` is the node on a new data directory, or 0 for none.
     fn members(voters: &[u64], learners: &[u64], renewed: u64) -> Members {
         let nodes = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect();
         Members::new(nodes(voters), nodes(learners), |node| u32::from(node.0 == renewed))

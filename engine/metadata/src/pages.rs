@@ -1,11 +1,11 @@
-//! [`Pages`]: an ordered map that is copied in no time.
+//! [`Pages`]: an ordered copy-on-write map.
 //!
 //! A snapshot is read piece by piece while commands go on. A copy of the map shares its pages with it, and only pages
 //! that change are copied. The copy of a page shares the entries, so its cost does not depend on their size.
 
 use std::sync::Arc;
 
-/// A page with more entries than this becomes two.
+/// A page with more entries than this is split.
 const ENTRIES_MAX: usize = 128;
 
 pub(crate) type Page<V> = Vec<Arc<(Vec<u8>, V)>>;
@@ -13,7 +13,7 @@ pub(crate) type Page<V> = Vec<Arc<(Vec<u8>, V)>>;
 /// Values by keys, in the order of the keys' bytes.
 #[derive(Clone, Debug)]
 pub(crate) struct Pages<V> {
-    /// None of them is empty.
+    /// No page is empty.
     pages: Vec<Arc<Page<V>>>,
 }
 
@@ -62,7 +62,7 @@ impl<V: Clone> Pages<V> {
         }
     }
 
-    /// Changes a value. None: the key is not there.
+    /// Changes a value in place. Returns `None` if the key is absent.
     pub(crate) fn change<R>(&mut self, key: &[u8], change: impl FnOnce(&mut V) -> R) -> Option<R> {
         let page = self.page_of(key);
         let at = self.pages.get(page)?.binary_search_by(|entry| entry.0.as_slice().cmp(key)).ok()?;
@@ -70,7 +70,7 @@ impl<V: Clone> Pages<V> {
         Some(change(&mut Arc::make_mut(&mut entries[at]).1))
     }
 
-    /// Returns the entry that the key had.
+    /// Removes a key, and returns its entry.
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<Arc<(Vec<u8>, V)>> {
         let page = self.page_of(key);
         let at = self.pages.get(page)?.binary_search_by(|entry| entry.0.as_slice().cmp(key)).ok()?;
@@ -85,7 +85,8 @@ impl<V: Clone> Pages<V> {
         Some(entry)
     }
 
-    /// Makes one page of this one and the next, if they are small. Otherwise a copy of the map could cost as much as its entries.
+    /// Merges this page with the next if both are small. Otherwise copying the map could cost as much as copying its
+    /// entries.
     fn merge(&mut self, page: usize) {
         if let Some([first, second]) = self.pages.get_mut(page..page + 2)
             && first.len() + second.len() <= ENTRIES_MAX / 2
@@ -109,7 +110,7 @@ impl<V: Clone> Pages<V> {
         self.pages.clone()
     }
 
-    /// Appends a page of a snapshot. False if its keys are not in order, or not behind those that are there.
+    /// Appends a page of a snapshot. Returns false if its keys are out of order, or not above the existing ones.
     pub(crate) fn append(&mut self, page: Page<V>) -> bool {
         let last = self.pages.last().and_then(|page| page.last()).map(|entry| &entry.0);
         let follows = page.first().is_some_and(|entry| last.is_none_or(|last| *last < entry.0));
@@ -139,7 +140,7 @@ mod tests {
     }
 
     proptest! {
-        /// It does what a map of the standard library does, and a copy does not change.
+        /// `Pages` behaves like a `BTreeMap`, and its copies do not change.
         #[test]
         fn it_is_an_ordered_map(steps in proptest::collection::vec((any::<bool>(), 0u16..600), 0..900), from in 0u16..600) {
             let (mut pages, mut map) = (Pages::default(), BTreeMap::new());

@@ -1,22 +1,22 @@
-//! The next changes of the partition map.
+//! The planner, which computes the next changes of the partition map.
 //!
 //! The core's leader plans when something has changed. It looks at the members that each partition has, or will
 //! have when the changes under way are carried out. In this order it looks for:
 //!
-//! 1. a change that cannot be finished, because a new replica's node is away: the change is taken back;
-//! 2. replicas on lost data directories, missing replicas, and replicas on nodes that are drained or leave. Partitions with
+//! 1. a change that cannot be finished, because a new replica's node is down. The change is cancelled;
+//! 2. replicas on lost data directories, missing replicas, and replicas on drained or leaving nodes. Partitions with
 //!    the fewest good copies come first;
 //! 3. partitions whose replicas can be spread more evenly over the zones;
-//! 4. nodes whose loads differ by more than one replica. This waits for a drain and for learners that are about to vote,
+//! 4. nodes whose loads differ by more than one replica. This waits for drains and for learners that are about to vote,
 //!    which change the loads anyway.
 //!
 //! A partition that lacks a replica does not move for zones or loads: a member may be being replaced.
 //!
-//! Each step lowers one of these counts and raises none that stands above it, so planning comes to an end. Among
-//! equals, the order of preference on the ring of virtual nodes decides ([`tidelog_cluster::Ring`]).
+//! Each step lowers one of these counts and raises no earlier one, so planning terminates. The order of preference on
+//! the ring of virtual nodes breaks ties ([`tidelog_cluster::Ring`]).
 //!
-//! A replica on a node that is away stays where it is: the node may come back with all its data. An operator drains
-//! or replaces a node that is gone for good.
+//! A replica on a node that is down stays where it is, because the node may return with all its data. An operator
+//! drains or replaces a node that is gone for good.
 //!
 //! A node whose disk is full keeps its replicas and gets no new ones. A move to it that has begun waits for space,
 //! unless it holds up a drain that another node could help with.
@@ -33,7 +33,7 @@ use tidelog_types::{NodeId, PartitionId, Position};
 pub const MOVES_PER_NODE: usize = 128;
 /// Most changes that one plan begins.
 const PLANNED_MAX: usize = 128;
-/// Partitions among which the ring decides when one has to move.
+/// The number of candidate partitions among which the ring chooses one to move.
 const CHOICE: usize = 16;
 
 /// A change that the core's leader has decided.
@@ -41,15 +41,15 @@ const CHOICE: usize = 16;
 pub struct Planned {
     /// The partition.
     pub partition: PartitionId,
-    /// The configuration that it has now.
+    /// The position of the partition's current configuration.
     pub after: Position,
-    /// The number of the order whose place it takes; none: no change is under way.
+    /// The number of the order that this change replaces, or `None` if no change is in progress.
     pub replaces: Option<u64>,
-    /// The voters that there are to be, in ascending order.
+    /// The desired voters, in ascending order.
     pub voters: Vec<NodeId>,
-    /// The learners that there are to be, in ascending order.
+    /// The desired learners, in ascending order.
     pub learners: Vec<NodeId>,
-    /// Why.
+    /// The reason for the change.
     pub reason: Reason,
 }
 
@@ -60,7 +60,7 @@ pub struct Site {
     pub is_up: bool,
 }
 
-/// The next changes; none if everything is in order, or waits for changes that are under way.
+/// Returns the next changes. The list is empty if nothing needs to change, or if changes in progress must finish first.
 pub fn plan(map: &Map, sites: &BTreeMap<NodeId, Site>) -> Vec<Planned> {
     let mut planner = Planner::new(map, sites);
     planner.take_back();
@@ -84,9 +84,9 @@ struct Planner<'a> {
     /// The voters that each partition has, or will have.
     voters: Vec<Vec<NodeId>>,
     loads: BTreeMap<NodeId, usize>,
-    /// Changes in which each node takes part.
+    /// The number of changes in which each node takes part.
     busy: BTreeMap<NodeId, usize>,
-    /// Replicas wait for their turn to leave a drained node, or to vote again.
+    /// Whether the loads are about to change, because replicas wait to leave a drained node or to vote again.
     loads_change: bool,
     planned: Vec<Planned>,
 }
@@ -135,13 +135,13 @@ impl Planner<'_> {
         !self.map.is_full(node) || self.map.held(partition).is_some_and(|held| held.members.has(node))
     }
 
-    /// Pairs of a partition's voters that share a zone, after `to` has taken the place of `from`.
+    /// Returns the number of pairs of a partition's voters that share a zone, after `to` has replaced `from`.
     fn zone_pairs(&self, partition: PartitionId, from: Option<NodeId>, to: Option<NodeId>) -> usize {
         let rest = self.voters(partition).iter().copied().filter(|node| Some(*node) != from);
         self.map.zone_pairs(&rest.chain(to).collect::<Vec<_>>())
     }
 
-    /// Partitions whose members are known and do not change, with their voters.
+    /// Returns the partitions whose members are reported and not changing.
     fn settled(&self) -> Vec<PartitionId> {
         let settled = |(partition, held): (PartitionId, &Held)| {
             (held.reported && self.map.order(partition).is_none()).then_some(partition)
@@ -153,7 +153,7 @@ impl Planner<'_> {
         usize::try_from(partition.get()).ok().and_then(|at| self.voters.get(at)).map_or(&[], Vec::as_slice)
     }
 
-    /// Plans that `to` takes the place of `from`, comes in addition, or that `from` goes without another one.
+    /// Plans to remove the voter `from` and to add the voter `to`. Either may be `None`.
     fn replace(&mut self, partition: PartitionId, from: Option<NodeId>, to: Option<NodeId>, reason: Reason) {
         let mut voters: Vec<NodeId> =
             self.voters(partition).iter().filter(|node| Some(**node) != from).copied().chain(to).collect();
@@ -181,7 +181,7 @@ impl Planner<'_> {
         if let Some(known) = usize::try_from(partition.get()).ok().and_then(|at| self.voters.get_mut(at)) {
             known.clone_from(&voters);
         }
-        // Learners that an operator added stay, unless their node is to hold nothing.
+        // Learners that an operator added stay, unless their node is drained.
         let came_with_it = |node: &NodeId| replaces.is_some_and(|order| !order.from.has(*node));
         let learners = held.members.learners.iter().copied();
         let learners = learners
@@ -196,14 +196,15 @@ impl Planner<'_> {
         !self.voters(partition).contains(&node) && self.has_room(partition, node)
     }
 
-    /// The fewest pairs in one zone that a new replica can lead to; none if no node could hold one.
+    /// Returns the fewest same-zone pairs that a new replica can lead to, or `None` if no node could hold one.
     fn fewest_pairs(&self, partition: PartitionId, without: Option<NodeId>) -> Option<usize> {
         let places = self.open.iter().filter(|node| self.can_hold(partition, **node));
         places.map(|node| self.zone_pairs(partition, without, Some(*node))).min()
     }
 
-    /// The best node for another replica of a partition: one in the best zone that holds little, and stands early on
-    /// the ring. None while all nodes of the best zones are busy: a worse zone would put the majority at risk.
+    /// Returns the best node for another replica of a partition: in the best zone, least loaded, and earliest on the
+    /// ring. Returns `None` while all nodes of the best zones are busy, because a worse zone would put the majority at
+    /// risk.
     fn place_for(&self, partition: PartitionId, without: Option<NodeId>) -> Option<NodeId> {
         let fewest = self.fewest_pairs(partition, without)?;
         let learners = self.map.held(partition).map_or(&[][..], |held| &held.members.learners);
@@ -216,7 +217,7 @@ impl Planner<'_> {
         best.min_by_key(|node| (!learners.contains(node), self.loads.get(node).copied().unwrap_or(0)))
     }
 
-    /// The node that is to get a replica that a partition lacks. If there are learners, it is one of them.
+    /// Returns the node for a missing replica. If the partition has learners, it is one of them.
     fn place_of_missing(&self, partition: PartitionId, now: &Members) -> Option<NodeId> {
         let mut learners = now.learners.iter().copied().filter(|node| !self.map.is_drained(*node)).peekable();
         match learners.peek() {
@@ -225,7 +226,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Takes back changes whose new replicas are on nodes that cannot take them now.
+    /// Cancels changes whose new replicas are on nodes that cannot take them now.
     fn take_back(&mut self) {
         let map = self.map;
         for (partition, order) in map.orders() {
@@ -241,7 +242,7 @@ impl Planner<'_> {
             };
             let stuck = match order.reason {
                 Reason::Cancelled => false,
-                // Like any replica, it waits for its node until an operator gives the node up.
+                // Like any replica, a replacement waits for its node until an operator gives the node up.
                 Reason::Replaced(node) => map.is_drained(node) && (!self.is_up(node) || map.is_full(node)),
                 _ => order.moved().0.iter().any(cannot),
             };
@@ -254,7 +255,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Ends learners on nodes that are to hold nothing.
+    /// Removes learners on drained nodes.
     fn end_learners(&mut self) {
         for partition in self.free() {
             let learners = self.map.held(partition).map_or(&[][..], |held| &held.members.learners);
@@ -295,7 +296,7 @@ impl Planner<'_> {
         now.voters.len() > if forced { 1 } else { self.map.replication() }
     }
 
-    /// Gives the place of a lost data directory to the new one of its node. False if there is none to give.
+    /// Plans to replace a lost data directory by its node's new one. Returns false if there is none to replace.
     fn renew(&mut self, partition: PartitionId, now: &Members) -> bool {
         let stays = |node: NodeId| {
             !self.map.is_drained(node)
@@ -331,7 +332,7 @@ impl Planner<'_> {
     /// Moves a replica off a drained node.
     fn drain(&mut self, partition: PartitionId, now: &Members) {
         let leavers = now.voters.iter().copied().filter(|node| self.map.is_drained(*node));
-        // Of several, the one goes first that can go without another node, or whose zone the partition needs least.
+        // Prefer a voter that can go without a replacement, then the one whose zone the partition needs least.
         let cost = |node: NodeId| (!self.may_drop(node, now), self.fewest_pairs(partition, Some(node)));
         let Some(from) = leavers.reduce(|one, other| if cost(other) < cost(one) { other } else { one })
         else {
@@ -341,7 +342,7 @@ impl Planner<'_> {
             self.loads_change = true;
             return;
         }
-        // An operator may have given it more replicas than it is to have.
+        // An operator may have given the partition more replicas than the replication factor.
         let has_place =
             now.voters.len() <= self.map.replication() && self.fewest_pairs(partition, Some(from)).is_some();
         if !has_place && self.may_drop(from, now) {
@@ -351,13 +352,13 @@ impl Planner<'_> {
         }
     }
 
-    /// Partitions that can still be planned for.
+    /// Returns the settled partitions that are not in this plan yet.
     fn free(&self) -> Vec<PartitionId> {
         let taken: BTreeSet<PartitionId> = self.planned.iter().map(|planned| planned.partition).collect();
         self.settled().into_iter().filter(|partition| !taken.contains(partition)).collect()
     }
 
-    /// Those of them that have all their replicas.
+    /// Returns the free partitions that have all their replicas.
     fn complete(&self) -> Vec<PartitionId> {
         let mut free = self.free();
         free.retain(|partition| self.voters(*partition).len() >= self.map.replication());
@@ -387,7 +388,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Moves replicas from full nodes to empty ones until their loads differ by one at most.
+    /// Moves replicas from the most to the least loaded nodes, until their loads differ by at most one.
     fn level(&mut self) {
         let mut free = self.complete();
         while !self.is_full()
@@ -398,7 +399,7 @@ impl Planner<'_> {
         }
     }
 
-    /// A replica that a full node is to give to an empty one.
+    /// Returns the next move that balances the loads: the partition, its source and its destination.
     fn unlevel(&self, free: &[PartitionId]) -> Option<(PartitionId, NodeId, NodeId)> {
         let load = |node: &NodeId| self.loads.get(node).copied().unwrap_or(0);
         let mut nodes: Vec<NodeId> = self.open.iter().copied().filter(|node| self.has_time(*node)).collect();

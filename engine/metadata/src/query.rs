@@ -1,4 +1,4 @@
-//! Questions about the core's state. Every node answers them from its own copy.
+//! Queries of the core's state. Every node answers them from its own copy.
 
 use crate::groups::Task;
 use crate::history::{self, Change};
@@ -13,12 +13,12 @@ use tidelog_types::{NodeId, PartitionId, ResourceId};
 /// Most bytes of an answer.
 pub const ANSWER_BYTES_MAX: usize = RESULT_BYTES_MAX;
 
-/// A question. The order of the variants is part of the format: new ones come last.
+/// A query. The order of the variants is part of the format: new ones come last.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Query {
     /// The partitions from this one on.
     Partitions(PartitionId),
-    /// What operators have said about nodes, from this node on.
+    /// The marks of nodes, from this node on.
     Nodes(NodeId),
     /// A key of the key space.
     Get(Vec<u8>),
@@ -26,7 +26,7 @@ pub enum Query {
     List {
         /// The first bytes of the keys.
         prefix: Vec<u8>,
-        /// Only keys behind this one.
+        /// If set, only keys after this one are listed.
         behind: Option<Vec<u8>>,
     },
     /// The next changes of keys that begin with these bytes.
@@ -36,22 +36,22 @@ pub enum Query {
         /// The version of the first change.
         from: u64,
     },
-    /// The leases behind this one.
+    /// The leases after this one.
     Leases(u64),
     /// A resource or a task by its name.
     Resource(String),
-    /// The same, once nobody holds it.
+    /// A resource or a task by its name. The answer waits until it is free.
     Free(String),
-    /// A group, once it has changed since then.
+    /// A group. The answer waits until the group has changed since `seen`.
     Group {
         /// Its name.
         name: String,
-        /// [`GroupView::changed`] as it was seen last; 0: never.
+        /// The last seen value of [`GroupView::changed`], or 0 if there is none.
         seen: u64,
     },
     /// Nodes whose disks are full.
     FullNodes,
-    /// How far the orders for a node have come.
+    /// The progress of the orders that concern a node.
     Progress(NodeId),
 }
 
@@ -62,9 +62,9 @@ pub enum Answer {
     Partitions {
         /// The version of the map.
         version: u64,
-        /// In order.
+        /// The partitions, in ascending order.
         partitions: Vec<PartitionView>,
-        /// The first partition of the next answer; none: these were the last ones.
+        /// The first partition of the next answer, or `None` if these are the last ones.
         next: Option<PartitionId>,
         /// Partitions move only off drained nodes.
         frozen: bool,
@@ -73,7 +73,7 @@ pub enum Answer {
     Nodes {
         /// The version of the map.
         version: u64,
-        /// In order. A node of which nothing is said is not among them.
+        /// The nodes that have marks, in ascending order.
         nodes: Vec<NodeView>,
         /// The first node of the next answer.
         next: Option<NodeId>,
@@ -82,53 +82,54 @@ pub enum Answer {
     Keys {
         /// The version of the last change of the key space.
         version: u64,
-        /// In order.
+        /// The keys, in ascending order.
         keys: Vec<KeyView>,
-        /// There are more of them behind the last one.
+        /// Whether more keys follow the last one.
         more: bool,
     },
     /// Some changes of keys.
     Changes {
-        /// In order. Those with the same version come together.
+        /// The changes in order. All changes of one version are in the same answer.
         changes: Vec<Change>,
-        /// The version from which the next question is to ask.
+        /// The version at which the next query should start.
         next: u64,
     },
     /// The changes that were asked for are not kept any more.
     Compacted {
-        /// The first version from which they are.
+        /// The first version that is still kept.
         first: u64,
     },
     /// Some leases.
     Leases {
-        /// In order.
+        /// The leases, in ascending order.
         leases: Vec<LeaseView>,
-        /// There are more of them behind the last one.
+        /// Whether more leases follow the last one.
         more: bool,
     },
     /// A resource.
     Resource {
-        /// Its number in fences; none: nobody ever held it, or it is forgotten.
+        /// The resource's number in fences, or `None` if it was never held or was evicted.
         number: Option<ResourceId>,
-        /// Its lease; 0: nobody holds it.
+        /// The current lease, or 0 if the resource is free.
         lease: u64,
     },
-    /// A group; none: there is no such group.
+    /// A group, or `None` if there is no such group.
     Group(Option<GroupView>),
     /// Nodes whose disks are full, in ascending order.
     FullNodes(Vec<NodeId>),
-    /// How far the orders for a node have come.
+    /// The progress of the orders that concern a node.
     Progress(NodeProgress),
 }
 
-/// The replicas of a node, counted for somebody who waits until it is drained, removed or replaced.
+/// Counts of a node's replicas, for a caller that waits until the node is drained, removed or replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeProgress {
     /// The version of the map.
     pub version: u64,
-    /// Partitions that have the node as a member, or are to have it.
+    /// The number of partitions that have the node as a current or desired member.
     pub holds: u64,
-    /// Those that still have its lost data directory as a member, or whose new replica has no vote yet.
+    /// The number of partitions that still have its lost data directory as a member, or whose new replica has no vote
+    /// yet.
     pub lost: u64,
 }
 
@@ -151,7 +152,7 @@ impl NodeProgress {
 pub struct GroupView {
     /// A number that rises with each change.
     pub changed: u64,
-    /// In order.
+    /// The tasks, in order of their numbers.
     pub tasks: Vec<Task>,
 }
 
@@ -160,13 +161,13 @@ pub struct GroupView {
 pub struct LeaseView {
     /// Its id, which is its token.
     pub lease: u64,
-    /// What it is for.
+    /// The resource or group that the lease is for.
     pub claim: Claim,
     /// The name of the program that holds it.
     pub holder: String,
-    /// Its time in milliseconds.
+    /// The lease's duration in milliseconds.
     pub time_ms: u32,
-    /// Keys that go with it.
+    /// The number of attached keys.
     pub keys: u64,
 }
 
@@ -199,33 +200,33 @@ pub struct PartitionView {
 pub struct NodeView {
     /// The node.
     pub node: NodeId,
-    /// Its zone; empty: none.
+    /// The node's zone. Empty if it has none.
     pub zone: String,
-    /// It is to hold and lead nothing.
+    /// Whether the node is drained.
     pub drained: bool,
-    /// It leaves the cluster.
+    /// Whether the node is leaving the cluster.
     pub leaves: bool,
 }
 
 impl Query {
-    /// Its bytes.
+    /// Returns the encoding.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("questions are made of numbers")
     }
 
-    /// From its bytes; none if they are no question that this program knows.
+    /// Decodes a query. Returns `None` if the bytes are not a query that this version knows.
     pub fn decode(bytes: &[u8]) -> Option<Query> {
         postcard::take_from_bytes(bytes).ok().filter(|(_, rest)| rest.is_empty()).map(|(query, _)| query)
     }
 }
 
 impl Answer {
-    /// Its bytes: at most [`ANSWER_BYTES_MAX`].
+    /// Returns the encoding, of at most [`ANSWER_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("answers are made of numbers, texts and lists")
     }
 
-    /// From its bytes; none if they are no answer.
+    /// Decodes an answer. Returns `None` if the bytes are not an answer.
     pub fn decode(bytes: &[u8]) -> Option<Answer> {
         postcard::from_bytes(bytes).ok()
     }
@@ -244,9 +245,9 @@ fn fitting<T: Serialize>(views: impl Iterator<Item = T>) -> (Vec<T>, Option<T>) 
     (taken, None)
 }
 
-/// As many of the next changes as fit an answer. None: there is none yet.
+/// Returns as many of the next changes as fit an answer, or `None` if there is nothing to report yet.
 fn changes(space: &Keys, prefix: &[u8], from: u64) -> Option<Answer> {
-    /// Whoever waits for rare changes is told how far the others are, long before they are not kept any more.
+    /// A watch without matches is advanced after this many versions, long before they are dropped.
     const SAID_AFTER: u64 = 1024;
     let first = space.history.first();
     if !space.history.has(prefix, from) {

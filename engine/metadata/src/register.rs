@@ -17,20 +17,20 @@ const REPLACED_MAX: usize = 1024;
 /// A node's statement about itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Statement {
-    /// Rises when the node states something else. Only numbers of the same data directory are compared.
+    /// A number that rises with each new statement. Only numbers of the same data directory are compared.
     pub number: u64,
     /// The address of its shard 0, for peers and clients.
     pub address: Address,
-    /// Its zone; empty: it shares none.
+    /// The node's zone. If it is empty, the node shares no zone.
     pub zone: String,
 }
 
 impl Statement {
-    /// Most by which a number rises at once, so that no message can use the numbers up.
+    /// The largest step of the number, so that no message can exhaust the numbers.
     pub const STEP_MAX: u64 = 1 << 16;
 
-    /// The statement to keep when this one arrives. `held`: the one that is kept of the same data directory. None:
-    /// this one is older, or changes nothing.
+    /// Returns the statement to store when this one arrives, or `None` if this one is older or changes nothing. `held`
+    /// is the stored statement of the same data directory.
     pub fn after(&self, held: Option<&Statement>) -> Option<Statement> {
         let before = held.map_or(0, |held| held.number);
         let number = self.number.min(before.saturating_add(Statement::STEP_MAX));
@@ -49,7 +49,7 @@ impl Statement {
 pub struct Registered {
     /// Its data directory.
     pub incarnation: Incarnation,
-    /// The cluster was not formed with this directory.
+    /// Whether the directory joined after bootstrap.
     pub joined: bool,
     /// The node has left the cluster. It must be admitted again.
     pub left: bool,
@@ -59,7 +59,7 @@ pub struct Registered {
     pub address: Address,
 }
 
-/// See the module.
+/// The register of nodes, with the directories that were replaced.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Register {
     nodes: BTreeMap<NodeId, Registered>,
@@ -68,7 +68,7 @@ pub struct Register {
 }
 
 impl Register {
-    /// A node, also one that has left.
+    /// Returns a node's entry, even if the node has left.
     pub fn get(&self, node: NodeId) -> Option<&Registered> {
         self.nodes.get(&node)
     }
@@ -78,12 +78,13 @@ impl Register {
         self.nodes.iter().map(|(node, registered)| (*node, registered))
     }
 
-    /// The data directory of a node of the cluster. None: it is a founder's first one, or the node is no member.
+    /// Returns the data directory of a joined node. Returns `None` for an initial member's first directory, and for a
+    /// non-member.
     pub fn directory(&self, node: NodeId) -> Option<Incarnation> {
         self.get(node).filter(|it| it.joined && !it.left).map(|it| it.incarnation)
     }
 
-    /// Whether another directory has taken the place of this one. `joined`: the cluster was not formed with it.
+    /// Whether another directory has replaced this one. `joined` says whether this one joined after bootstrap.
     pub fn is_replaced(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
         match joined {
             true => self.replaced.contains(&(node, incarnation)),
@@ -91,7 +92,7 @@ impl Register {
         }
     }
 
-    /// Whether a statement of this directory is recorded. A founder needs no admission.
+    /// Whether statements of this directory are recorded. An initial member needs no admission.
     pub(crate) fn takes(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
         match self.get(node) {
             Some(it) => it.incarnation == incarnation && !it.left,
@@ -106,7 +107,7 @@ impl Register {
             || self.nodes.values().any(|it| it.left)
     }
 
-    /// The node has this directory from now on. There must be room for it.
+    /// Stores a node's directory. The register must have room for it.
     pub(crate) fn put(&mut self, node: NodeId, registered: Registered) {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
             let left = self.iter().find(|(_, it)| it.left).map(|(left, _)| left);
@@ -120,7 +121,7 @@ impl Register {
         }
     }
 
-    /// The node has left the cluster.
+    /// Marks a node as having left the cluster.
     pub(crate) fn leave(&mut self, node: NodeId) {
         self.nodes.get_mut(&node).into_iter().for_each(|it| it.left = true);
     }
@@ -133,7 +134,7 @@ pub struct Stated {
     pub node: NodeId,
     /// Its data directory.
     pub incarnation: Incarnation,
-    /// The cluster was not formed with this directory.
+    /// Whether the directory joined after bootstrap.
     pub joined: bool,
     /// Its statement.
     pub statement: Statement,
@@ -152,12 +153,12 @@ pub(crate) mod tests {
         Stated { node: NODE, incarnation: Incarnation(incarnation), joined: true, statement }
     }
 
-    /// A node states that it is in this zone. The register takes it for a founder if it does not know it.
+    /// Records that a node is in this zone. The register treats an unknown node as an initial member.
     pub(crate) fn set_zone(map: &mut Map, node: NodeId, zone: &str) {
         map.apply(in_zone(map, node, zone));
     }
 
-    /// The command for that.
+    /// Returns the command that `set_zone` applies.
     pub(crate) fn in_zone(map: &Map, node: NodeId, zone: &str) -> Command {
         let (incarnation, joined) =
             map.register().get(node).map_or((Incarnation(1), false), |it| (it.incarnation, it.joined));
@@ -170,7 +171,7 @@ pub(crate) mod tests {
         }])
     }
 
-    /// The admission of a node without a zone. `directory`: none for a founder's.
+    /// Returns the admission of a node without a zone. `directory` is `None` for an initial member.
     pub(crate) fn admission(map: &Map, node: NodeId, directory: Option<u64>) -> Command {
         let mut stated = Stated { node, joined: directory.is_some(), ..stated(directory.unwrap_or(1), 1, 1) };
         stated.statement.zone.clear();

@@ -3,38 +3,38 @@
 //! Every node of the cluster is a member of the core: the map reaches each of them by replication. Five of them vote, or
 //! three if there are fewer than five nodes that are not drained.
 //!
-//! The voters follow the rules of every other partition. A drained node gives its vote to another node, and keeps it only
-//! if there is none. The loss of one zone leaves a majority wherever that is possible, if need be with three voters in
-//! place of five. Besides, a voter that is away for long gives its vote to a node that is there.
+//! The voters follow the rules of every other partition. A drained node gives its vote to another node, and keeps it
+//! only if there is none. The loss of one zone leaves a majority wherever that is possible, if need be with three
+//! voters instead of five. In addition, a voter that is down for long gives its vote to a connected node.
 
 use crate::map::Map;
 use std::collections::BTreeMap;
 use tidelog_types::NodeId;
 
-/// The members of the core, as its leader sees them, or as they are to be.
+/// The current or the desired members of the core.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Seats {
-    /// In ascending order.
+    /// The voters, in ascending order.
     pub voters: Vec<NodeId>,
-    /// In ascending order.
+    /// The learners, in ascending order.
     pub learners: Vec<NodeId>,
 }
 
-/// What the core's leader knows of a node.
+/// The state of a node, as the core's leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Presence {
-    /// It is connected.
+    /// The node is connected.
     Here,
-    /// It is not, and may come back soon.
+    /// The node is not connected, but may return soon.
     Away,
-    /// It has not been connected for so long that it loses its vote.
+    /// The node has been disconnected for so long that it loses its vote.
     Silent,
-    /// Another data directory was admitted than the one that is a member: that one is lost.
+    /// The member's data directory is lost: another one was admitted for its node.
     Lost,
 }
 
-/// How many members of a core with so many vote; none: as many as do now. With two nodes, a second voter would only be
-/// one more that may fail.
+/// Returns the number of voters for a core with `members` members, or `None` to keep the current number. With two
+/// nodes, a second voter would only be one more that can fail.
 pub fn voters_of(members: usize) -> Option<usize> {
     match members {
         5.. => Some(5),
@@ -43,7 +43,7 @@ pub fn voters_of(members: usize) -> Option<usize> {
     }
 }
 
-/// The first voters of the core: the founders with the lowest ids.
+/// Returns the core's first voters: the initial members with the lowest ids.
 pub fn first_voters(founders: &[NodeId]) -> Vec<NodeId> {
     let mut voters = founders.to_vec();
     voters.sort_unstable();
@@ -51,9 +51,10 @@ pub fn first_voters(founders: &[NodeId]) -> Vec<NodeId> {
     voters
 }
 
-/// The members that the core is to have next; none if they are right, or nothing can be done now.
+/// Returns the core's next members, or `None` if no change is needed or possible now.
 ///
-/// `founders`: nodes that the cluster was formed with, and that come by themselves. `presence`: of every node that is or may become a member.
+/// `founders` are the cluster's initial members, which need no admission. `presence` covers every node that is or may
+/// become a member.
 pub fn seats(
     map: &Map,
     now: &Seats,
@@ -62,7 +63,7 @@ pub fn seats(
 ) -> Option<Seats> {
     let is_here = |node: &NodeId| presence.get(node) == Some(&Presence::Here);
     let is_free = |node: &NodeId| map.leaves(*node) && !map.holds(*node);
-    // Founders that were no voters at first. A node that cannot be reached is added when it is there.
+    // Add initial members that were not among the first voters. An unreachable node is added once it is connected.
     let is_new = |node: &&NodeId| {
         !now.voters.contains(node) && !now.learners.contains(node) && !map.is_gone(**node) && !is_free(node)
     };
@@ -71,7 +72,7 @@ pub fn seats(
     if !new.is_empty() {
         next.learners.extend(new);
         next.learners.sort_unstable();
-        return Some(next); // they learn first
+        return Some(next); // they start as learners
     }
     if map.replication() == 1 {
         return None; // its logs are kept for single voters
@@ -85,7 +86,7 @@ pub fn seats(
         let three = choose(3);
         let undrained = members.iter().filter(|node| !map.is_drained(**node)).count();
         let better = undrained < 5 || !map.survives_zone_loss(&voters) && map.survives_zone_loss(&three);
-        // Fewer voters, of which one is away, would be one failure nearer to a halt.
+        // Fewer voters, of which one is down, would be one failure closer to a halt.
         if better && (now.voters.len() <= 3 || three.iter().all(is_here)) {
             voters = three;
         }
@@ -139,7 +140,7 @@ mod tests {
         Seats { voters: nodes(voters), learners: nodes(learners) }
     }
 
-    /// The steps until nothing changes any more.
+    /// Applies steps until the members are stable.
     fn settle(map: &Map, mut now: Seats, founders: &[u64], away: &[(u64, Presence)]) -> Seats {
         let mut presence: BTreeMap<NodeId, Presence> =
             (1..=9).map(|id| (NodeId(id), Presence::Here)).collect();
@@ -183,7 +184,7 @@ mod tests {
         assert_eq!(one_zone, of(&[1, 2, 3], &[]), "there is no other zone");
     }
 
-    /// A drained node was switched off. It still had its vote, so one more failure stopped the core.
+    /// Regression: a drained node was switched off but kept its vote, so one more failure stopped the core.
     #[test]
     fn a_drained_node_keeps_its_vote_only_if_no_other_node_can_take_it() {
         let mut map = map();
@@ -226,7 +227,7 @@ mod tests {
         );
     }
 
-    /// The new directory can take its place only when the lost one has no vote.
+    /// The new directory can replace the lost one only when that has no vote.
     #[test]
     fn a_lost_directory_has_no_vote() {
         let now = of(&[1, 2, 3], &[]);

@@ -1,4 +1,4 @@
-//! Changes of members that are wanted, and that the planner cannot bring on. Each waits without a time limit.
+//! Needed membership changes that the planner cannot advance. Each waits without a time limit.
 
 use crate::map::Map;
 use crate::order::Reason;
@@ -6,7 +6,7 @@ use crate::plan::Site;
 use std::collections::BTreeMap;
 use tidelog_types::{NodeId, PartitionId};
 
-/// A reason why the members of partitions are not the ones wanted.
+/// A reason why partitions do not have their desired members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stall {
     /// No other node is up, undrained and has room for the replicas of this drained node.
@@ -15,15 +15,15 @@ pub enum Stall {
     TooFewNodes,
     /// Partitions lack replicas, and balancing is off.
     Frozen,
-    /// This node is to get replicas or votes back, and is not up.
+    /// This node should get replicas or votes back, but is down.
     Away(NodeId),
-    /// This node is to get replicas, and its disk is full.
+    /// This node should get replicas, but its disk is full.
     Full(NodeId),
-    /// No leader has ever reported the members of partitions that are to change.
+    /// Partitions need a change, but no leader has ever reported their members.
     Unreported,
 }
 
-/// All stalls. Each has the first partition that it concerns, and their number.
+/// Returns all stalls, each with the first affected partition and the number of affected partitions.
 pub fn stalls(map: &Map, sites: &BTreeMap<NodeId, Site>) -> BTreeMap<Stall, (PartitionId, usize)> {
     let is_up = |node: NodeId| sites.get(&node).is_some_and(|site| site.is_up);
     let open: Vec<NodeId> =

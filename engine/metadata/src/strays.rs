@@ -1,8 +1,9 @@
 //! Learners that moves have left behind.
 //!
-//! An order ends when somebody else changes the voters of its partition. The learner that it has added stays then, and the
-//! map cannot tell it from one that an operator has added. So each node remembers the nodes that orders have brought, and the
-//! core's leader ends those that are left as learners. A learner stays if the leader was started after its order had ended.
+//! An order ends when something else changes the voters of its partition. The learner that it added then stays, and the
+//! map cannot tell it from one that an operator added. So each node remembers the nodes that orders have added, and the
+//! core's leader removes those that remain as learners. A learner stays if the leader was started after its order had
+//! ended.
 
 use crate::map::Map;
 use crate::order::Reason;
@@ -10,15 +11,15 @@ use crate::plan::Planned;
 use std::collections::BTreeSet;
 use tidelog_types::{NodeId, PartitionId};
 
-/// See the module.
+/// A tracker of the learners that orders have added.
 #[derive(Debug, Default)]
 pub struct Strays {
-    /// Nodes that an order was to make members of a partition.
+    /// The partitions and nodes of the members that orders were adding.
     brought: BTreeSet<(PartitionId, NodeId)>,
 }
 
 impl Strays {
-    /// Looks at a new version of the map.
+    /// Updates the tracker from a new version of the map.
     pub fn note(&mut self, map: &Map) {
         self.brought.retain(|(partition, node)| {
             let learns = map.held(*partition).is_some_and(|held| held.members.learners.contains(node));
@@ -30,7 +31,8 @@ impl Strays {
         }
     }
 
-    /// The changes that end such learners. A partition that lacks a voter keeps them: one may get the vote.
+    /// Returns the changes that remove stray learners. A partition that lacks a voter keeps them, because one may be
+    /// promoted.
     pub fn plan(&self, map: &Map) -> Vec<Planned> {
         let partitions: BTreeSet<PartitionId> =
             self.brought.iter().map(|(partition, _)| *partition).collect();
@@ -58,7 +60,7 @@ mod tests {
     use crate::{Command, Members};
     use tidelog_types::{Generation, Index, Position};
 
-    /// A node was replaced while one of its partitions moved. The learner of the move stayed for good.
+    /// Regression: a node was replaced while one of its partitions moved, and the move's learner stayed for good.
     #[test]
     fn the_learner_of_a_move_that_was_overtaken_ends_and_that_of_an_operator_stays() {
         let (partition, nodes) = (PartitionId(0), |ids: &[u64]| ids.iter().copied().map(NodeId).collect());

@@ -95,8 +95,8 @@ fn a_resource_has_one_holder_and_rising_tokens() {
     }
 }
 
-/// The core goes on without the end of its log. A resource that was first granted there has its old number again, and a
-/// higher token: partitions refuse the earlier holder.
+/// The core is recovered without the end of its log. A resource that was first granted there gets its old number again,
+/// and a higher token, so partitions refuse the earlier holder.
 #[test]
 fn a_resource_that_the_core_has_lost_has_its_number_and_a_higher_token() {
     let mut log = Log(core(), 1000);
@@ -116,8 +116,8 @@ fn a_resource_that_the_core_has_lost_has_its_number_and_a_higher_token() {
     assert!(after > before && same == resource && other != resource, "{after} {before}");
 }
 
-/// The core goes on without the end of its log, in which others got what it still takes for held by earlier holders. Those used to
-/// go on, with tokens that partitions refuse.
+/// The core is recovered without the end of its log, in which leases passed to new holders. The earlier holders used to
+/// continue, with tokens that partitions refuse.
 #[test]
 fn leases_from_before_a_recovery_are_over() {
     let (mut core, mut index) = (core(), 0);
@@ -142,7 +142,7 @@ fn leases_from_before_a_recovery_are_over() {
     assert_eq!(apply(after, grant("b")).0, Outcome::Held { holder: "a".into() }, "its clock may still run");
     let (again, _) = apply(after, grant("a"));
     assert!(matches!(again, Outcome::Granted { lease, .. } if lease > core.granted().since()), "{again:?}");
-    // Others get its tasks when its time has passed.
+    // Others get its tasks when its lease has timed out.
     let Outcome::Granted { lease: other, .. } = apply(after, join("b")).0 else { panic!() };
     let (_, core) = apply(after, Command::Expire(vec![(part, 1)]));
     assert!(core.assignments().iter().all(|decided| decided.to == Some(other)));
@@ -169,15 +169,15 @@ fn the_seconds_of_all_leaders_add_up() {
         "four seconds are certain"
     );
     assert_eq!(tick(&mut log, 5), Some((lease, 1)));
-    // The lease may have been kept in an end of the log that is lost.
+    // The lease may have been renewed in the lost end of the log.
     let recovered = 5 + (1 << 16);
     assert_eq!(log.0.overdue(Generation(recovered)).next(), None);
     assert_eq!([recovered; 5].map(|generation| tick(&mut log, generation)), [None; 5]);
     assert_eq!(tick(&mut log, recovered), Some((lease, 1)));
 }
 
-/// Versions that the core has lost are not given again: whoever has seen one notices that the key is another one, and whoever
-/// watches is told to read the keys again.
+/// Versions that the core has lost are not reused. A client that saw one gets a conflict, and a watcher is told to read
+/// the keys again.
 #[test]
 fn versions_that_the_core_has_lost_are_not_given_again() {
     let mut core = core();
@@ -203,7 +203,7 @@ fn versions_that_the_core_has_lost_are_not_given_again() {
     assert!(matches!(watch(version), Some(Answer::Changes { changes, .. }) if changes.len() == 3));
 }
 
-/// Names that programs made up once used to take all places for ever.
+/// Regression: names that were used once filled the table for ever.
 #[test]
 fn free_resources_are_forgotten_when_there_is_no_room() {
     let mut log = Log::new();
@@ -226,7 +226,7 @@ fn free_resources_are_forgotten_when_there_is_no_room() {
     restored.restore(&mut log.0.save()).unwrap();
     assert_eq!(restored, log.0);
 
-    // What is held is never given up for a new name.
+    // A held resource is never evicted for a new name.
     let mut held = 0;
     let refused = loop {
         match log.grant(&format!("held {held}"), "a") {
@@ -322,7 +322,7 @@ fn keys_go_with_their_lease_in_one_change() {
     assert_eq!(changes.iter().map(|change| change.version).collect::<Vec<_>>(), [1, 2, 4, 5]);
 }
 
-/// A program that watches gets every version once, in answers of any length, or is told that it is too late.
+/// A watcher gets every version once, in answers of any length, or is told that the changes were compacted.
 #[test]
 fn a_watch_misses_nothing() {
     let mut log = Log::new();
@@ -349,7 +349,8 @@ fn a_watch_misses_nothing() {
     );
 }
 
-/// Other keys change faster than the watch asks. It was ended as compacted, though it had missed nothing.
+/// Regression: other keys changed faster than the watch asked, and it was ended as compacted though it had missed
+/// nothing.
 #[test]
 fn changes_of_other_keys_do_not_end_a_watch() {
     let mut log = Log::new();
@@ -369,7 +370,8 @@ fn changes_of_other_keys_do_not_end_a_watch() {
     }
 }
 
-/// The summary may not tell a quiet prefix from its busy neighbours. So a watch moves on before changes are dropped.
+/// The summary may not distinguish a quiet prefix from its busy neighbours, so a watch advances before changes are
+/// dropped.
 #[test]
 fn a_watch_is_moved_on_by_few_large_changes() {
     let mut log = Log::new();
@@ -517,7 +519,7 @@ fn extreme_queries() -> impl Strategy<Value = Query> {
 }
 
 proptest! {
-    /// No number in a command or a question ends a node.
+    /// No number in a command or a query crashes a node.
     #[test]
     fn any_number_is_answered(
         steps in proptest::collection::vec((extreme_commands(), extreme_queries()), 1..40),
@@ -530,8 +532,8 @@ proptest! {
         }
     }
 
-    /// Commands and questions of every kind, sound or with changed bytes, under leaders and recoveries that come and go. A
-    /// node that restarts from a snapshot now and then has the same outcomes and answers as one that never does.
+    /// Runs valid and corrupted commands and queries of every kind, with changes of leader and recoveries. A node that
+    /// restarts from a snapshot now and then has the same outcomes and answers as one that never does.
     #[test]
     fn a_restart_changes_nothing_that_follows(
         steps in proptest::collection::vec((payloads(), extreme_queries(), 0..16u8), 1..80),
@@ -559,7 +561,7 @@ proptest! {
         }
     }
 
-    /// Whoever appends to the core's log cannot end a node, or change anything without a command.
+    /// Arbitrary bytes in the core's log cannot crash a node, or change anything without a command.
     #[test]
     fn any_bytes_are_answered(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
         let mut core = core();
@@ -572,8 +574,8 @@ proptest! {
         prop_assert_eq!(core.map().partitions(), 4);
     }
 
-    /// Whatever programs and the leader do, each resource has one holder at a time, the next one has a higher token, and
-    /// nothing stays of a lease that has ended.
+    /// After any commands, each resource has one holder at a time, the next holder has a higher token, and an ended
+    /// lease leaves nothing behind.
     #[test]
     fn holdings_follow_each_other(steps in proptest::collection::vec((commands(), any::<bool>()), 0..80)) {
         let mut log = Log::new();

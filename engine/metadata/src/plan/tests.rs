@@ -116,7 +116,8 @@ fn a_drained_node_gives_everything_away_and_gets_it_back() {
     assert!(cluster.spread() <= 1);
 }
 
-/// The three others were levelled again and again during the drain: 934 replicas moved where 750 had to.
+/// Regression: the three other nodes were rebalanced repeatedly during the drain, and 934 replicas moved instead
+/// of 750.
 #[test]
 fn a_drain_moves_only_the_replicas_of_its_node() {
     let mut cluster = Cluster::new(3, 400, 3);
@@ -169,7 +170,7 @@ fn a_move_to_a_node_that_went_away_is_taken_back() {
     assert_eq!(plan(&cluster.map, &cluster.sites), [], "once is enough");
 }
 
-/// A node dies while a replica moves to it: the learner that came with the move goes with it.
+/// A node dies while a replica moves to it. The move's learner is removed with the move.
 #[test]
 fn a_move_that_is_taken_back_leaves_no_learner() {
     let mut cluster = Cluster::new(3, 1, 3);
@@ -265,7 +266,7 @@ fn a_partition_that_went_on_alone_gets_its_replicas_again() {
     );
 }
 
-/// A learner may have nearly all of the log. Nobody else is to get its place.
+/// A learner may have nearly all of the log, so no other node should get its place.
 #[test]
 fn a_partition_whose_replica_is_being_replaced_is_left_alone() {
     let mut cluster = Cluster::new(4, 1, 3);
@@ -283,7 +284,8 @@ fn a_partition_whose_replica_is_being_replaced_is_left_alone() {
     assert!(planned[0].voters.contains(&lost) && planned[0].voters.len() == 3);
 }
 
-/// `tidelog member replace` made the loads look uneven, and partitions with two voters were moved to level them.
+/// Regression: `tidelog member replace` made the loads look uneven, and partitions with two voters were moved to
+/// balance them.
 #[test]
 fn nothing_is_levelled_because_a_node_is_being_replaced() {
     for is_up in [false, true] {
@@ -332,8 +334,8 @@ fn nothing_is_planned_for_members_that_nobody_has_reported() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
-    /// Whatever comes, goes and is drained: planning ends, no replica is missing that could be there, and loads are
-    /// level where there are no zones.
+    /// After any joins, failures and drains, planning terminates, no placeable replica is missing, and the loads are
+    /// balanced if there are no zones.
     #[test]
     fn planning_ends_in_order(
         founders in 1u64..6, partitions in 1u64..40,
@@ -368,13 +370,13 @@ proptest! {
     }
 }
 
-/// Whether the loss of any one zone leaves a majority of these voters. `zones`: by node, from node 1 on.
+/// Whether the loss of any one zone leaves a majority of these voters. `zones` has each node's zone, from node 1 on.
 fn outlives_a_zone(zones: &[u8], voters: &[NodeId]) -> bool {
     let left = |lost: &u8| voters.iter().filter(|node| zones[node.0 as usize - 1] != *lost).count();
     zones.iter().all(|lost| 2 * left(lost) > voters.len())
 }
 
-/// Whether some `replication` of these nodes would outlive a zone.
+/// Whether some `replication` of these nodes would survive the loss of any zone.
 fn can_outlive_a_zone(zones: &[u8], nodes: &[NodeId], replication: usize) -> bool {
     let subset =
         |set: u32| nodes.iter().enumerate().filter(move |(at, _)| set >> at & 1 == 1).map(|(_, node)| *node);
@@ -384,8 +386,8 @@ fn can_outlive_a_zone(zones: &[u8], nodes: &[NodeId], replication: usize) -> boo
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
-    /// Moves end one by one, in any order. A move passes from its first voters to its last ones in one joint step, which
-    /// needs a majority of both. So no order may lead from voters that outlive a zone to voters that do not.
+    /// Moves end one by one, in any order. A move changes its voters in one joint step, which needs a majority of both
+    /// sets. So no order may lead from voters that survive a zone's loss to voters that do not.
     #[test]
     fn the_loss_of_a_zone_leaves_a_majority_whenever_that_is_possible(
         zones in proptest::collection::vec(0u8..4, 6..9),
@@ -478,7 +480,7 @@ fn only_a_forced_removal_goes_below_the_replication_factor_and_never_to_nothing(
 }
 
 proptest! {
-    /// When the planner has nothing more to do, each partition is as it is to be, or is counted by a stall.
+    /// When the planner is done, each partition either has its desired members or is counted in a stall.
     #[test]
     fn whatever_the_planner_leaves_undone_is_a_stall(steps in proptest::collection::vec((0u8..8, 1u64..6), 1..14)) {
         let mut cluster = Cluster::new(3, 6, 3);
@@ -516,7 +518,7 @@ fn a_node_whose_disk_is_full_gets_no_new_replicas() {
     report_disk(&mut cluster, 4, true);
     cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
     cluster.settle();
-    // Node 1 keeps what only node 4 could take.
+    // Node 1 keeps the replicas that only node 4 could take.
     let loads = cluster.loads();
     assert_eq!((loads[&NodeId(1)], loads[&NodeId(4)]), (64 - held, held));
     report_disk(&mut cluster, 4, false);
@@ -542,7 +544,7 @@ fn a_missing_replica_waits_until_a_node_has_room() {
     assert_eq!(cluster.settle(), 1);
 }
 
-/// The move goes on when there is space. Operators can take it back.
+/// The move continues when there is space. Operators can cancel it.
 #[test]
 fn a_move_to_a_disk_that_gets_full_waits() {
     let mut cluster = Cluster::new(3, 1, 3);
@@ -554,7 +556,7 @@ fn a_move_to_a_disk_that_gets_full_waits() {
     assert_eq!(plan(&cluster.map, &cluster.sites), []);
 }
 
-/// The drain waited for moves to the full disk, though another node had room.
+/// Regression: the drain waited for moves to the full disk, though another node had room.
 #[test]
 fn a_move_to_a_full_disk_gives_way_to_a_drain() {
     let mut cluster = Cluster::new(4, 16, 3);
