@@ -40,16 +40,16 @@ pub enum RequestError {
         /// The resource that is used up.
         reason: BusyReason,
     },
-    /// The log has a higher token of the resource: somebody else has acquired it since. Nothing was appended.
+    /// The log has a higher token of the resource, which another holder has acquired since. Nothing was appended.
     #[error(
         "the token is too old: {}. Stop writing, and acquire the resource again",
         match .newest { 0 => "its lease is over".into(), newest => format!("another holder has appended under token {newest}") }
     )]
     TokenTooOld {
-        /// The highest token of the resource in the log; 0: the consistent core says that the lease is over.
+        /// The highest token of the resource in the log, or 0 if the consistent core says that the lease has ended.
         newest: u64,
     },
-    /// The log has fences of as many resources as it may have. Nothing was appended.
+    /// The partition's limit of fenced resources is reached. Nothing was appended.
     #[error("the partition has fences of {limit} resources, as many as it may have: use another partition")]
     FencesFull {
         /// The limit.
@@ -69,8 +69,8 @@ pub enum RequestError {
         /// First index that is still kept.
         first: Index,
     },
-    /// The record may or may not enter the log. A retry under the same session and sequence tells, and
-    /// appends it at most once.
+    /// The record may or may not enter the log. A retry under the same session and sequence resolves this, and appends
+    /// the record at most once.
     #[error(
         "outcome unknown: the record may or may not be in the log; read the log to tell, or send it again under the same session and sequence"
     )]
@@ -78,12 +78,12 @@ pub enum RequestError {
     /// The session does not exist, or not any more.
     #[error("no such session in this partition: it has expired, or never existed. Open a new one")]
     SessionExpired,
-    /// As many sessions are open as are allowed. None was opened.
+    /// The limit of open sessions is reached. No session was opened.
     #[error("no session was opened: {scope} has reached the limit of {limit} sessions. An unused one expires in {} s at the earliest; try again then", .retry_after.as_secs())]
     SessionsFull {
         /// The table of sessions that is full.
         scope: SessionScope,
-        /// Its bound.
+        /// The table's limit.
         limit: u64,
         /// Time after which there may be room again.
         retry_after: Duration,
@@ -104,8 +104,8 @@ pub enum RequestError {
         /// The session's next sequence.
         expected: Sequence,
     },
-    /// The sequence is in the log. Its index and payload are not compared any more: a node remembers those of
-    /// a session's newest 4096.
+    /// The sequence is in the log, but its index and payload are no longer known. A node remembers them only for a
+    /// session's newest 4096 sequences.
     #[error("the record is in the log already, too long ago to tell its index; do not send it again")]
     SequenceTooOld,
     /// The payload is over the limit.
@@ -132,18 +132,19 @@ pub enum RequestError {
         /// The node's high-water mark.
         high_water: Index,
     },
-    /// The leadership was not handed over as asked.
+    /// Leadership was not transferred as requested.
     #[error("the leadership was not handed over: {why}")]
     NotTransferred {
-        /// The case.
+        /// The reason for programs.
         reason: TransferReason,
         /// The reason in words, and advice.
         why: String,
     },
-    /// The node is not part of a formed cluster yet, shuts down, or recovers its log. Nothing was appended.
+    /// The node's cluster is not bootstrapped yet, or the node is shutting down or recovering its WAL. Nothing was
+    /// appended.
     #[error("the node cannot serve this now: {why}")]
     Unavailable {
-        /// The case.
+        /// The reason for programs.
         reason: UnavailableReason,
         /// The reason in words, and advice.
         why: String,
@@ -151,7 +152,7 @@ pub enum RequestError {
     /// The request itself is wrong.
     #[error("invalid request: {why}")]
     Invalid {
-        /// The case.
+        /// The reason for programs.
         reason: InvalidReason,
         /// The reason in words, and advice.
         why: String,
@@ -169,17 +170,17 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// Too much is in flight; the time to wait before the next try.
+    /// Returns the error for too much load, with the time to wait before the next try.
     pub const fn busy(retry_after: Duration) -> RequestError {
         RequestError::Busy { retry_after, reason: BusyReason::Load }
     }
 
-    /// The node cannot serve the request now.
+    /// Returns the error for a request that the node cannot serve now.
     pub fn unavailable(reason: UnavailableReason, why: impl Into<String>) -> RequestError {
         RequestError::Unavailable { reason, why: why.into() }
     }
 
-    /// The request itself is wrong.
+    /// Returns the error for an invalid request.
     pub fn invalid(reason: InvalidReason, why: impl Into<String>) -> RequestError {
         RequestError::Invalid { reason, why: why.into() }
     }
@@ -227,9 +228,9 @@ impl RequestError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum SessionScope {
-    /// The partition's.
+    /// The partition's table.
     Partition,
-    /// The client connection's.
+    /// The client connection's table.
     Connection,
 }
 

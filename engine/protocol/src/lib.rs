@@ -4,9 +4,8 @@
 //! A program that embeds the engine and a program that reaches a cluster over the network use the same types.
 //! [`frame`] encodes and decodes them as `docs/formats/wire.md` describes.
 //!
-//! - **Promises.** Decoders accept any bytes: they return an error, never panic, and never allocate more than
-//!   the bytes at hand justify. [`RequestError::outcome`] says for every error whether the request took
-//!   effect.
+//! - **Guarantees.** Decoders accept any bytes: they return an error, never panic, and never allocate more than the
+//!   bytes at hand justify. [`RequestError::outcome`] says for every error whether the request took effect.
 //! - **Not known here.** Connections, time, retries, the log, and the messages between nodes.
 //!
 //! # Examples

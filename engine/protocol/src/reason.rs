@@ -4,11 +4,11 @@
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum BusyReason {
-    /// As much is in flight as is allowed.
+    /// The limit of requests in flight is reached.
     Load,
-    /// The leadership is being handed over, and the new leader takes appends in a moment.
+    /// A leadership transfer is in progress. The new leader will accept appends shortly.
     HandingOver,
-    /// There is no space for another segment: until there is, the node writes only votes and promises.
+    /// There is no space for another segment. Until there is, the node writes only votes and hard state.
     DiskFull,
     /// The consistent core has not granted the token of the append, as far as this node knows.
     NotGranted,
@@ -34,9 +34,9 @@ pub enum UnavailableReason {
     /// None of the others. Nodes of other versions may have reasons that this one does not know.
     #[default]
     Other,
-    /// The cluster is not formed yet: its founding nodes must all run and be connected.
+    /// The cluster is not bootstrapped yet. All its initial members must run and be connected.
     NotFormed,
-    /// The node opens its log, after a failure or for lack of space.
+    /// The node is opening its WAL, after a failure or for lack of space.
     Opening,
     /// The node is stopping, or has ended. Another node may serve the request.
     Stopped,
@@ -44,7 +44,7 @@ pub enum UnavailableReason {
     Unreadable,
     /// No snapshot could be taken.
     NoSnapshot,
-    /// The time for which the caller wanted to wait is over.
+    /// The caller's time-out has passed.
     Late,
 }
 
@@ -59,13 +59,13 @@ pub enum InvalidReason {
     NoStateMachine,
     /// The cluster has no node of this id, or does not know its address.
     UnknownNode,
-    /// The state of the cluster does not permit what an operator asks for.
+    /// The state of the cluster does not permit the operator's request.
     NotPermitted,
     /// The token is of another cluster or partition, or of a record that the log does not have.
     Token,
 }
 
-/// The reason why a leadership was not handed over.
+/// The reason why leadership was not transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum TransferReason {

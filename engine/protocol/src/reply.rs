@@ -1,4 +1,4 @@
-//! Replies to clients, and the records that reads bring.
+//! Replies to clients, and the records that reads return.
 
 use crate::{NodeStatus, RequestError, Routes, UnavailableReason};
 use bytes::Bytes;
@@ -37,20 +37,20 @@ pub enum Reply {
         /// Size of the snapshot in bytes; 0 if it existed already, because nothing was applied since.
         bytes: u64,
     },
-    /// The members of a partition are changed. With other voters than before the change is finished when the
-    /// partition's configuration has no outgoing voters any more.
+    /// The members of a partition were changed. If the voters changed, the change is finished when the partition's
+    /// configuration has no outgoing voters any more.
     Reconfigured {
         /// The entry of the new configuration.
         position: Position,
     },
-    /// The leadership was handed over, or was there already.
+    /// Leadership was transferred, or the target was already the leader.
     Transferred {
         /// The leader.
         leader: NodeId,
         /// Its generation.
         generation: Generation,
     },
-    /// The node heeds whether it is drained.
+    /// The node has applied the request to drain, or to end the drain.
     Drained {
         /// Number of partitions that it still leads.
         leads: u64,
@@ -60,16 +60,16 @@ pub enum Reply {
         /// The step that the node's time has made; negative if it went back.
         step_ms: i64,
     },
-    /// The node gives its replica up.
+    /// The node drops its replica.
     Forgotten,
-    /// The generation that a recovery asked for is promised durably.
+    /// The generation that a recovery asked for is durable in the hard state.
     Prepared,
-    /// The node uses this feature level. It uses the one that was asked for a moment later.
+    /// The node's current feature level. It switches to the requested one a moment later.
     Raised {
         /// The level.
         level: u32,
     },
-    /// The answer of a state machine to a question.
+    /// The answer of a state machine to a query.
     Answer {
         /// Its bytes, at most [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX).
         answer: Bytes,
@@ -98,9 +98,9 @@ pub struct Appended {
     pub position: Position,
     /// The bytes that the partition's state machine returned for this record; they may be empty.
     ///
-    /// None: the partition has no state machine, or the leader did not apply the record while the request
-    /// waited, or there was no room for the result. `docs/guarantees.md` lists the cases. The record is in
-    /// the log all the same, and every replica applies it once.
+    /// It is `None` if the partition has no state machine, if the leader did not apply the record while the request
+    /// waited, or if there was no room for the result. `docs/guarantees.md` lists the cases. The record is in the log
+    /// all the same, and every replica applies it once.
     pub result: Option<Bytes>,
 }
 
@@ -129,8 +129,8 @@ pub struct Records {
     pub high_water: Index,
     /// First index that can be read from the answering node.
     pub first_readable: Index,
-    /// The answer reflects everything that was acknowledged longer ago than this. None: the node does not know,
-    /// or was not asked to wait ([`crate::Patience`]).
+    /// The answer reflects everything that was acknowledged longer ago than this. It is `None` if the node does not
+    /// know, or was not asked to wait ([`crate::Patience`]).
     pub staleness: Option<Duration>,
     /// The encoded records back to back, in one or more pieces of whole records.
     pub records: Vec<Bytes>,
@@ -188,7 +188,7 @@ pub struct Record {
 pub struct Read {
     /// The data records, in index order.
     pub records: Vec<Record>,
-    /// The index at which the next read goes on.
+    /// The index at which the next read continues.
     pub next: Index,
     /// The answering node's high-water mark.
     pub high_water: Index,

@@ -13,19 +13,19 @@ use tidelog_types::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Level {
-    /// The read reflects everything that was acknowledged before it began. Before it is served, a majority
-    /// confirms who leads. Any replica serves it if it may wait ([`Patience`]), otherwise the leader.
+    /// The read reflects everything that was acknowledged before it began. Before it is served, a majority confirms the
+    /// leader. Any replica serves it if the read may wait ([`Patience`]); otherwise only the leader does.
     #[default]
     Linearizable,
-    /// The same, and a leader with a lease answers at once, without a word of the others. That relies on clocks: see
-    /// the configuration key `replication.lease_reads`. Without a lease, and on other replicas, this is
+    /// A linearizable read that a leader with a lease answers at once, without asking its peers. This relies on clocks:
+    /// see the configuration key `replication.lease_reads`. Without a lease, and on other replicas, this is
     /// [`Level::Linearizable`].
     Lease,
     /// The read reflects the node's own log up to the node's own high-water mark. No other node is asked.
     Local,
     /// Like [`Level::Local`], but the read reflects everything that was acknowledged longer ago than this.
     Stale(Duration),
-    /// The read reflects the record that this token is of, and everything before it.
+    /// The read reflects this token's record, and everything before it.
     Session(Token),
 }
 
@@ -41,7 +41,7 @@ impl Level {
 /// The default is not to wait: then only a leader serves a linearizable read, and others name the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Patience {
-    /// The time after which an answer is wanted, whatever it is. Nodes wait for a minute at most.
+    /// The time after which the node must answer in any case. Nodes wait for at most a minute.
     pub time: Duration,
     /// The event that the read waits for.
     pub until: Until,
@@ -54,14 +54,14 @@ pub enum Until {
     /// The node's log is as fresh as the level says.
     #[default]
     Fresh,
-    /// The same, and the first record of the range is committed. If it is not when the time is over, the answer
-    /// holds no records.
+    /// The log is fresh, and the first record of the range is committed. If the time runs out first, the answer holds
+    /// no records.
     FirstRecord,
-    /// The same, and the node's state machine has applied everything that the level asks for. The answer holds
+    /// The log is fresh, and the node's state machine has applied everything that the level requires. The answer holds
     /// no records.
     Applied,
-    /// Of a question: the same, and the answer of the state machine is not empty. If it is empty when the time is over, it is
-    /// sent as it is.
+    /// For a query: the state is fresh, and the state machine's answer is not empty. If the time runs out first, the
+    /// empty answer is sent.
     Answered,
 }
 
@@ -111,10 +111,10 @@ pub enum Request {
     Append {
         /// The partition that the record is for.
         partition: PartitionId,
-        /// The session and sequence under which the record enters the log at most once; none: a plain append.
+        /// The session and sequence under which the record enters the log at most once, or `None` for a plain append.
         session: Option<SessionRef>,
-        /// The conditions under which the record is appended; none: always. They are not boxed: a small allocation
-        /// that another thread frees for each record cost 5 % or more of the rate of appends.
+        /// The conditions under which the record is appended, if any. They are not boxed: a small allocation per record
+        /// that another thread frees cost 5 % or more of the append rate.
         conditions: Option<Conditions>,
         /// The record's payload.
         payload: Bytes,
@@ -140,7 +140,7 @@ pub enum Request {
         partition: PartitionId,
         /// First index wanted.
         from: Index,
-        /// Last index wanted; none: the high-water mark.
+        /// The last index wanted, or `None` for the high-water mark.
         to: Option<Index>,
         /// Most bytes of records in the answer. The answer holds at least one record, however large it is.
         bytes_max: u32,
@@ -161,88 +161,86 @@ pub enum Request {
         partition: PartitionId,
         /// The id of the configuration that the new one follows: [`crate::PartitionStatus::configuration`].
         expect: Index,
-        /// The voters that there are to be, in ascending order. A new one must be a
-        /// learner that has caught up.
+        /// The desired voters, in ascending order. A new voter must be a learner that has caught up.
         voters: Vec<NodeId>,
-        /// The learners that there are to be: they get the log and have no vote.
+        /// The desired learners, which get the log and have no vote.
         learners: Vec<NodeId>,
-        /// The number of voters may fall below the cluster's replication factor.
+        /// Whether the number of voters may fall below the cluster's replication factor.
         force: bool,
     },
-    /// Have the consistent core admit the node that waits at an address to the cluster. The core carries that out by itself.
-    /// Until the node is a member, the answer says why to ask again.
+    /// Have the consistent core admit the node that waits at an address to the cluster. The core completes this by
+    /// itself. Until the node is a member, the answer gives a reason to ask again.
     Admit {
         /// The node's id.
         node: NodeId,
         /// The address at which it waits, or runs.
         address: Address,
-        /// The node may be a member whose data directory is lost: the new one takes its place.
+        /// Whether the node may replace a member whose data directory is lost.
         replace: bool,
     },
-    /// Hand the leadership of a partition over to another of its voters.
+    /// Transfer the leadership of a partition to another of its voters.
     Transfer {
         /// The partition.
         partition: PartitionId,
-        /// The voter that is to lead; none: the one that is best placed.
+        /// The new leader, or `None` for the best placed voter.
         to: Option<NodeId>,
     },
-    /// Confirm that the wall clock of the node that is asked is right, however far it has stepped.
+    /// Confirm that the receiving node's wall clock is right, however far it has jumped.
     AcceptTime,
-    /// Have the node that is asked lead nothing that others can lead; or let it lead again.
+    /// Drain the receiving node of all leaderships that others can take, or end the drain.
     Drain {
-        /// Whether it is to stand back.
+        /// Whether the node is drained.
         drained: bool,
     },
-    /// Have the node that is asked give up its replica of a partition that has it no
-    /// more, as an operator confirms.
+    /// Drop the receiving node's replica of a partition. An operator confirms with this that the replica was removed.
     Forget {
         /// The partition.
         partition: PartitionId,
     },
-    /// Have the node that is asked promise a generation, because a replica of a partition without a leader is about to go
-    /// on alone. The node is busy until the promise is durable.
+    /// Persist a generation on the receiving node, in preparation for the recovery of a partition without a leader. The
+    /// node answers busy until the hard state is durable.
     PrepareRecovery {
         /// The partition.
         partition: PartitionId,
         /// The generation.
         generation: Generation,
-        /// The node that is to go on. Every other one waits for it from now on, and does not answer the replicas of before.
+        /// The node on which the partition will be recovered. Every other node waits for it from now on, and ignores
+        /// replicas from before the recovery.
         chosen: NodeId,
     },
-    /// Have the node that is asked go on alone with a partition whose majority is lost for good, as an
-    /// operator says. The answer names the entry that makes it the only voter; the partition is back when
-    /// that is committed.
+    /// Recover a partition that has permanently lost its quorum, on an operator's order. The answer names the entry
+    /// that makes the receiving node the only voter. The partition is available again when that entry is committed.
     Recover {
         /// The partition.
         partition: PartitionId,
         /// The last entry to keep, as the operator has seen it: the end of the node's log, or the entry before its first damaged one.
         end: Position,
-        /// The generation that all replicas have promised ([`Request::PrepareRecovery`]).
+        /// The generation that all replicas have persisted ([`Request::PrepareRecovery`]).
         prepared: Generation,
         /// Nodes that keep their replicas, as learners. Their logs must not be newer.
         kept: Vec<NodeId>,
     },
-    /// Have the node that is asked use the highest feature level that its program speaks, if every member of
-    /// its partitions speaks it as well.
+    /// Raise the receiving node's feature level to the highest that its version supports, if every member of its
+    /// partitions supports it too.
     Raise,
-    /// Ask the state machine of a partition.
+    /// Query the state machine of a partition.
     Query {
         /// The partition.
         partition: PartitionId,
-        /// How fresh the state must be that the answer is from.
+        /// How fresh the queried state must be.
         level: Level,
-        /// How long the node may keep the question waiting for that.
+        /// How long the node may keep the query waiting for that.
         patience: Patience,
-        /// The question, as the state machine understands it: at most
+        /// The query, in the state machine's own encoding, of at most
         /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes.
         query: Bytes,
     },
-    /// The nodes of the cluster and the leaders of partitions, as the shard that is asked knows them.
+    /// Ask for the cluster's nodes and the partitions' leaders, as the receiving shard knows them.
     Routes {
         /// A partition that the answer is to cover. It covers up to [`crate::Routes::WAYS_MAX`] around it.
         around: PartitionId,
     },
-    /// The state of the node that is asked, and of some of its partitions.
+    /// Ask for the state of the receiving node, and of some of its partitions.
     Status {
         /// The first partition wanted.
         first: PartitionId,
@@ -255,7 +253,7 @@ pub enum Request {
 pub fn index_bounds(range: &impl RangeBounds<Index>) -> (Option<Index>, Option<Index>) {
     let first = match range.start_bound() {
         Bound::Included(i) => Some(*i),
-        // Nothing lies behind the largest index: the answer is that of any index above the mark.
+        // No index follows the largest one. Saturating gives the same answer as any index above the high-water mark.
         Bound::Excluded(i) => Some(Index(i.0.saturating_add(1))),
         Bound::Unbounded => None,
     };
@@ -268,7 +266,7 @@ pub fn index_bounds(range: &impl RangeBounds<Index>) -> (Option<Index>, Option<I
 }
 
 impl Request {
-    /// Appends a record under these options.
+    /// Returns a request to append a record with these options.
     ///
     /// # Examples
     /// ```

@@ -17,13 +17,13 @@ use tidelog_types::{Address, NodeId, PartitionId};
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Routes {
-    /// The version of the node's copy of the partition map; 0: it has none.
+    /// The version of the node's copy of the partition map, or 0 if it has none.
     pub map_version: u64,
     /// The nodes, at most [`Self::HOSTS_MAX`] with [`Self::HOST_BYTES_MAX`] together.
     pub hosts: Vec<Host>,
-    /// The partition that the first way leads to.
+    /// The partition of the first element of `ways`.
     pub first: PartitionId,
-    /// The way to each partition from there on, at most [`Self::WAYS_MAX`].
+    /// The route of each partition from `first` on, at most [`Self::WAYS_MAX`].
     pub ways: Vec<Way>,
 }
 
@@ -39,10 +39,10 @@ pub struct Host {
     pub ports: Vec<u16>,
 }
 
-/// The node to ask for a partition, by its place in [`Routes::hosts`].
+/// The route of a partition: the node to ask, by its position in [`Routes::hosts`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
-    /// The shard knows none.
+    /// The shard knows no node for the partition.
     Unknown,
     /// This node has a replica, so it can name the leader.
     Replica(u8),
@@ -54,7 +54,7 @@ impl Host {
     /// Most further ports of a node.
     pub const PORTS_MAX: usize = 63;
 
-    /// Its bytes in an answer.
+    /// Returns the host's encoded size in an answer.
     pub fn bytes(&self) -> usize {
         8 + 2 + self.address.to_string().len() + 1 + 2 * self.ports.len()
     }
@@ -76,7 +76,7 @@ impl Routes {
     /// Most partitions in one answer.
     pub const WAYS_MAX: usize = 16 << 10;
 
-    /// Each partition to which a way is known, with the address that the way leads to.
+    /// Returns each partition with a known route, with that route and its address.
     pub fn known(&self) -> impl Iterator<Item = (PartitionId, Way, Address)> {
         (self.first.get()..=u64::MAX).map(PartitionId).zip(&self.ways).filter_map(|(partition, way)| {
             let (Way::Replica(host) | Way::Leader(host)) = way else { return None };

@@ -1,5 +1,4 @@
-//! The state of a node as it tells it to clients. JSON carries it over the network, so fields are only ever
-//! added.
+//! The state of a node, as reported to clients. It is sent as JSON, so fields are only ever added.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +17,7 @@ pub struct NodeStatus {
     pub node: u64,
     /// The address at which clients and peers reach it.
     pub address: String,
-    /// Its zone (`node.zone`); empty: it shares none.
+    /// Its zone (`node.zone`). If it is empty, the node shares no zone.
     pub zone: String,
     /// Number of its shards.
     pub shards: u32,
@@ -26,29 +25,29 @@ pub struct NodeStatus {
     pub uptime_ms: u64,
     /// Version of the program.
     pub version: String,
-    /// A tag of the cluster in hex: nodes of one cluster have the same. Empty before the cluster is formed.
-    /// The cluster's id itself is told to no client.
+    /// The cluster's tag in hex, which is the same on all its nodes. Empty before bootstrap. Clients never get the
+    /// cluster's id itself.
     pub cluster: String,
     /// The reason why the node does not serve its log, or takes no part in the cluster; empty if it does
     /// both.
     #[serde(default)]
     pub waiting: String,
-    /// Replicas that each partition of the cluster is to have.
+    /// The cluster's replication factor.
     #[serde(default)]
     pub replication: u32,
-    /// Partitions of the cluster.
+    /// The number of partitions of the cluster.
     #[serde(default)]
     pub cluster_partitions: u64,
     /// The feature level that the node uses.
     #[serde(default)]
     pub feature_level: u32,
-    /// The highest one that its program speaks.
+    /// The highest feature level that the node's version supports.
     #[serde(default)]
     pub feature_level_spoken: u32,
     /// The id of the consistent core. It is the same in every cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub core_partition: Option<u64>,
-    /// The version of the node's copy of the partition map; none: it has none.
+    /// The version of the node's copy of the partition map, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_version: Option<u64>,
     /// Peers to which the node has an established connection.
@@ -64,11 +63,10 @@ pub struct NodeStatus {
     /// How far that clock is ahead of the time that the node uses for timestamps; negative if it is behind.
     #[serde(default)]
     pub time_step_ms: i64,
-    /// How long the oldest record has waited for the disk, if that is long enough to be a stall; 0: the disk
-    /// is not stalled.
+    /// How long the oldest record has waited for the disk, or 0 if the disk is not stalled.
     #[serde(default)]
     pub stalled_ms: u64,
-    /// The node leads nothing that others can lead, because an operator said so.
+    /// Whether an operator has drained the node, so that it leads nothing that others can lead.
     #[serde(default)]
     pub drained: bool,
     /// How long the node will still rank behind others in elections, because its disk stalled recently.
@@ -77,24 +75,24 @@ pub struct NodeStatus {
     /// Number of stalls of its disk since the process started.
     #[serde(default)]
     pub stalls: u64,
-    /// Bytes of records from peers that wait for room in the log.
+    /// Bytes of records from peers that wait for room in the WAL.
     #[serde(default)]
     pub waiting_bytes: u64,
-    /// Free bytes of the data directory's file system, as measured within the last seconds; none: not
-    /// measured yet.
+    /// Free bytes of the data directory's file system, as measured within the last seconds. `None` before the first
+    /// measurement.
     #[serde(default)]
     pub disk_free_bytes: Option<u64>,
-    /// Bytes that the configuration needs on that file system, those of the present log included. With less
-    /// the node takes no records, or keeps less than `retention.bytes` says.
+    /// Bytes that the configuration needs on that file system, including the current WAL. With less, the node takes no
+    /// records, or keeps less than `retention.bytes` says.
     #[serde(default)]
     pub disk_needed_bytes: u64,
-    /// Bytes of the log's segments, prepared ones included.
+    /// Bytes of the WAL's segments, prepared ones included.
     #[serde(default)]
     pub disk_log_bytes: u64,
-    /// A problem with disk space, in words; empty: none.
+    /// A description of a problem with disk space. Empty if there is none.
     #[serde(default)]
     pub disk_trouble: String,
-    /// Results of scrubbing for each shard that has answered and has an open log, since that was opened.
+    /// The scrubbing results of each shard that has answered and has an open WAL, since the WAL was opened.
     #[serde(default)]
     pub scrub: Vec<ScrubStatus>,
     /// How full the node's queues are. Only the piece of a status that begins with partition 0 has them.
@@ -107,7 +105,7 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Whether every shard has answered with an open log. Otherwise replicas may be missing from the status.
+    /// Whether every shard has answered with an open WAL. Otherwise replicas may be missing from the status.
     pub fn has_all_shards(&self) -> bool {
         self.scrub.len() >= self.shards.max(1) as usize
     }
@@ -138,7 +136,7 @@ impl NodeStatus {
 pub struct WaitStatus {
     /// The kind of wait, as a word for programs. `docs/operations.md` lists the kinds.
     pub kind: String,
-    /// The partition that it concerns; none: it concerns the node.
+    /// The affected partition, or `None` if the wait concerns the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partition: Option<u64>,
     /// The thing that waits, such as `partition 3`.
@@ -161,17 +159,17 @@ pub struct BoundStatus {
     pub shard: u32,
     /// How much it holds now.
     pub used: u64,
-    /// How much it takes, in one shard.
+    /// Its capacity in one shard.
     pub limit: u64,
 }
 
-/// Results of scrubbing one shard's log.
+/// Results of scrubbing one shard's WAL.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ScrubStatus {
     /// The shard.
     pub shard: u32,
-    /// Complete passes over the log.
+    /// Complete passes over the WAL.
     pub passes: u64,
     /// Bytes read in the present pass, or in the last one.
     pub bytes: u64,
@@ -182,7 +180,7 @@ pub struct ScrubStatus {
     /// Summaries of segments, and copies of segment headers, that were bad and were written again.
     #[serde(default)]
     pub rewritten: u64,
-    /// The last bad place, in words; empty: none was found.
+    /// A description of the last bad place. Empty if none was found.
     pub last: String,
 }
 
@@ -192,14 +190,15 @@ pub struct ScrubStatus {
 pub struct FollowerStatus {
     /// Its node.
     pub node: u64,
-    /// Highest index that it has confirmed to this leader; 0: it has confirmed nothing in this leadership.
+    /// The highest index that it has confirmed to this leader, or 0 if it has confirmed nothing in this leadership.
     pub confirmed: u64,
     /// Entries of the leader's log that it has not confirmed.
     pub entries_behind: u64,
-    /// Their size in bytes, or a little more; none: the leader has removed some of them.
+    /// The size of those entries in bytes, or a little more. `None` if the leader has removed some of them.
     #[serde(default)]
     pub bytes_behind: Option<u64>,
-    /// Time from the first of them to the leader's newest entry, or a little more; none: as for the bytes.
+    /// The time from the first of those entries to the leader's newest, or a little more. `None` if the leader has
+    /// removed some of them.
     #[serde(default)]
     pub behind_ms: Option<u64>,
 }
@@ -210,7 +209,7 @@ pub struct FollowerStatus {
 pub struct SnapshotProgress {
     /// The node that sends it.
     pub from: u64,
-    /// Bytes that have come.
+    /// Bytes received so far.
     pub received_bytes: u64,
     /// Bytes of the whole snapshot.
     pub bytes: u64,
@@ -225,9 +224,10 @@ pub struct SnapshotProgress {
 pub struct DamageStatus {
     /// Its index.
     pub index: u64,
-    /// Its generation; 0: the entry is not kept any more.
+    /// Its generation, or 0 if the entry is no longer kept.
     pub generation: u64,
-    /// The generation of the entry before it, if a recovery may drop the log from here on; none: the entry is known to be committed.
+    /// The generation of the preceding entry, if a recovery may truncate the log here. `None` if the entry is known to
+    /// be committed.
     pub generation_before: Option<u64>,
     /// Nodes that were asked for it, and do not have its bytes.
     pub lacked_by: Vec<u64>,
@@ -255,7 +255,7 @@ pub struct PartitionStatus {
     /// First index that readers may see, as all replicas agreed.
     #[serde(default)]
     pub log_start: u64,
-    /// Highest index that the node's newest snapshot covers; 0: no snapshot.
+    /// The highest index that the node's newest snapshot covers, or 0 if there is no snapshot.
     #[serde(default)]
     pub snapshot: u64,
     /// The reason why the log does not begin later: `snapshot` or `log_start` (a newer one would free more),
@@ -266,7 +266,7 @@ pub struct PartitionStatus {
     /// At a leader: how far each of the other replicas is behind.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub followers: Vec<FollowerStatus>,
-    /// The snapshot that this replica is getting from another one; none: it gets none.
+    /// The snapshot that this replica is receiving from another one, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub receives_snapshot: Option<SnapshotProgress>,
     /// At a leader: replicas that need a snapshot, because the entries that they lack are not
@@ -275,7 +275,7 @@ pub struct PartitionStatus {
     pub needs_snapshot: Vec<u64>,
     /// Highest index that is durable on this node.
     pub durable: u64,
-    /// Highest index that the state machine has applied; none: the partition has no state machine.
+    /// The highest index that the state machine has applied, or `None` if the partition has no state machine.
     pub applied: Option<u64>,
     /// Entries between this replica's high-water mark and the highest mark of any node. Programs that ask
     /// several nodes fill it in.
@@ -283,23 +283,21 @@ pub struct PartitionStatus {
     pub lag: Option<u64>,
     /// Highest index in the node's log.
     pub last: u64,
-    /// Generation of that entry; 0: the log is empty.
+    /// The generation of the last entry, or 0 if the log is empty.
     #[serde(default)]
     pub last_generation: u64,
-    /// Voters; while they change, those that there will be.
+    /// The voters. During a change, these are the incoming ones.
     pub voters: Vec<u64>,
-    /// While the voters change: those that there were. They decide together with the new ones
-    /// until the change is finished.
+    /// The outgoing voters during a change. They decide together with the incoming ones until the change is finished.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outgoing: Vec<u64>,
     /// Learners: they get the log and have no vote.
     pub learners: Vec<u64>,
-    /// The id of the configuration: the index of the entry that made the members what they are; 0: the
-    /// partition was formed with them.
+    /// The id of the configuration: the index of its entry, or 0 for the initial configuration.
     #[serde(default)]
     pub configuration: u64,
-    /// Nodes that say that this replica was removed from the partition. One node is not
-    /// believed ([`Request::Forget`]).
+    /// Nodes that report that this replica was removed from the partition. A single report is not enough
+    /// ([`Request::Forget`]).
     ///
     /// [`Request::Forget`]: crate::Request::Forget
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -309,7 +307,7 @@ pub struct PartitionStatus {
     /// The first entry that keeps the replica from leading.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<DamageStatus>,
-    /// The newest generation whose promise is durable on this node.
+    /// The newest generation whose hard state is durable on this node.
     #[serde(default)]
     pub promised: u64,
     /// The replica has had no leader for ten election time-outs. Only then does it take part in a recovery.
@@ -323,11 +321,11 @@ pub struct PartitionStatus {
     /// follow it.
     #[serde(default)]
     pub contradicted: bool,
-    /// The replica has been prepared for another replica's recovery, and has no entry from after it yet. It does not stand for
-    /// election, and does not answer the replicas of before.
+    /// The replica was prepared for another replica's recovery, and has no entry from after it yet. It does not
+    /// campaign, and ignores replicas from before the recovery.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_recovery: bool,
-    /// The replica neither votes nor confirms, because its node has lost what it had confirmed.
+    /// The replica is excluded: it neither votes nor confirms, because its node has lost entries that it had confirmed.
     #[serde(default)]
     pub barred: bool,
     /// Refused messages: those that no correct peer sends, and those of generations that no election

@@ -1,8 +1,8 @@
-//! Tails: the committed records of a partition, one after the other, and each new one when it is committed.
+//! Tails: a reader of a partition's committed records, which waits for each new one.
 //!
-//! `Cursor` knows where a tail is and what it asks for next. The place is kept here, at the reader, so nodes keep
-//! no state for a tail, and it goes on at any replica. A tail that has nothing to read asks for its next record and
-//! lets the node wait for it. Handles of embedding programs and clients give it their way to ask.
+//! `Cursor` holds a tail's position and decides its next request. The position is kept at the reader, so nodes keep no
+//! state for a tail, and it can continue at any replica. A tail that has nothing to read asks for its next record and
+//! lets the node wait for it. Embedded handles and clients each supply their own way to send requests.
 
 use crate::{Level, Patience, Read, Record, Records, Reply, Request, RequestError, Until};
 use core::future::Future;
@@ -13,9 +13,9 @@ use std::collections::VecDeque;
 use tidelog_types::record::{RecordError, RecordHeader, records};
 use tidelog_types::{Index, PartitionId, Position, ReplicatedMs};
 
-/// For so long a node waits for the next record. Then it says that there is none, and is asked again.
+/// How long a node waits for the next record. It then answers that there is none, and is asked again.
 const WAIT: Duration = Duration::from_secs(20);
-/// The same while no leader has told the tail where the log ends. It asks for that again afterwards.
+/// The wait while no leader has confirmed the end of the log. The tail asks for the end again afterwards.
 const WAIT_UNCONFIRMED: Duration = Duration::from_secs(1);
 
 /// Where a tail begins.
@@ -24,41 +24,41 @@ const WAIT_UNCONFIRMED: Duration = Duration::from_secs(1);
 pub enum From {
     /// At the first record that is kept.
     First,
-    /// At this index, or at the first record behind it.
+    /// At this index, or at the first record after it.
     Index(Index),
-    /// Behind everything that was acknowledged before the tail was asked for its first record.
+    /// After everything that was acknowledged before the tail was first polled.
     Now,
     /// At the first record that was appended at this replicated time or later.
     Time(ReplicatedMs),
 }
 
-/// What a tail says.
+/// An item that a tail returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Tailed {
     /// The next record.
     Record(Record),
-    /// Every record that was acknowledged before the tail was asked for its first one has been given, also if the
-    /// answering node was behind. Said once, and only after a leader has confirmed the end of the log.
+    /// The tail has returned every record that was acknowledged before it was first polled, even if the answering node
+    /// was behind. This is returned once, and only after a leader has confirmed the end of the log.
     CaughtUp {
         /// The last committed index.
         high_water: Index,
     },
 }
 
-/// Why a tail did not give its next record. The tail can be asked again in every case.
+/// The reason why a tail did not return its next record. The tail can be polled again in every case.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TailError<E> {
-    /// The log does not have the next record any more: the reader was too slow. Asked again, the tail goes on at
-    /// `first`; what lies between is lost to it.
+    /// The log no longer has the next record, because the reader was too slow. The next poll continues at `first`, and
+    /// skips the records in between.
     #[error("the tail was too slow: the log begins at index {first} now")]
     Lagged {
         /// The first index that can be read.
         first: Index,
     },
-    /// The log has lost its end, in a recovery or a restore: some records that this tail has given are
-    /// not in it, and some that are in it were not given. Asked again, the tail goes on at `next`.
+    /// The log has lost its end in a recovery or a restore. Some records that this tail has returned are not in it, and
+    /// some that are in it were not returned. The next poll continues at `next`.
     #[error(
         "the log has other records than this tail has given: it has lost its end in a recovery or a restore. The tail goes on at index {next}"
     )]
@@ -66,16 +66,16 @@ pub enum TailError<E> {
         /// The next index.
         next: Index,
     },
-    /// The request for the next records has failed. Asked again, the tail goes on where it was.
+    /// The request for the next records has failed. The next poll continues at the same position.
     #[error(transparent)]
     Failed(E),
 }
 
-/// A way to send requests, for the crates that have one.
+/// A sender of requests, implemented by the crates that can send them.
 pub trait Ask {
-    /// What a request may end with.
+    /// The error of a request.
     type Error: AsRefusal;
-    /// The answer to come.
+    /// The future of an answer.
     type Answer: Future<Output = Result<Reply, Self::Error>> + Unpin;
     /// Sends a request.
     fn ask(&mut self, request: Request) -> Self::Answer;
@@ -99,25 +99,25 @@ impl AsRefusal for RequestError {
     }
 }
 
-/// What the tail looks for before it reads.
+/// The search that a tail runs before it reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Search {
-    /// The last committed index; it begins behind that.
+    /// Looking for the last committed index, after which the tail begins.
     End,
-    /// The same, for the search by time.
+    /// Looking for the last committed index, as the upper bound of a search by time.
     Bounds(ReplicatedMs),
-    /// The first entry of that time or later is at `low` or behind it, and at `high` or before it.
+    /// A binary search. The first entry at time `at` or later is in `low ..= high`.
     Time { at: ReplicatedMs, low: Index, high: Index },
 }
 
-/// How far a tail is with saying that it has caught up.
+/// The progress towards reporting that the tail has caught up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Catching {
-    /// The commit indexes that it has heard may be old. It asks for the true one when it has no more to read.
+    /// The known commit indexes may be stale. The tail asks for the true one when it has no more to read.
     Unconfirmed,
-    /// That question has failed. It reads once before it asks again.
+    /// That request has failed. The tail reads once before it asks again.
     Postponed,
-    /// It has heard a commit index that is not older than the tail.
+    /// The tail knows a commit index that is not older than the tail itself.
     Confirmed,
     Told,
 }
@@ -129,18 +129,18 @@ struct Cursor {
     bytes_max: u32,
     search: Option<Search>,
     next: Index,
-    /// It begins wherever the log does, and nothing was read yet: what is not kept any more is not missed.
+    /// Whether the tail starts at the log's start and has read nothing yet, so that removed entries are not a loss.
     fresh: bool,
-    /// Records from before are left out: the log had none of this time yet.
+    /// Records before this time are skipped. The log may have had none that late when the search ended.
     since: ReplicatedMs,
     /// The last entry that was read.
     last: Position,
-    /// The highest commit index that any node has told.
+    /// The highest commit index that any node has reported.
     high_water: Index,
-    /// The node has no more: it is to wait for the next record.
+    /// Whether the node has no more records, so that the next request waits for one.
     waits: bool,
     catching: Catching,
-    /// A node has told a lower commit index than `high_water`. It is behind, or the log has lost its end.
+    /// Whether a node reported a commit index below `high_water`. It is behind, or the log has lost its end.
     doubts: bool,
     read: VecDeque<Record>,
 }
@@ -169,7 +169,7 @@ impl Cursor {
         }
     }
 
-    /// What is there already.
+    /// Returns the next item that needs no request.
     fn pop(&mut self) -> Option<Tailed> {
         if let Some(record) = self.read.pop_front() {
             return Some(Tailed::Record(record));
@@ -187,7 +187,7 @@ impl Cursor {
     }
 
     fn request(&self) -> Request {
-        // It lies behind every log: the refusal names the last committed index.
+        // This index is beyond every log, so the refusal names the last committed index.
         let end = (Index(u64::MAX), 1, Level::Linearizable);
         let (from, bytes_max, level) = match self.search {
             Some(Search::End | Search::Bounds(_)) => end,
@@ -201,8 +201,8 @@ impl Cursor {
         Request::Read { partition: self.partition, from, to: None, bytes_max, level, patience }
     }
 
-    /// The question for the end of the log has ended, with this refusal if it had one. False if the log ends before entries that
-    /// were committed: the tail goes on at that end.
+    /// Handles the result of the request for the log's end. Returns false if the log ends before entries that were
+    /// committed. The tail then continues at that end.
     fn confirm(&mut self, refusal: Option<&RequestError>) -> bool {
         self.doubts = false;
         let Some(&RequestError::Ahead { high_water, .. }) = refusal else {
@@ -222,13 +222,13 @@ impl Cursor {
         is_whole
     }
 
-    /// A node has told its commit index.
+    /// Records a commit index that a node reported.
     fn note_mark(&mut self, high_water: Index) {
         self.doubts = high_water < self.high_water;
         self.high_water = self.high_water.max(high_water);
     }
 
-    /// A linearizable read has told the last committed index.
+    /// Records the last committed index, as reported by a linearizable read.
     fn ends_at(&mut self, high_water: Index) {
         self.high_water = self.high_water.max(high_water);
         if self.catching != Catching::Told {
@@ -236,7 +236,8 @@ impl Cursor {
         }
     }
 
-    /// An answer with records. False if they do not follow those before; then they are to be read again.
+    /// Handles an answer with records. Returns false if they do not follow the earlier ones; they must then be read
+    /// again.
     fn take(&mut self, answer: &Records) -> Result<bool, String> {
         self.note_mark(answer.high_water);
         if let Some(Search::Time { at, low, high }) = self.search {
@@ -267,7 +268,7 @@ impl Cursor {
         Ok(true)
     }
 
-    /// Goes on with the search, or begins to read.
+    /// Continues the search in `low ..= high`, or begins to read if it has ended.
     fn narrow(&mut self, at: ReplicatedMs, low: Index, high: Index) {
         let found = low >= high;
         self.search = (!found).then_some(Search::Time { at, low, high });
@@ -276,7 +277,7 @@ impl Cursor {
         }
     }
 
-    /// A refusal.
+    /// Handles a refusal.
     fn refused(&mut self, refusal: &RequestError) -> Refused {
         match (refusal, self.search) {
             (RequestError::Ahead { high_water, .. }, Some(Search::End)) => {
@@ -311,7 +312,7 @@ impl Cursor {
     }
 }
 
-/// What a refusal means for a tail.
+/// The effect of a refusal on a tail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Refused {
     GoesOn,
@@ -319,7 +320,7 @@ enum Refused {
     Fails,
 }
 
-/// A tail over some way to send requests.
+/// A tail that sends its requests through `A`.
 #[derive(Debug)]
 pub struct Tail<A: Ask> {
     ask: A,
@@ -328,22 +329,22 @@ pub struct Tail<A: Ask> {
 }
 
 impl<A: Ask> Tail<A> {
-    /// A tail that begins at `from`, and asks for so many bytes at a time.
+    /// Creates a tail that begins at `from`, and asks for `bytes_max` bytes at a time.
     pub fn new(ask: A, partition: PartitionId, from: From, bytes_max: u32) -> Tail<A> {
         Tail { ask, cursor: Cursor::new(partition, from, bytes_max), asked: None }
     }
 
-    /// Its way to send requests.
+    /// Returns the tail's sender of requests.
     pub fn asker(&mut self) -> &mut A {
         &mut self.ask
     }
 
-    /// The index at which it goes on.
+    /// Returns the index at which the tail continues.
     pub fn position(&self) -> Index {
         self.cursor.read.front().map_or(self.cursor.next, |record| record.index)
     }
 
-    /// What comes next. Nothing is lost if the caller does not wait for it.
+    /// Polls for the next item. Nothing is lost if the caller stops polling.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Tailed, TailError<A::Error>>> {
         loop {
             if let Some(tailed) = self.cursor.pop() {
@@ -353,7 +354,7 @@ impl<A: Ask> Tail<A> {
             let answer = asked.get_or_insert_with(|| ask.ask(cursor.request()));
             let Poll::Ready(answer) = Pin::new(answer).poll(cx) else { return Poll::Pending };
             *asked = None;
-            // Records flow without a leader, too. So a failure of this question is none of the tail.
+            // Records can be read without a leader, so a failure of this request does not fail the tail.
             if cursor.confirms() {
                 if cursor.confirm(answer.as_ref().err().and_then(AsRefusal::as_refusal)) {
                     continue;
@@ -420,14 +421,14 @@ mod tests {
     struct Log {
         first: u64,
         last: u64,
-        /// The replica lacks so many entries until a read waits for them.
+        /// The number of entries that the replica lacks until a read waits for them.
         lacks: u64,
-        /// So many linearizable reads find no leader.
+        /// The number of linearizable reads that find no leader.
         leaderless: u32,
         asked: Vec<(u64, bool)>,
     }
 
-    /// The question for the end of the log.
+    /// The request for the end of the log.
     const END: (u64, bool) = (u64::MAX, false);
 
     impl Ask for Log {

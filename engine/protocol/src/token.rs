@@ -1,17 +1,17 @@
-//! Tokens: the place of an acknowledged record, for reads that have to reflect it.
+//! Tokens: the position of an acknowledged record, for reads that must reflect it.
 
 use core::fmt;
 use core::str::FromStr;
 use tidelog_types::{Generation, Index, PartitionId, Position};
 
-/// Names the format: another one begins otherwise.
+/// The prefix of this format. Another format would have another prefix.
 const PREFIX: &str = "t1";
 
-/// The place of an acknowledged record. A read at [`Level::Session`](crate::Level::Session) with this token
-/// reflects the record and everything before it, whichever replica serves the read.
+/// The position of an acknowledged record. A read at [`Level::Session`](crate::Level::Session) with this token reflects
+/// the record and everything before it, whichever replica serves the read.
 ///
-/// As text a token is opaque: programs keep it and give it back. It names its cluster and partition, so a token
-/// of another one is refused instead of being taken for something that it is not.
+/// As text a token is opaque: programs keep it and give it back. It names its cluster and partition, so a token of
+/// another cluster or partition is refused.
 ///
 /// # Examples
 /// ```
@@ -31,7 +31,7 @@ pub struct Token {
     pub position: Position,
 }
 
-/// A text that is no token.
+/// The error for a text that is not a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this is no token: give back the whole text that an acknowledged append came with")]
 pub struct NoToken;
@@ -42,7 +42,7 @@ impl Token {
         Token { cluster, partition, position }
     }
 
-    /// Finds texts that were cut or mistyped.
+    /// Returns the checksum that detects truncated or mistyped texts.
     fn checksum(self) -> u32 {
         let Token { cluster, partition, position } = self;
         let words = [u64::from(cluster), partition.0, position.generation.0, position.index.0];
@@ -72,7 +72,7 @@ impl FromStr for Token {
         let cluster = u32::try_from(cluster).map_err(|_| NoToken)?;
         let token = Token::new(cluster, partition, Position::new(index, generation));
         let whole = parts.next().is_none() && u64::from(token.checksum()) == checksum;
-        // One text for each token: signs and leading zeros are not taken either.
+        // Each token has exactly one text, so signs and leading zeros are refused too.
         if whole && token.to_string() == text { Ok(token) } else { Err(NoToken) }
     }
 }

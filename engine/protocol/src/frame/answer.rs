@@ -225,7 +225,8 @@ pub fn decode_records(header: &FrameHeader, payload: Bytes) -> Result<Answer, Wi
     Ok(Answer { number, response: Ok(Reply::Records(records)) })
 }
 
-/// The fields of a *Records* frame. The staleness is for clients that sent a *PatientRead* only: others refuse it.
+/// Returns the fields of a *Records* frame. Only clients that sent a *PatientRead* get the staleness, because others
+/// reject it.
 pub fn records_fields(number: u64, records: &Records, patient: bool) -> [u64; 5] {
     let micros =
         |time: Duration| u64::try_from(time.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX).saturating_add(1);

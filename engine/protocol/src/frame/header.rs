@@ -14,7 +14,7 @@ const FIELDS_AT: usize = 24;
 
 /// Bytes of the conditions in front of the record in an *AppendIf* frame.
 pub(super) const CONDITIONS_BYTES: usize = 64;
-/// Most metadata of most kinds.
+/// The metadata limit, in bytes, of most kinds of frame.
 pub const META_BYTES_MAX: u32 = 64 << 10;
 /// Most bytes of a status.
 pub(super) const STATUS_BYTES_MAX: u32 = 4 << 20;
@@ -31,19 +31,19 @@ pub enum FrameKind {
     Hello = 1,
     /// The last frame before its sender closes.
     Refused = 2,
-    /// The sender is there and has nothing to say.
+    /// A keep-alive from a sender that has nothing else to send.
     Keepalive = 3,
     /// Small messages between replicas.
     Messages = 4,
     /// One append message with its records.
     Append = 5,
-    /// Records that heal a peer's damaged log.
+    /// Records that repair a peer's damaged log.
     Fetched = 6,
-    /// A sign of life between two shards.
+    /// A shard heartbeat.
     Beat = 7,
     /// A client's first frame.
     ClientHello = 16,
-    /// The node's answer to it.
+    /// The node's answer to a client's first frame.
     ServerHello = 17,
     /// Append one record.
     AppendRequest = 32,
@@ -57,27 +57,27 @@ pub enum FrameKind {
     Snapshot = 36,
     /// Change the members of a partition.
     Reconfigure = 37,
-    /// Hand a leadership over.
+    /// Transfer leadership.
     Transfer = 38,
-    /// Drain a node, or end that.
+    /// Drain a node, or end the drain.
     Drain = 39,
     /// Confirm the node's wall clock.
     AcceptTime = 56,
-    /// Give up a replica that is none any more.
+    /// Drop a replica that is no longer a member.
     Forget = 40,
     /// Make a waiting node a member.
     Admit = 41,
-    /// Go on alone with a partition whose majority is lost.
+    /// Recover a partition that has lost its quorum.
     Recover = 42,
     /// Raise the feature level.
     Raise = 43,
     /// Append one record if conditions hold.
     AppendIf = 44,
-    /// Ask a state machine.
+    /// Query a state machine.
     Query = 45,
     /// Ask for the nodes and the leaders.
     Routes = 46,
-    /// Promise a generation before a replica goes on alone.
+    /// Persist a generation in preparation for a recovery.
     PrepareRecovery = 47,
     /// Give the consistent core a command.
     Command = 51,
@@ -182,7 +182,7 @@ pub const fn padded(bytes: usize) -> usize {
 }
 
 impl FrameHeader {
-    /// A frame of `kind` with nothing behind its header.
+    /// Returns the header of a frame of `kind` without metadata or payload.
     pub const fn new(kind: FrameKind, fields: [u64; 5]) -> FrameHeader {
         FrameHeader { kind, meta_len: 0, meta_crc: 0, payload_len: 0, fields }
     }
@@ -225,8 +225,8 @@ impl FrameHeader {
         out
     }
 
-    /// Reads the header at the start of `bytes`; none if there are fewer than 64, and those may become a
-    /// header.
+    /// Decodes the header at the start of `bytes`. Returns `None` if there are fewer than 64 bytes, and they may still
+    /// become a header.
     ///
     /// # Errors
     /// If the bytes are not a header, with the reason.

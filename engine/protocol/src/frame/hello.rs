@@ -28,18 +28,18 @@ pub enum RefusalCode {
     Doubled = 7,
     /// The node sent a message that no correct peer sends.
     Impossible = 8,
-    /// The node waits to be admitted, and is not yet: it may come again soon.
+    /// The node is not admitted yet, and may try again soon.
     NotAdmitted = 9,
-    /// Another data directory has taken the place of the node's own.
+    /// Another data directory has replaced the node's own.
     Replaced = 10,
-    /// The node's data directory is an older state of itself.
+    /// The node's data directory was rolled back to an older state.
     Older = 11,
 }
 
 /// The frame with which a node refuses a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
-    /// The reason for programs; none: this version does not know it.
+    /// The reason for programs, or `None` if this version does not know the code.
     pub code: Option<RefusalCode>,
     /// For [`RefusalCode::WrongShard`]: the shard that was reached.
     pub shard: u64,
@@ -74,18 +74,18 @@ impl Refusal {
     }
 }
 
-/// Appends a *Refused* frame. A long reason is cut.
+/// Appends a *Refused* frame. A long reason is shortened.
 pub fn put_refusal(out: &mut Vec<u8>, code: RefusalCode, shard: u64, reason: &str) {
     let reason = cut(reason, TEXT_BYTES_MAX as usize);
     put_frame(out, FrameKind::Refused, [code as u64, shard, 0, 0, 0], reason.as_bytes());
 }
 
-/// Appends a *ClientHello* frame: the client expects the cluster of this name; empty: any cluster.
+/// Appends a *ClientHello* frame with the expected cluster name. An empty name accepts any cluster.
 pub fn put_client_hello(out: &mut Vec<u8>, cluster_name: &str) {
     put_frame(out, FrameKind::ClientHello, [0; 5], cut(cluster_name, TEXT_BYTES_MAX as usize).as_bytes());
 }
 
-/// The cluster name in a *ClientHello* frame; empty: any cluster.
+/// Returns the cluster name in a *ClientHello* frame. An empty name accepts any cluster.
 ///
 /// # Errors
 /// If the frame is not valid.
@@ -101,8 +101,8 @@ pub fn decode_client_hello(header: &FrameHeader, meta: &[u8]) -> Result<String, 
 pub struct ServerHello {
     /// The node.
     pub node: NodeId,
-    /// The tag of the node's cluster, which every record carries as well; none: the cluster is not formed
-    /// yet. The cluster's id is told to no client.
+    /// The tag of the node's cluster, which every record also carries, or `None` before bootstrap. Clients never get
+    /// the cluster's id.
     pub cluster: Option<u32>,
     /// Number of partitions of the cluster.
     pub partitions: u64,
@@ -168,7 +168,7 @@ impl ServerHello {
             let address_len = r.len()?;
             nodes.push((node, r.text(address_len, "address")?));
         }
-        // What later versions add behind this is not looked at.
+        // Fields that later versions append are ignored.
         Ok(ServerHello {
             node: NodeId(node),
             cluster: if cluster == 0 { None } else { Some(half(cluster & u64::from(u32::MAX))?) },

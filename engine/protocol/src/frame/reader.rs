@@ -1,4 +1,4 @@
-//! Numbers and texts out of untrusted bytes.
+//! A reader of numbers and texts in untrusted bytes.
 
 use super::WireError;
 use tidelog_types::Address;
@@ -45,7 +45,7 @@ impl<'a> Reader<'a> {
         Ok(*taken)
     }
 
-    /// The next number of this type.
+    /// Reads a `u8`.
     ///
     /// # Errors
     /// If there are fewer bytes.
@@ -53,7 +53,7 @@ impl<'a> Reader<'a> {
         self.chunk().map(u8::from_le_bytes)
     }
 
-    /// The next number of this type.
+    /// Reads a `u32`.
     ///
     /// # Errors
     /// If there are fewer bytes.
@@ -61,7 +61,7 @@ impl<'a> Reader<'a> {
         self.chunk().map(u32::from_le_bytes)
     }
 
-    /// The next number of this type.
+    /// Reads a `u64`.
     ///
     /// # Errors
     /// If there are fewer bytes.
@@ -69,7 +69,7 @@ impl<'a> Reader<'a> {
         self.chunk().map(u64::from_le_bytes)
     }
 
-    /// A length: the next `u32`, as a number that indexes memory.
+    /// Reads a `u32` length as a `usize`.
     ///
     /// # Errors
     /// If there are fewer bytes.

@@ -6,7 +6,7 @@ use crate::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub(super) trait Reason: Sized {
     fn code(self) -> u64;
 
-    /// None: a later version has this number.
+    /// Returns `None` for a code of a later version.
     fn from_code(code: u64) -> Option<Self>;
 }
 

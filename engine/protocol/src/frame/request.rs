@@ -142,7 +142,7 @@ fn decode_conditions(bytes: &[u8], crc: u64) -> Result<Conditions, WireError> {
     if expected.is_none() && fence.is_none() { Err(WRONG) } else { Ok(Conditions { expected, fence }) }
 }
 
-/// Whether a read has its own kind of frame.
+/// Whether a read needs a *PatientRead* frame.
 pub fn is_patient(request: &Request) -> bool {
     match request {
         Request::Read { level, patience, .. } => {
@@ -166,7 +166,7 @@ const fn level_code(level: Level) -> u64 {
     }
 }
 
-/// What a read waits for, as a number in its header: a read that waits for long is counted otherwise.
+/// Returns the header's code for the event that a read waits for. Reads that wait for long are counted separately.
 const fn until_code(until: Until) -> u64 {
     match until {
         Until::Fresh => 0,

@@ -20,7 +20,7 @@ fn are_bounded(hosts: &[Host], ways: &[Way]) -> bool {
         && ways.len() <= Routes::WAYS_MAX
 }
 
-/// The extra part of the answer.
+/// Returns the extra part of the answer.
 pub(super) fn encode(Routes { hosts, ways, .. }: &Routes) -> Vec<u8> {
     assert!(are_bounded(hosts, ways), "routes are bounded");
     let mut out = vec![hosts.len() as u8];

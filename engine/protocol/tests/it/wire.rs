@@ -410,7 +410,7 @@ fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
         let decoded = wire::answers(&answer).next().unwrap().unwrap();
         assert_eq!(decoded.response, Ok(Reply::Appended { position, result }));
     }
-    // A longer one comes from no node.
+    // No node sends a longer result.
     let mut forged = encoded(Some(Bytes::from(vec![9; RESULT_BYTES_MAX])));
     forged[12..16].copy_from_slice(&(RESULT_BYTES_MAX as u32 + 8).to_le_bytes());
     forged.extend_from_slice(&[9; 8]);
