@@ -29,7 +29,7 @@ enum Form {
     Name(Arc<str>, u16),
 }
 
-/// A text that is no [`Address`].
+/// The error for a text that is not an [`Address`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("write IP:port or host:port, as in 10.0.0.1:7101, [::1]:7101 or db1.example.org:7101")]
 pub struct InvalidAddress;

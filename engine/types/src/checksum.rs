@@ -5,7 +5,7 @@
 
 use crc_fast::{CrcAlgorithm, Digest};
 
-/// Pieces shorter than this are left to the processor's CRC instruction: setting up more takes longer.
+/// Shorter payloads use the processor's CRC instruction directly, because the faster method takes longer to set up.
 const WIDE_BYTES: usize = 256;
 
 /// The checksum of a payload.
@@ -18,8 +18,8 @@ pub fn checksum(payload: &[u8]) -> u32 {
     crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, payload) as u32
 }
 
-/// Copies a payload, of the same length as its place, and returns the checksum of the copy, computed while
-/// that is still in the processor's nearest cache.
+/// Copies a payload into a slice of the same length, and returns the checksum of the copy. The checksum is computed
+/// while the copy is still in the first-level cache.
 ///
 /// # Panics
 /// If the lengths differ.
@@ -37,7 +37,7 @@ pub fn copy_and_check(to: &mut [u8], from: &[u8]) -> u32 {
     digest.finalize() as u32 // as above
 }
 
-/// Source and copy of so much fit a first-level cache.
+/// The chunk size at which source and copy together fit into a first-level cache.
 const COPY_BYTES: usize = 8 << 10;
 
 #[cfg(test)]

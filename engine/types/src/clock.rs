@@ -3,7 +3,7 @@
 use crate::ids::id;
 use core::time::Duration;
 
-/// Replicated time runs faster or slower than monotonic time by at most this part of it, a twentieth.
+/// Replicated time runs faster or slower than monotonic time by at most one part in this many.
 pub const SLEW_PART: u32 = 20;
 
 /// Nanoseconds on this machine's boot clock (it goes on during suspend). Orders events within one boot.
@@ -11,7 +11,7 @@ pub const SLEW_PART: u32 = 20;
 pub struct Monotonic(pub u64);
 
 impl Monotonic {
-    /// This moment and `d` more; saturates.
+    /// Returns this moment plus `d`, saturating.
     #[must_use]
     pub fn after(self, d: Duration) -> Monotonic {
         Monotonic(self.0.saturating_add(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)))
@@ -28,16 +28,16 @@ id!(
     WallMs(u64)
 );
 id!(
-    /// Milliseconds since 1970 as a partition's log tells them: stamped by leaders, the same on every
-    /// replica, never backwards.
+    /// Milliseconds since 1970 in a partition's log. Leaders assign this time. It is the same on every replica, and
+    /// never goes back.
     ReplicatedMs(u64)
 );
 
-/// The readings of the seam's clocks at the start of a turn. Passed into code that cannot read a clock.
+/// The readings of the I/O interface's clocks at the start of a turn. They are passed to code that cannot read a clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Clock {
     /// The monotonic clock.
     pub now: Monotonic,
-    /// The wall clock. A shard steadies it before it gives the readings to its replicas.
+    /// The wall clock. A shard smooths it before it gives the readings to its replicas.
     pub wall: WallMs,
 }

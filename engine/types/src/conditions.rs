@@ -17,7 +17,7 @@ use core::num::NonZeroU128;
 #[repr(C, packed(8))]
 pub struct ResourceId(NonZeroU128);
 
-// Every entry has a place for a fence, so its size and alignment count for appends without one.
+// Every entry has room for a fence, so its size and alignment also affect appends without one.
 const _: () = assert!(size_of::<Option<Fence>>() == 24 && align_of::<Fence>() <= 8);
 
 impl ResourceId {
@@ -90,8 +90,8 @@ impl core::fmt::Display for ResourceId {
     }
 }
 
-/// A resource that its writer holds, and the token of that holding. Later holders have higher tokens. A log takes
-/// no entry whose token is below the highest that it has of the same resource.
+/// A resource that the writer holds, with the writer's fencing token. Later holders have higher tokens. A log accepts
+/// no entry whose token is below its highest token of the same resource.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Fence {
     /// The resource.
@@ -157,7 +157,7 @@ pub struct AppendOptions {
 }
 
 impl AppendOptions {
-    /// No conditions: a plain append.
+    /// Returns the options of a plain append, without conditions.
     pub const fn new() -> AppendOptions {
         AppendOptions { session: None, expected: None, fence: None }
     }

@@ -3,8 +3,8 @@
 //! A simulated run proves nothing about a branch that it never took. So each rare branch has one line that counts it,
 //! and the simulator reports the branches that a campaign never reached. This module lists all of them.
 //!
-//! - **Promises.** A mark changes no behaviour: the product never reads a counter. It costs one addition in
-//!   thread-local memory, and stands only where an ordinary append or read does not pass.
+//! - **Guarantees.** A mark changes no behaviour: the product never reads a counter. It costs one addition in
+//!   thread-local memory, and is placed only off the path of an ordinary append or read.
 //! - **Not known here.** Nodes and partitions. A thread has one counter for each branch, and a seed runs on one thread.
 //!
 //! ```
@@ -94,7 +94,7 @@ impl Branch {
         COUNTS.with(|counts| counts[self as usize].update(|count| count.wrapping_add(1)));
     }
 
-    /// The same, if `taken`.
+    /// Counts the branch if `taken` is true.
     #[inline]
     pub fn mark_if(self, taken: bool) {
         if taken {

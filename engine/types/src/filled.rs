@@ -1,4 +1,4 @@
-//! [`filled!`](crate::filled): values of types that will grow.
+//! [`filled!`](crate::filled): literals for `#[non_exhaustive]` structs.
 
 /// A value of a `#[non_exhaustive]` struct, written like a literal. Fields that are not named have the values
 /// of the base, or else of [`Default`].

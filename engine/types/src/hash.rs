@@ -7,7 +7,7 @@ use rustc_hash::FxBuildHasher;
 /// does not defend against chosen keys.
 #[allow(clippy::disallowed_types)]
 pub type FixedMap<K, V> = std::collections::HashMap<K, V, FxBuildHasher>;
-/// The set of the same kind.
+/// A hash set with the same fixed hasher as `FixedMap`.
 #[allow(clippy::disallowed_types)]
 pub type FixedSet<K> = std::collections::HashSet<K, FxBuildHasher>;
 

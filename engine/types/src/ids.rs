@@ -38,7 +38,7 @@ id!(
 impl NodeId {
     /// The highest id of a node. The next number is [`NodeId::NOBODY`], and a batch's footer cannot name the last one.
     pub const MAX: NodeId = NodeId(u64::MAX - 2);
-    /// The vote of a replica that waits for a recovery. As a vote it is durable with the replica's promise.
+    /// The vote of a replica that waits for a recovery. As a vote, it is durable with the replica's hard state.
     pub const NOBODY: NodeId = NodeId(u64::MAX - 1);
 }
 
@@ -52,12 +52,12 @@ id!(
     PartitionId(u64), CORE as "core"
 );
 id!(
-    /// Random name of a data directory's life on a disk, minted when the directory is created. A wiped
-    /// directory gets another one, which is how a wiped node is told from the node it was.
+    /// The random id of a data directory, drawn when the directory is created. A wiped directory gets a new one, which
+    /// distinguishes a wiped node from its former self.
     Incarnation(u64)
 );
 id!(
-    /// Random name of a cluster, drawn once at its formation.
+    /// The random id of a cluster, drawn once at bootstrap.
     ClusterId(u64)
 );
 id!(
@@ -102,9 +102,9 @@ id!(
     SessionKey(u128)
 );
 id!(
-    /// One durable step of one replica (an append, a cut, a promise), strictly increasing within a process
-    /// life. Durability is told by tickets because an index can be cut and used again while its first write
-    /// is still in flight.
+    /// The number of one durable step of one replica (an append, a truncation, a hard state). It strictly increases
+    /// while the process runs. Durability is reported by ticket, because an index can be truncated and reused while its
+    /// first write is still in flight.
     Ticket(u64)
 );
 

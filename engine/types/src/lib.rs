@@ -2,8 +2,8 @@
 //!
 //! All other crates depend on this one, and it depends on none of them. It does no I/O.
 //!
-//! - **Promises.** Numbers with different meanings have different types. A record has exactly one encoding.
-//!   Decoders accept any bytes and return a typed error.
+//! - **Guarantees.** Numbers with different meanings have different types. A record has exactly one encoding. Decoders
+//!   accept any bytes and return a typed error.
 
 mod address;
 mod checksum;

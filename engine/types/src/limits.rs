@@ -6,9 +6,9 @@ pub const PAGE_BYTES: usize = 4096;
 pub const RECORD_ALIGN: usize = 64;
 /// Largest payload of one record. Larger values are for the caller to chunk.
 pub const PAYLOAD_BYTES_MAX: usize = 2 << 20;
-/// Largest result of a state machine that is sent to whoever appended the entry.
+/// Largest result of a state machine that is sent to the client that appended the entry.
 pub const RESULT_BYTES_MAX: usize = 32 << 10;
-/// Largest batch, header and footer included: what one sync makes durable at most.
+/// Largest batch, header and footer included. One sync makes at most this much durable.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Payloads of this size and more start on a page of their own.
 pub const PAGED_PAYLOAD_BYTES: usize = 64 << 10;

@@ -1,6 +1,6 @@
 //! Little-endian numbers at fixed places of headers and pages.
 
-/// The number at `at`; 0 if the bytes end before it. For structures whose length was checked.
+/// Returns the `u32` at `at`, or 0 if the bytes end before it. Meant for structures whose length was checked.
 ///
 /// # Examples
 /// ```
@@ -12,7 +12,7 @@ pub fn u32_at(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |number| u32::from_le_bytes(*number))
 }
 
-/// The same for a number of eight bytes.
+/// Like `u32_at`, for a `u64`.
 pub fn u64_at(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |number| u64::from_le_bytes(*number))
 }

@@ -4,7 +4,8 @@
 use core::ops::{Deref, DerefMut};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Places that a shard's queue keeps when it gives memory back. The elections of thousands of partitions make it far longer.
+/// The capacity that a shard's queue keeps when it frees memory. Elections in thousands of partitions make it far
+/// longer.
 pub const QUEUE_KEPT: usize = 256;
 
 /// A type with a constant that stands for every value of it that was never changed.
@@ -33,12 +34,12 @@ impl<T> Rare<T> {
     /// An unused part, for constants.
     pub const NONE: Rare<T> = Rare(None);
 
-    /// The part, for changes that would leave an unused one as it is.
+    /// Returns the part if it is allocated. Meant for changes that would leave an unused part as it is.
     pub fn used(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
-    /// Gives its memory back if `is_unused` says that it is the same as an unused one again.
+    /// Frees the part if `is_unused` says that it equals an unused one again.
     pub fn shrink_if(&mut self, is_unused: impl FnOnce(&T) -> bool) {
         self.0.take_if(|part| is_unused(part));
     }
@@ -79,10 +80,10 @@ impl<T: Unused + core::fmt::Debug> core::fmt::Debug for Rare<T> {
 
 /// A way to ask the processor for memory that is needed soon. It does not wait, so many cache misses overlap.
 pub trait Prefetch {
-    /// Asks for the bytes of `part`, but not for memory that it points to.
+    /// Prefetches the bytes of `part`, but not memory that it points to.
     fn part<T: ?Sized>(part: &T);
 
-    /// Asks for the first and the last element of a queue. Of an empty one, for the place of the next element.
+    /// Prefetches the first and the last element of a queue, or the next slot of an empty one.
     fn ends<T>(queue: &VecDeque<T>) {
         match queue.front().zip(queue.back()) {
             Some((first, last)) => [first, last].into_iter().for_each(Self::part),

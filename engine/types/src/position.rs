@@ -1,4 +1,4 @@
-//! Positions: of an entry in a partition's log, and of a byte in a shard's log.
+//! Positions: of an entry in a partition's log, and of a byte in a shard's WAL.
 
 use crate::ids::id;
 
@@ -44,10 +44,10 @@ pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
 impl Generation {
     /// Before any leader.
     pub const ZERO: Generation = Generation(0);
-    /// Generations of one *era*. A log that may have lost its end leaves so many out. Session ids, fencing tokens and versions of keys
-    /// have the era in their highest bits, so they are not given twice.
+    /// The number of generations in one *era*. A log that may have lost its end skips this many. Session ids, fencing
+    /// tokens and versions of keys have the era in their highest bits, so they are never issued twice.
     pub const ERA: u64 = 1 << 16;
-    /// This generation, so many eras later.
+    /// Returns this generation plus `eras` eras.
     #[must_use]
     pub const fn plus_eras(self, eras: u64) -> Generation {
         Generation(self.0.saturating_add(eras.saturating_mul(Generation::ERA)))
@@ -67,14 +67,14 @@ impl Lsn {
     }
 }
 
-/// An entry's full name: invariant 3 says that it fixes the entry's bytes and everything before it.
+/// The identity of an entry. By invariant 3, it determines the entry's bytes and everything before it.
 ///
 /// Ordered as votes compare logs: by generation, then by index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Position {
-    /// Where.
+    /// The entry's index.
     pub index: Index,
-    /// Written under which leadership.
+    /// The generation of the leader that created the entry.
     pub generation: Generation,
 }
 

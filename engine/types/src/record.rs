@@ -34,14 +34,15 @@ pub enum RecordKind {
     Data = 2,
     /// Entry that opens a session: its index becomes the session's id. Extended with the session's key.
     SessionOpen = 3,
-    /// Entry that lets the log begin later: what lies below is not shown to readers any more, on any replica.
-    /// Extended with the first index kept.
+    /// Entry that moves the log start: readers no longer see the entries below it, on any replica. Extended with the
+    /// first index kept.
     LogStart = 4,
     /// Entry that changes the members of the partition. Its payload names them.
     Configuration = 5,
-    /// Generation and vote, durable before anything asserts them. `index` holds the voted node (0: none).
+    /// The hard state: generation and vote, durable before anything asserts them. `index` holds the voted node (0:
+    /// none).
     Promise = 64,
-    /// Removes all larger indexes at smaller LSNs. `index`, `generation`: the last entry kept.
+    /// A truncation, which removes all larger indexes at smaller LSNs. `index`, `generation`: the last entry kept.
     Cut = 65,
     /// High-water hint. `index`: the mark.
     HighWater = 66,
@@ -59,22 +60,22 @@ pub enum RecordKind {
     Summary = 72,
     /// Filler in front of a record whose payload starts on a page of its own.
     Pad = 73,
-    /// The log goes on with entries whose bytes are lost, up to `index`, all of `generation`.
+    /// The log continues with entries whose bytes are lost, up to `index`, all of `generation`.
     Lost = 74,
     /// The newest copies of entries that the log has are lost, and so are the older ones.
     LostCopies = 75,
-    /// The log goes on with an entry that changes the members, whose bytes are lost.
+    /// The log continues with a configuration entry whose bytes are lost.
     LostConfiguration = 76,
-    /// A replica of the partition begins: what came before is gone, but for the promise. `index`,
-    /// `generation`: the entry that added it.
+    /// A new replica of the partition begins. All earlier state but the hard state is dropped. `index`, `generation`:
+    /// the entry that added the replica.
     Joined = 77,
-    /// The partition does not have this replica any more: everything is gone, but for the promise.
-    /// `index`, `generation`: as before.
+    /// The replica was removed from the partition. All its state but the hard state is dropped. `index`, `generation`:
+    /// the entry that added the replica.
     Left = 78,
-    /// The log begins anew behind the entry `index`, `generation`: what came before is gone, but for the
-    /// promise. The payload is the base.
+    /// The log restarts after the entry `index`, `generation`. All earlier state but the hard state is dropped. The
+    /// payload is the base.
     Base = 79,
-    /// The log begins behind this entry, which it has: what lies behind it stays. The payload is the same.
+    /// The log begins after this entry, which it contains. Later entries are kept. The payload is the base.
     KnownBase = 80,
     /// The partition does not have this replica any more. Its entries stay, unused, until [`RecordKind::Left`]
     /// or [`RecordKind::Joined`] follows. `index`, `generation`: the entry that added it.
@@ -116,9 +117,9 @@ impl RecordKind {
     pub const fn code(self) -> u8 {
         self as u8
     }
-    /// Whether it is an entry that a log takes also when its disk is full: without these there is no leader
-    /// that may answer a read, nothing by which the log becomes shorter, and no way to move a partition off a
-    /// full node. They have no payload, or a small one.
+    /// Whether the WAL accepts this kind of entry even when its disk is full. Without these entries, no leader could
+    /// answer a read, the log could not shrink, and no partition could move off a full node. They have no payload, or a
+    /// small one.
     pub const fn has_reserved_space(self) -> bool {
         matches!(self, RecordKind::Noop | RecordKind::LogStart | RecordKind::Configuration)
     }
@@ -128,7 +129,7 @@ impl RecordKind {
     }
 }
 
-/// (session, sequence): at most one entry of a log carries it.
+/// A session and a sequence number. At most one entry of a log carries the pair.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionRef {
     /// The session.
@@ -142,11 +143,11 @@ pub struct SessionRef {
 pub struct RecordHeader {
     /// Its kind.
     pub kind: RecordKind,
-    /// Whose log it belongs to.
+    /// The partition that the record belongs to.
     pub partition: PartitionId,
     /// Entry: its index. Control record: see [`RecordKind`].
     pub index: Index,
-    /// Leadership it was written under.
+    /// The generation under which the record was written.
     pub generation: Generation,
     /// Entry: the generation of the entry before it.
     pub prev_generation: Generation,
@@ -162,7 +163,7 @@ pub struct RecordHeader {
     pub extension: Option<Extension>,
 }
 
-/// The 64 bytes behind an extended record's header.
+/// The 64 bytes after an extended record's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Extension {
     /// `Data`: session id (0: none). `SessionOpen`: low half of the session's key.
@@ -171,9 +172,9 @@ pub struct Extension {
     /// `Data`: sequence. `SessionOpen`: high half of the session's key.
     pub b: u64,
     /// `Data`: the low and the high half of the resource that the writer holds (0: no fence). `SessionOpen`: the first
-    /// has the ms of replicated time without use after which the session expires (0: never).
+    /// element is the session's idle time-out in ms of replicated time (0: it never expires).
     pub fence_resource: [u64; 2],
-    /// `Data` with a fence: the token of that holding.
+    /// `Data` with a fence: the writer's fencing token.
     pub fence_token: u64,
 }
 
@@ -183,25 +184,25 @@ pub enum RecordError {
     /// Fewer bytes than the record has.
     #[error("record is cut short: {have} bytes of {need}")]
     Short {
-        /// Bytes at hand.
+        /// The available bytes.
         have: usize,
-        /// Bytes that it takes.
+        /// The required bytes.
         need: usize,
     },
     /// The header's checksum does not match.
     #[error("record header checksum is {found:#010x}, computed {computed:#010x}")]
     HeaderChecksum {
-        /// As stored.
+        /// The stored checksum.
         found: u32,
-        /// Over the bytes at hand.
+        /// The checksum of the bytes that were read.
         computed: u32,
     },
     /// The payload's checksum does not match.
     #[error("record payload checksum is {found:#010x}, computed {computed:#010x}")]
     PayloadChecksum {
-        /// As stored.
+        /// The stored checksum.
         found: u32,
-        /// Over the bytes at hand.
+        /// The checksum of the bytes that were read.
         computed: u32,
     },
     /// Written by a version that this one does not know.
@@ -233,8 +234,7 @@ pub struct EntryMeta {
     pub fence: Option<Fence>,
     /// Key of a `SessionOpen` entry.
     pub session_key: Option<SessionKey>,
-    /// Of a `SessionOpen` entry: the session expires when it was not used for so many ms of
-    /// replicated time. 0: never.
+    /// For a `SessionOpen` entry: the session's idle time-out in ms of replicated time, or 0 if it never expires.
     pub session_expiry_ms: u64,
     /// First index kept, of a `LogStart` entry.
     pub log_start: Option<Index>,
@@ -291,7 +291,7 @@ impl RecordHeader {
         }
     }
 
-    /// A promise record: `generation` is adopted and `vote` (if any) given in it.
+    /// Returns the header of a hard-state record with `generation` and `vote`.
     pub fn promise(partition: PartitionId, generation: Generation, vote: Option<NodeId>) -> RecordHeader {
         RecordHeader {
             generation,
@@ -341,11 +341,11 @@ impl RecordHeader {
         put(out, 0, &crc.to_le_bytes());
     }
 
-    /// Reads and verifies header and extension from the start of `bytes`, whatever they are. The payload is
-    /// not looked at.
+    /// Reads and verifies header and extension from the start of `bytes`, which may be arbitrary. The payload is not
+    /// checked.
     ///
     /// # Errors
-    /// Says in which way the bytes are not a header.
+    /// If the bytes are not a valid header.
     pub fn decode(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
         let short = |need| RecordError::Short { have: bytes.len(), need };
         let h: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or(short(HEADER_BYTES))?;
@@ -400,7 +400,7 @@ impl RecordHeader {
     /// Reads and verifies a whole record, payload included, from the start of `bytes`.
     ///
     /// # Errors
-    /// Says in which way the bytes are not a record.
+    /// If the bytes are not a valid record.
     pub fn decode_record(bytes: &[u8]) -> Result<(RecordHeader, &[u8]), RecordError> {
         let header = RecordHeader::decode(bytes)?;
         let need = header.record_bytes();
@@ -449,7 +449,7 @@ impl RecordHeader {
         }
     }
 
-    /// After how many ms without use the session that this entry opens expires; 0: never.
+    /// The idle time-out in ms of the session that this entry opens, or 0 if it never expires.
     pub fn session_expiry_ms(&self) -> u64 {
         match (self.kind, self.extension) {
             (RecordKind::SessionOpen, Some(x)) => x.fence_resource[0],
