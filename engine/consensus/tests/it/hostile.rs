@@ -1,7 +1,7 @@
 //! Peers' messages are not trusted: whatever comes in, in whatever order, a replica answers, drops or counts
 //! it; it does not panic, and its marks stay in order (invariant 17).
 //!
-//! Entries at or below the high-water mark do not change, and no message takes the generation far.
+//! Entries at or below the high-water mark do not change, and no single message raises the generation far.
 
 use core::time::Duration;
 use proptest::prelude::*;
@@ -63,7 +63,7 @@ fn entry() -> impl Strategy<Value = EntryMeta> {
     })
 }
 
-/// Entries that fit together, so that appends get past the first look.
+/// Generates consistent entries, so that appends pass the first validation.
 fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
     let contents = proptest::collection::vec(content(), 0..4);
     (0u64..5, 0u64..4, 0u64..4, contents, number(), number()).prop_map(
@@ -143,7 +143,7 @@ fn member(node: u64) -> Member {
     Member::founder(NodeId(node))
 }
 
-/// Contents for configurations, of which some follow from the one of formation.
+/// Returns contents for configuration entries, some of which validly follow the initial configuration.
 fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
     let formed = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
     let kinds = entries.iter().filter(|entry| entry.kind == RecordKind::Configuration);
@@ -161,20 +161,20 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
 #[derive(Clone, Debug)]
 enum Event {
     Message(u64, Message, Vec<EntryMeta>),
-    /// A base in the place of a log's beginning, of a generation, with numbers that are not true.
+    /// A base with the given generation and with forged numbers.
     Base(u64, Generation, Vec<(u64, u64)>),
     Tick(u64),
     Durable,
-    /// Node 2 really helps this one to lead.
+    /// Node 2 grants this replica its pre-vote and its vote.
     Elect,
     Propose,
-    /// Somebody asks for other members.
+    /// A request to change the members.
     Change(bool),
     Read,
     Channel(u64, bool),
     /// The process of a node has ended.
     Ended(u64),
-    /// What its shard says of its disk.
+    /// The shard reports the state of its disk.
     Disk(Disk),
 }
 
@@ -222,7 +222,7 @@ fn play(events: Vec<Event>) -> Replica {
     let mut based = false;
     // The highest generation that each node has stated.
     let mut stated: BTreeMap<u64, Generation> = BTreeMap::new();
-    // The name of its questions, which whoever answers knows.
+    // `asked_as` is the run id in the replica's read-index requests, which a responder knows.
     let (mut reads, mut asked_as) = (0, 0);
     for event in events {
         let mut effects = Effects::default();
@@ -337,8 +337,8 @@ proptest! {
     }
 }
 
-/// That the events above get anywhere: from the same seeds, leaders, followers with
-/// entries, refused nonsense.
+/// Checks that the generated events have effects: the same seeds produce leaders, followers with entries, and refused
+/// messages.
 #[test]
 fn the_events_reach_every_role() {
     use proptest::strategy::ValueTree;
@@ -358,7 +358,7 @@ fn the_events_reach_every_role() {
     assert!(based > 20 && shortened > 20, "{based} begin with a base, {shortened} have a log start");
 }
 
-/// The bytes of a base that begins behind the last entry of a log, so that one number moves both.
+/// Returns an encoded base at the last entry of a log, so that replacing one number changes both positions.
 fn base() -> &'static [u8] {
     static BASE: OnceLock<Vec<u8>> = OnceLock::new();
     BASE.get_or_init(|| {
@@ -367,13 +367,13 @@ fn base() -> &'static [u8] {
     })
 }
 
-/// What to put where one of a base's numbers stands.
+/// Generates replacements for the numbers in a base.
 fn spoils() -> impl Strategy<Value = Vec<(u64, u64)>> {
     let extreme = prop_oneof![number(), (0u64..3).prop_map(|below| (1 << 62) - below), number()];
     proptest::collection::vec((1u64..7, extreme), 0..4)
 }
 
-/// A base with any numbers in it, each put wherever one of the true numbers stood, so that they fit together.
+/// Forges a base by replacing every occurrence of some numbers, so that the result is still consistent.
 fn spoiled(bytes: &[u8], spoils: &[(u64, u64)]) -> Option<Base> {
     let words = bytes.chunks(8).map(|word| u64::from_le_bytes(word.try_into().expect("a word")));
     let replaced = |word| spoils.iter().find(|(from, _)| *from == word).map_or(word, |(_, to)| *to);
@@ -382,7 +382,7 @@ fn spoiled(bytes: &[u8], spoils: &[(u64, u64)]) -> Option<Base> {
     Base::decode(&words.flat_map(u64::to_le_bytes).collect::<Vec<u8>>()).ok()
 }
 
-/// A forged base said that its log ended at the highest number, and the next index was none.
+/// Regression: a forged base ended at the highest index, and the next index overflowed.
 #[test]
 fn no_number_in_a_base_stops_a_replica() {
     use proptest::strategy::ValueTree;
@@ -403,7 +403,7 @@ fn no_number_in_a_base_stops_a_replica() {
         replica.step(Clock::default(), member(2), message, came, &mut effects);
         let issued = effects.append.last().map_or(Ticket(0), |op| op.ticket);
         replica.durable(Clock::default(), issued, &mut effects);
-        // The log goes on behind it, and the replica may come to lead.
+        // The log continues after the base, and the replica may become leader.
         for ms in [300, 600] {
             let later = Clock { now: Monotonic(ms * 1_000_000), ..Clock::default() };
             replica.tick(later, &mut effects);
@@ -416,8 +416,8 @@ fn no_number_in_a_base_stops_a_replica() {
     assert!(taken > 100 && far > 10, "{taken} {far}");
 }
 
-/// Simulation, seed 2115: a member that lied had sent entries one by one whose stamps went back. The node
-/// that took them led later, sent them in one message, and no follower accepted that.
+/// Simulation, seed 2115: a faulty member sent entries one by one with falling timestamps. The node that accepted them
+/// later became leader and sent them in one message, which no follower accepted.
 #[test]
 fn stamps_do_not_go_back_from_one_append_to_the_next() {
     let mut replica = replica();

@@ -1,13 +1,13 @@
 //! Every order of events in a small world: the replicas that the engine runs, searched by the model checker
 //! `stateright`.
 //!
-//! Three nodes begin with a leader. From there every event that can come next is tried in every order, as far
-//! as the [`Bounds`] allow: messages are lost, doubled, and overtake each other; nodes give their leader up;
-//! they crash with or without their last writes and start again; clients append; the members change; a
-//! leadership is handed over. The checks are those of all tests of this crate (`world/checker.rs`).
+//! Three nodes begin with a leader. From there every possible event is tried in every order, as far as the [`Bounds`]
+//! allow: messages are lost, duplicated and reordered; election timers expire; nodes crash with or without their last
+//! writes and restart; clients append; the members change; leadership is transferred. The checks are those of all tests
+//! of this crate (`world/checker.rs`).
 //!
-//! The passing of time between two events is not modelled. A node's wait for its leader ends when the
-//! search says so, all earlier ones have ended by then, and time stamps are not compared.
+//! The time between two events is not modelled. A node's election timer expires when the search says so, all earlier
+//! timers have expired by then, and timestamps are not compared.
 //!
 //! The tests search as much as a run of the whole suite has time for. `TIDELOG_MODEL_STATES=N` searches on
 //! until N states are visited, or all of them.
@@ -20,10 +20,10 @@ use std::hash::{Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Once};
 
-/// How many events of a kind there are at most on a way.
+/// The most events of each kind on one path.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 struct Bounds {
-    /// Waits for a leader that end.
+    /// Election timers that expire.
     waits: u8,
     beats: u8,
     appends: u8,
@@ -52,7 +52,7 @@ enum Event {
     WaitEnds(u64),
     Beats(u64),
     Appends(u64),
-    /// What a slow disk has been given is written.
+    /// A slow disk completes its pending writes.
     Written(u64),
     Crashes {
         node: u64,
@@ -67,11 +67,11 @@ enum Event {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Arrival {
     Once,
-    /// It is still on the way as well.
+    /// A copy of the message stays in flight.
     Doubled,
-    /// The second one comes first.
+    /// The second message on the link arrives first.
     Overtaking,
-    /// What it has written becomes durable later.
+    /// The receiver's resulting writes become durable later.
     SlowDisk,
 }
 
@@ -79,9 +79,9 @@ enum Arrival {
 struct State {
     world: Arc<World>,
     left: Bounds,
-    /// What a check said.
+    /// The message of a failed check.
     wrong: Option<String>,
-    /// What it is compared by: the three nodes, and the rest.
+    /// The fingerprints by which states are compared: the three nodes, and the rest.
     names: [u64; 4],
 }
 
@@ -110,7 +110,7 @@ fn take(left: &mut u8) -> bool {
     some
 }
 
-/// Lets an event happen at one node, and returns it. None if the event cannot happen.
+/// Applies an event, and returns the node at which it happened, or `None` if it cannot happen.
 fn happen(world: &mut World, left: &mut Bounds, event: &Event) -> Option<u64> {
     world.event = format!("{event:?}");
     let mut is_slow = false;
@@ -175,11 +175,11 @@ fn happen(world: &mut World, left: &mut Bounds, event: &Event) -> Option<u64> {
 }
 
 thread_local! {
-    /// A check of the model runs here: what it says is kept, and not printed.
+    /// Whether a check of the model is running, whose panic message is captured instead of printed.
     static JUDGED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What a failed check says, while the world is left in pieces.
+/// Runs `happens`, and returns the message of a failed check. The world is then inconsistent.
 fn judged<T>(happens: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -206,7 +206,7 @@ impl Model for Small {
     type State = State;
     type Action = Event;
 
-    /// A leader, and nothing on the way.
+    /// Starts with a leader, and no messages in flight.
     fn init_states(&self) -> Vec<State> {
         let mut world = World::new(3, 1);
         world.nodes.values_mut().for_each(|node| node.disk.forgets_marks = true);

@@ -1,6 +1,6 @@
-//! Seeded random runs of one to five replicas over a network that loses, doubles and reorders, disks that are
-//! slow, hang and forget, answers that come in a later leadership of the same node, crashes, pauses and wrong
-//! clocks; invariants 1 to 9, 12 and 14 after every event, and agreement with progress at the end.
+//! Seeded random runs of one to five replicas. The network loses, duplicates and reorders messages, and delays answers
+//! into a later leadership of the same node. Disks are slow, hang and lose data. Nodes crash, pause and have wrong
+//! clocks. Invariants 1 to 9, 12 and 14 are checked after every event, and agreement and progress at the end.
 
 use crate::run::{Plan, Totals, run};
 
@@ -8,7 +8,7 @@ fn campaign(voters: u64, seeds: core::ops::Range<u64>, events: u64, damage: bool
     campaign_of(Plan { voters, spares: 0, events, damage, short: false, anywhere: false }, seeds);
 }
 
-/// So many times the seeds that a test runs by itself; 1 if the environment does not say.
+/// Returns the factor for the number of seeds, from the environment. The default is 1.
 fn more_seeds() -> u64 {
     std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1)
 }
@@ -61,7 +61,7 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
     );
     // A campaign in which nothing happened proves nothing.
     if short {
-        // Of two replicas none is left behind: each commits with the other.
+        // With two replicas none is left behind, because each commit needs both.
         let begins = voters < 3 || begun > count / 10;
         assert!(begins && (!damage || recovered > count / 5), "{begun} {recovered}");
         assert!(damage || installed > count / 10, "{installed}");
@@ -72,8 +72,7 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
     );
     assert!(expired > count / 50 && reused > count / 10, "{expired} {reused}");
     let shortened = snapshots > count && (spares > 0 || raised > count && starts > count / 4);
-    // With damage a leader is asked in vain more often, and few changes are under way
-    // when the next one is elected.
+    // With damage a leader refuses changes more often, and few are in progress when the next leader is elected.
     let least = if damage { count } else { 4 * count };
     let changed = changes > least && left > least / 4 && joined > least / 4;
     assert!(
@@ -83,7 +82,7 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
     );
     assert!(damage || shortened, "{snapshots} {raised} {starts}");
     assert!(
-        // Damaged replicas are not asked to lead: with those there are few hand-overs.
+        // Damaged replicas are not asked to lead, so there are few leadership transfers with damage.
         hangs > count && late > count && (voters < 3 || damage || handed_over > count / 10),
         "{hangs} {late} {handed_over}"
     );
@@ -159,8 +158,8 @@ fn replicas_are_left_behind() {
     );
 }
 
-/// 1711: a snapshot was marked behind a higher low-water mark that was on its way to the disk, and the log could not
-/// be read any more. 1912: a candidate installed a base before its requests for votes left.
+/// Seed 1711: a snapshot was marked after a higher pending low-water mark, and the log became unreadable. Seed 1912: a
+/// candidate installed a base before its vote requests were sent.
 #[test]
 fn seeds_of_short_logs_that_failed() {
     let plan = Plan { voters: 3, spares: 0, events: 6_000, damage: false, short: true, anywhere: false };

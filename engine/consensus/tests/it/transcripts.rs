@@ -1,5 +1,5 @@
-//! Transcripts: known hard cases of replication, event by event, with verdicts written by hand
-//! (`testdata/*.txt`; the language is told in `testdata/README.md`).
+//! Transcripts: known hard cases of replication, event by event, with expectations written by hand (`testdata/*.txt`).
+//! `testdata/README.md` describes the language.
 //!
 //! The world checks its invariants after every line as well.
 
@@ -31,7 +31,7 @@ fn numbers(words: &[&str]) -> Result<Vec<u64>, String> {
     words.iter().map(|word| number(word)).collect()
 }
 
-/// `1,2,4`; `none`
+/// Parses a list such as `1,2,4`, or `none`.
 fn list(words: &str) -> Result<Vec<u64>, String> {
     if words == "none" { Ok(Vec::new()) } else { words.split(',').map(number).collect() }
 }
@@ -51,7 +51,7 @@ fn answer(changed: &Result<Position, ChangeRefused>) -> String {
     }
 }
 
-/// `1->2`
+/// Parses a link such as `1->2`.
 fn link(word: &str) -> Result<(u64, u64), String> {
     let (from, to) = word.split_once("->").ok_or_else(|| format!("{word:?} is not a link"))?;
     Ok((number(from)?, number(to)?))
@@ -131,7 +131,7 @@ impl Script {
             ["run", d, "among", nodes @ ..] => self.world.run(&numbers(nodes)?, duration(d)?),
             ["settle", nodes @ ..] => self.world.settle(&numbers(nodes)?),
             ["elect", node, "among", nodes @ ..] => {
-                // Nobody hears a leader for two time-outs; then this node asks first.
+                // No node hears a leader for two time-outs, and then this node campaigns first.
                 self.world.wait(ELECTION * 2);
                 self.world.tick(number(node)?);
                 self.world.settle(&numbers(nodes)?);

@@ -1,4 +1,4 @@
-//! Which nodes have good copies of entries, so that damage never takes the last one.
+//! Tracking of the good copies of entries, so that injected damage never destroys the last one.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn steady(world: &World) -> BTreeSet<NodeId> {
     let mut all: Vec<Configuration> = world.nodes.values().filter_map(of).collect();
     for node in world.nodes.values() {
         let changes = node.disk.log().iter().chain(&node.disk.durable).filter_map(Stored::reconfiguration);
-        // The last one committed, and everything behind it.
+        // The last committed configuration, and all later ones.
         all.extend(
             changes.filter(|change| change.replaces.index >= committed).map(|change| change.configuration),
         );
@@ -33,8 +33,8 @@ pub(super) fn has_copy(world: &World, on: u64, entry: &Stored) -> bool {
     others.any(|(_, n)| n.disk.durable.get(at) == Some(entry) && !n.disk.is_damaged(index))
 }
 
-/// Whether a node other than `on` has everything that is committed, and knows what removed entries did. If two of
-/// three lost different entries and removed them, nobody could tell the third one.
+/// Whether a node other than `on` has all committed entries, and knows the effects of removed ones. If two of three
+/// nodes lost different entries and removed them, no node could tell the third.
 pub(super) fn is_known_elsewhere(world: &World, on: u64) -> bool {
     let committed = world.checker.committed_index().0 as usize;
     world.nodes.iter().any(|(id, node)| {
@@ -43,7 +43,7 @@ pub(super) fn is_known_elsewhere(world: &World, on: u64) -> bool {
     })
 }
 
-/// Whether those of `voters` that have a good copy of everything that is damaged anywhere stay.
+/// Whether `voters` include a good copy of every entry that is damaged anywhere.
 pub(super) fn keeps_copies(world: &World, voters: &[u64]) -> bool {
     world.nodes.values().all(|node| {
         let good = |index: Index, n: &Node| {
@@ -54,8 +54,8 @@ pub(super) fn keeps_copies(world: &World, voters: &[u64]) -> bool {
     })
 }
 
-/// The atlas: what the damage leaves can always be decided. Each damaged entry has a good copy elsewhere, or
-/// so many nodes that never got it that no quorum can have.
+/// Whether `entries` may be damaged on node `on` and still be resolvable. Each needs a good copy elsewhere, or so many
+/// nodes without it that no quorum can have had it.
 pub(super) fn may_lose(world: &World, on: u64, entries: &[Stored]) -> bool {
     if world.sound == Some(on) {
         return false;
@@ -71,8 +71,8 @@ pub(super) fn may_lose(world: &World, on: u64, entries: &[Stored]) -> bool {
     })
 }
 
-/// The nodes that have a good copy of an entry go down, if they are a minority: the rest must not
-/// take it for never committed.
+/// Crashes the nodes that have a good copy of an entry, if they are a minority. The others must not conclude that it
+/// was never committed.
 pub(super) fn hide_copies(world: &mut World, of: u64, index: u64, totals: &mut Totals) {
     let at = usize::try_from(index).unwrap() - 1;
     let entry = world.node(of).disk.durable[at].clone();

@@ -1,4 +1,4 @@
-//! One random run: what happens to a world of replicas, and what must be so when it is healed.
+//! One random run: the faults injected into a world of replicas, and the checks after it is healed.
 #![allow(unreachable_pub)]
 
 mod copies;
@@ -30,7 +30,7 @@ impl Random {
     }
 }
 
-/// A client of one session: sends a sequence until it knows where it is.
+/// A client of one session, which resends a sequence until it learns its index.
 struct Client {
     key: u128,
     session: Option<SessionId>,
@@ -40,7 +40,7 @@ struct Client {
     expires: bool,
 }
 
-/// An answer to a leader.
+/// Whether the packet is an answer to a leader.
 fn is_answer(packet: &Packet) -> bool {
     use Asserting::{AppendRefused, AppendReply, HeartbeatReply};
     matches!(
@@ -49,14 +49,14 @@ fn is_answer(packet: &Packet) -> bool {
     )
 }
 
-/// Whether it would reach a later leadership of the node that it answers.
+/// Whether the packet would reach a later leadership of the node that it answers.
 fn is_late(world: &World, packet: &Packet) -> bool {
     let Body::Raft(message) = &packet.message else { return false };
     let replica = world.node(packet.to).replica.as_ref();
     replica.is_some_and(|replica| replica.is_leader() && replica.generation() > message.generation())
 }
 
-/// How bad this run's world is: each seed draws its own.
+/// The fault rates of a run. Each seed draws its own.
 struct Weather {
     loss: u64,
     doubling: u64,
@@ -79,7 +79,7 @@ pub struct Totals {
     pub crashes: u64,
     pub cuts: u64,
     pub reads: u64,
-    /// Of these, served by replicas that did not lead.
+    /// The reads that non-leaders served.
     pub reads_elsewhere: u64,
     pub retries: u64,
     pub snapshots: u64,
@@ -103,14 +103,14 @@ pub struct Totals {
     pub joined: u64,
     /// Leaders that began in a joint configuration.
     pub joint: u64,
-    /// Logs that began behind a base, and those that a base made whole.
+    /// The number of logs restarted after a base. `recovered` counts those repaired by a base.
     pub begun: u64,
     pub recovered: u64,
     /// Snapshots of peers that were installed.
     pub installed: u64,
 }
 
-/// What a run is about.
+/// The parameters of a run.
 #[derive(Clone, Copy)]
 pub struct Plan {
     pub voters: u64,
@@ -118,7 +118,7 @@ pub struct Plan {
     pub spares: u64,
     pub events: u64,
     pub damage: bool,
-    /// Logs keep only what the log start says, whoever lacks the rest, and replicas are away for long.
+    /// Whether logs are shortened to the log start even if peers lack entries, and replicas stay down for long.
     pub short: bool,
     /// Linearizable reads are asked of any replica, whether it leads or not.
     pub anywhere: bool,
@@ -163,7 +163,7 @@ fn client_turn(world: &mut World, client: &mut Client, on: u64, totals: &mut Tot
             client.sequence += 1;
             return;
         }
-        // Definite: what another client put there stays, and the own payload never comes.
+        // The refusal is definite: the other client's entry stays, and this payload never enters the log.
         Some(Outcome::Refused(Refused::SequenceReused { .. })) => {
             totals.reused += 1;
             client.sequence += 1;
@@ -193,8 +193,8 @@ fn client_turn(world: &mut World, client: &mut Client, on: u64, totals: &mut Tot
     );
 }
 
-/// A node takes a snapshot, raises its low-water mark, or proposes a later log start. Never over what another
-/// node lacks: nothing here could bring that one back.
+/// Takes a snapshot, raises the low-water mark, or proposes a later log start. It never removes entries that another
+/// node lacks, because these runs could not bring that node back.
 fn shorten(world: &mut World, node: u64, random: &mut Random, totals: &mut Totals) {
     let (on_all, replica) = (world.on_all(), world.replica(node));
     let covered = on_all.min(replica.marks().applicable());
@@ -211,14 +211,14 @@ fn shorten(world: &mut World, node: u64, random: &mut Random, totals: &mut Total
         2 => {
             let bytes = (!random.one_in(3)).then(|| 128 * random.below(200));
             let age = random.one_in(2).then(|| Duration::from_millis(random.below(2000)));
-            let on = world.leader().unwrap_or(node); // nobody else can
+            let on = world.leader().unwrap_or(node); // only a leader can
             totals.starts += u64::from(world.retain(on, Retention { age, bytes }));
         }
         _ => {}
     }
 }
 
-/// Somebody asks for other members: other learners, or voters from among those that get the log.
+/// Requests a random membership change: other learners, or other voters from among the members.
 fn reconfigure(world: &mut World, on: u64, damage: bool, random: &mut Random, totals: &mut Totals) {
     let Some(replica) = &world.node(on).replica else { return };
     let now = replica.configuration();
@@ -268,7 +268,7 @@ fn take_snapshot(world: &mut World, id: u64) -> bool {
     covered > replica.snapshot().index && !replica.is_marking() && world.snapshot(id, covered)
 }
 
-/// All replicas, in a line each.
+/// Describes all replicas, one per line.
 fn states(world: &World) -> String {
     let state = |(id, node): (&u64, &Node)| {
         let Some(replica) = &node.replica else {
@@ -384,7 +384,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
                     totals.reads += 1;
                 }
             }
-            // Those who lack what is let go get a base.
+            // Replicas that lack the removed entries get a base.
             95 if short => {
                 let bytes = Some(128 * random.below(20));
                 if let Some(leader) = world.leader() {
@@ -394,8 +394,8 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
                     totals.raised += u64::from(world.is_up(id) && random.one_in(2) && world.let_go(id));
                 }
             }
-            // What peers no longer keep cannot be fetched from them: only a snapshot heals that.
-            // Nor can a new member get it.
+            // Removed entries cannot be fetched from peers, neither for a repair nor for a new member. Only a snapshot
+            // replaces them.
             95 if world.is_up(node) && !damage && spares == 0 => {
                 shorten(&mut world, node, &mut random, totals);
             }
@@ -457,12 +457,12 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
             }
         }
         if damage && random.one_in(20) {
-            // Mostly what is damaged first, and now and then what lies behind it.
+            // Usually fetch the first damaged entries, and sometimes later ones.
             let end = world.node(node).disk.durable.len() as u64;
             let from = if random.one_in(3) { 1 + random.below(end.max(1)) } else { 1 };
             world.fetch_from(node, 1 + random.below(nodes), Index(from));
         }
-        // One that is far behind, or any other: the shard alone decides who needs one.
+        // Install a snapshot on any node, far behind or not, because the shard alone decides which needs one.
         if short && !damage && random.one_in(60) {
             let peer = 1 + random.below(nodes);
             totals.snapshots += u64::from(world.is_up(peer) && take_snapshot(&mut world, peer));
@@ -470,7 +470,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
         }
         if short && random.one_in(40) {
             world.fetch_base(node, 1 + random.below(nodes));
-            // The others have to know what it held.
+            // The other nodes must know the contents of the lost base.
             let known =
                 world.nodes.values().all(|n| n.replica.as_ref().is_some_and(|r| r.base_wanted().is_none()));
             if !damage && random.one_in(20) && known && world.rot_base(node) {
@@ -507,7 +507,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
         }
     }
 
-    // Healed, everyone agrees and goes on.
+    // After healing, all replicas must agree and make progress.
     for node in world.nodes.values_mut() {
         node.health = Disk::default();
     }
@@ -532,15 +532,15 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
     let Some(Outcome::Acked(last)) = world.outcomes.get("last").cloned() else {
         panic!("{}: no progress: {:?}{}", world.event, world.outcomes.get("last"), states(&world));
     };
-    // It may have left meanwhile.
+    // The earlier leader may have left meanwhile.
     let leader = world.leader().expect("one has just committed an entry");
     let members = world.replica(leader).configuration().clone();
     assert!(!members.is_joint(), "{}: a change is not finished: {members:?}", world.event);
     for id in &all {
         let node = world.node(*id);
         if members.member(NodeId(*id)).is_none() {
-            // Unless too few are left of those that it can ask: it believes two, or
-            // the only one that there is.
+            // A removed replica may remain if too few of the nodes that it can ask are left. It needs two reports, or
+            // one if it knows only one voter.
             let lonely = node.replica.as_ref().is_some_and(|replica| {
                 let known = replica.configuration();
                 let others = known.voters().iter().filter(|peer| peer.0 != *id);

@@ -10,8 +10,8 @@ use tidelog_consensus::{
 use tidelog_types::{Index, NodeId, Position, RecordKind, SessionKey, SessionRef};
 
 impl World {
-    /// Asks a leader for other members. The configuration that it follows is the one in force there, unless
-    /// another one is named.
+    /// Asks a leader to change the members. The change follows the leader's current configuration, unless `expect`
+    /// names another.
     pub fn change(
         &mut self,
         id: u64,
@@ -31,7 +31,7 @@ impl World {
         self.input(id, &[], |replica, clock, effects| replica.change(clock, &change, effects))
     }
 
-    /// An operator says that the majority is lost, and has the log of node `id` seen.
+    /// Recovers the partition on node `id`, as an operator does after inspecting its log.
     pub fn go_on_alone(
         &mut self,
         id: u64,
@@ -47,7 +47,7 @@ impl World {
         })
     }
 
-    /// An operator says that the replica of `chosen` is about to go on alone.
+    /// Prepares node `id` for a recovery on node `chosen`.
     pub fn prepare_recovery(
         &mut self,
         id: u64,
@@ -75,7 +75,7 @@ impl World {
         self.propose_as(id, payload, payload, session, key)
     }
 
-    /// A request under a name of its own, for a payload that others may ask for as well.
+    /// Proposes under a separate request name, for a payload that other requests may also have.
     pub fn propose_as(
         &mut self,
         id: u64,
@@ -131,7 +131,7 @@ impl World {
                 | Refused::Mismatch { .. }
                 | Refused::TokenTooOld { .. }),
             ) => {
-                // What is said of the log is said once it can no longer change.
+                // A refusal based on the log is reported only once that part of the log can no longer change.
                 self.refusals += 1;
                 let (number, end) = (self.refusals, replica.marks().last);
                 let outcome = match replica.confirm(clock, number, &mut effects) {
@@ -163,8 +163,7 @@ impl World {
         Some(result)
     }
 
-    /// Node `id` has taken a snapshot up to `covered`. False if the sessions as of
-    /// then are not known any more.
+    /// Takes a snapshot on node `id` up to `covered`. Returns false if the sessions as of then are no longer known.
     pub fn snapshot(&mut self, id: u64, covered: Index) -> bool {
         let replica = self.replica(id);
         let Some(base) = replica.snapshot_meta_at(covered) else { return false };
@@ -180,13 +179,13 @@ impl World {
         self.input(id, &[], |replica, _, effects| replica.raise_low_water(first, effects));
     }
 
-    /// Node `id` looks whether its log is too long or too old.
+    /// Applies the retention limits on node `id`.
     pub fn retain(&mut self, id: u64, retention: Retention) -> bool {
         self.input(id, &[], |replica, clock, effects| replica.retain(clock, retention, effects).is_some())
             .unwrap_or(false)
     }
 
-    /// Node `id` is told to hand its leadership over.
+    /// Tells node `id` to transfer its leadership.
     pub fn transfer(&mut self, id: u64, to: Option<u64>) -> Option<Result<NodeId, NoTransfer>> {
         let asked =
             self.input(id, &[], |replica, clock, effects| replica.transfer(clock, to.map(NodeId), effects))?;

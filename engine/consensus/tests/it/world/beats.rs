@@ -1,4 +1,4 @@
-//! Beats between the shards of two nodes, as the replicas notice them.
+//! Shard heartbeats between two nodes, as the replicas see them.
 
 use super::{ELECTION, Node, World};
 use std::time::Duration;
@@ -6,12 +6,12 @@ use tidelog_consensus::{AnsweredBeat, Disk};
 use tidelog_types::{Generation, NodeId};
 
 impl World {
-    /// The shard of `id` has sent a beat to that of `peer`, which has answered it.
+    /// Sends a shard heartbeat from `id` to `peer`, which answers it.
     pub fn beat(&mut self, id: u64, peer: u64) {
         self.pledge(id, peer, Duration::ZERO);
     }
 
-    /// The same, and the answer pledges for so long.
+    /// Like `beat`, with a lease promise of duration `time` in the answer.
     pub fn pledge(&mut self, id: u64, peer: u64, time: Duration) {
         self.pledges |= !time.is_zero();
         self.input(peer, &[], |replica, clock, _| {
@@ -51,7 +51,7 @@ impl World {
         }
     }
 
-    /// The same as a beat, and its high-water mark is told beside the beat.
+    /// Like `beat`, with the high-water mark of `id` attached.
     pub fn beat_with_mark(&mut self, id: u64, peer: u64) {
         self.beat(id, peer);
         let mut told = None;
@@ -69,7 +69,7 @@ impl World {
         self.input(id, &[], |replica, clock, _| replica.process_ended(clock, NodeId(peer), within));
     }
 
-    /// Beats between the two do not come any more.
+    /// Stops the shard heartbeats between the two nodes.
     pub fn beats_end(&mut self, id: u64, peer: u64) {
         for (id, peer) in [(id, peer), (peer, id)] {
             self.input(id, &[], |replica, clock, _| {
@@ -79,7 +79,7 @@ impl World {
         }
     }
 
-    /// The shard of `id` says to that of `peer` that it neither leads it nor follows it in this generation any more.
+    /// The shard of `id` tells that of `peer` that it no longer leads or follows it in this generation.
     pub fn bond_ends(&mut self, id: u64, peer: u64, generation: u64) {
         self.input(peer, &[], |replica, clock, effects| {
             let (node, generation) = (NodeId(id), Generation(generation));

@@ -1,17 +1,16 @@
-//! Worlds that differ in nothing that matters look alike: for a search that must not visit the same world
-//! twice.
+//! Fingerprints of worlds that ignore irrelevant differences, so that a search does not visit the same world twice.
 
 use super::World;
 use core::fmt::Write as _;
 use core::hash::{Hash, Hasher};
 
-/// Fields of which it matters only whether they lie before now: votes and leases rest on them. What other
-/// times decide is when something is done, and not whether.
+/// Time fields of which it matters only whether they are in the past, because votes and leases depend on them. Other
+/// times decide when something happens, not whether.
 const TIMES: [&str; 3] = ["heard", "silent_until", "grace"];
-/// Draws of random numbers: they only decide when a node wants to be looked at.
+/// Randomly drawn fields, which only decide when a node needs a tick.
 const DRAWN: [&str; 3] = [" random:", " election_wait:", " life:"];
 
-/// Appends `text`, the debug form of something, without what does not matter.
+/// Appends the debug form `text` without its irrelevant parts.
 fn put(out: &mut String, text: &str, now: u64, reported: u64) {
     let (mut rest, mut field) = (text, "");
     while let Some(at) = rest.find(['(', ':']) {
@@ -35,7 +34,7 @@ fn put(out: &mut String, text: &str, now: u64, reported: u64) {
         rest = &rest[end..];
         match name {
             "Monotonic" if TIMES.contains(&field) => out.push(if number < now { '<' } else { '=' }),
-            // Durable, or so many steps ahead.
+            // The distance from the last durable ticket.
             "Ticket" => write!(out, "{}", number.saturating_sub(reported)).expect("a string takes it"),
             _ => {}
         }
@@ -50,7 +49,7 @@ fn hash(text: &str) -> u64 {
 }
 
 impl World {
-    /// Equal for nodes that can go on in the same ways.
+    /// Returns a fingerprint that is equal for nodes with the same possible futures.
     pub fn name_node(&self, id: u64) -> u64 {
         let (node, mut out) = (self.node(id), String::new());
         let disk = &node.disk;
@@ -60,10 +59,10 @@ impl World {
         hash(&out)
     }
 
-    /// The same for what is on the way, and what was decided.
+    /// Returns the fingerprint of the packets in flight and of the decisions so far.
     pub fn name_rest(&self) -> u64 {
         let mut wire: Vec<_> = self.wire.iter().collect();
-        wire.sort_by_key(|packet| (packet.from, packet.to)); // those of one pair keep their order
+        wire.sort_by_key(|packet| (packet.from, packet.to)); // packets of one link keep their order
         let mut out = String::new();
         put(&mut out, &format!("{wire:?}{:?}", self.checker.decided()), self.now.0, 0);
         hash(&out)

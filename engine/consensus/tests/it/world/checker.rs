@@ -17,16 +17,16 @@ struct Seen {
     led: Generation,
 }
 
-/// What the whole world has seen so far.
+/// The history of the whole world, against which the invariants are checked.
 #[derive(Clone, Debug)]
 pub struct Checker {
-    /// Of the partition's formation.
+    /// The initial configuration.
     formed: Configuration,
     leaders: BTreeMap<Generation, u64>,
     leader_logs: BTreeMap<Generation, Vec<Position>>,
     votes: BTreeMap<(u64, Generation), NodeId>,
     entries: BTreeMap<(Index, Generation), Stored>,
-    /// By the replicas that held them: another one of the same node is another.
+    /// The replicas on which each entry was durable. Two replicas of one node count as different.
     durable_on: BTreeMap<(Index, Generation), BTreeSet<Member>>,
     /// Committed entries and the lowest generation in which a replica knew that they are.
     committed: BTreeMap<Index, (Stored, Generation)>,
@@ -37,13 +37,13 @@ pub struct Checker {
     expired: BTreeMap<SessionId, Index>,
     acked: BTreeMap<Index, Stored>,
     seen: BTreeMap<u64, Seen>,
-    /// Configurations that were made and are not judged yet.
+    /// New configuration entries that are not checked yet.
     changes: Vec<Stored>,
     pub elections: u64,
     pub cuts: u64,
     /// Elections of leaders in a joint configuration.
     pub joint: u64,
-    /// A disk was replaced by an older one: before that nobody can have lost what it confirmed.
+    /// Whether a disk was rolled back. Before that, no replica can have lost confirmed entries.
     rolled_back: bool,
 }
 
@@ -70,7 +70,7 @@ impl Checker {
         }
     }
 
-    /// What was decided and promised to clients.
+    /// Returns the leaders, the committed entries and the acknowledged index.
     pub fn decided(&self) -> impl core::fmt::Debug + '_ {
         let position = |(index, (entry, _)): (&Index, &(Stored, Generation))| (*index, entry.meta.position);
         let committed: Vec<_> = self.committed.iter().map(position).collect();
@@ -85,7 +85,7 @@ impl Checker {
         self.acked.keys().next_back().copied().unwrap_or(Index::ZERO)
     }
 
-    /// A replica gave way to another one, or to none: its log is gone, its promise stays.
+    /// Records that a replica was replaced or removed. Its log is gone, and its hard state stays.
     pub fn reset(&mut self, id: u64, disk: &Disk) {
         let seen = self.seen.get_mut(&id).unwrap();
         assert!(disk.promise == seen.durable_promise, "invariant 2: node {id} forgets its promise");
@@ -98,8 +98,8 @@ impl Checker {
         core::iter::once((Index::ZERO, self.formed.clone())).chain(disk.log().iter().filter_map(of)).collect()
     }
 
-    /// The configuration by which the owner of a log could commit something, when `committed` was the last
-    /// entry known to be: a later one is not proposed before the one that it follows is committed.
+    /// Returns the configuration under which this log's owner could commit, when `committed` was the last known
+    /// committed entry. A configuration is not proposed before its predecessor is committed.
     fn in_force(&self, disk: &Disk, committed: Index) -> Configuration {
         let mut all = self.configurations(disk);
         while all.len() > 1 && all[all.len() - 2].0 > committed {
@@ -108,8 +108,8 @@ impl Checker {
         all.pop().expect("there is one of formation").1
     }
 
-    /// A new configuration follows the one before it in such a way that no two majorities miss each other,
-    /// and not before that is committed (invariant 15).
+    /// Checks that a new configuration's majorities intersect those of its predecessor, and that the predecessor is
+    /// committed (invariant 15).
     fn reconfigured(&self, disk: &Disk, entry: &Stored, event: &str) {
         let Some(change) = entry.reconfiguration() else { return };
         if change.recovers {
@@ -153,13 +153,13 @@ impl Checker {
             let vote = *self.votes.entry((id, generation)).or_insert(to);
             assert!(vote == to, "invariant 1: node {id} voted for {vote} and {to} in {generation}");
         }
-        // Invariant 10: what is let go is covered by the durable snapshot or a committed log start.
+        // Invariant 10: removed entries are covered by the durable snapshot or a committed log start.
         let starts = self.committed.values().filter_map(|(entry, _)| entry.meta.log_start);
         let covered = starts.fold(disk.snapshot.index.next(), Index::max);
         let low = disk.low_water;
         assert!(low <= covered, "invariant 10: node {id} keeps entries from {low} on, covered are {covered}");
         if core::mem::replace(&mut seen.counted_for, disk.added) != disk.added {
-            seen.counted.clear(); // it goes on alone, as another member with the same log
+            seen.counted.clear(); // after a recovery it is another member with the same log
         }
         let same = seen.counted.iter().zip(&disk.durable).take_while(|(a, b)| **a == b.meta.position).count();
         seen.counted.truncate(same);
@@ -176,7 +176,7 @@ impl Checker {
         }
     }
 
-    /// A node ordered something for its log.
+    /// Checks a node's log after it emitted a log step.
     pub fn appended(&mut self, id: u64, disk: &Disk, event: &str) {
         let Some(entry) = disk.log().last() else { return };
         let p = entry.meta.position;
@@ -192,7 +192,7 @@ impl Checker {
                     let chained = entry.meta.prev_generation == before.generation;
                     assert!(chained, "invariant 3, {event}: {entry:?} on node {id} follows {before:?}");
                     self.entries.insert((p.index, p.generation), entry.clone());
-                    // Judged when what the same step has committed is known.
+                    // Checked later, when the same step's commits are known.
                     self.changes
                         .extend((entry.meta.kind == RecordKind::Configuration).then(|| entry.clone()));
                 }
@@ -205,7 +205,7 @@ impl Checker {
         }
     }
 
-    /// A node is about to cut its log.
+    /// Checks a truncation that a node is about to make.
     pub fn cut(&mut self, id: u64, keep: Position, disk: &Disk, event: &str) {
         self.cuts += 1;
         let mark = self.seen[&id].high_water;
@@ -216,7 +216,7 @@ impl Checker {
         }
     }
 
-    /// The committed entries up to `start`: what a log that begins behind it stands for.
+    /// Returns the committed entries up to `start`, which a base at `start` stands for.
     pub fn prefix(&self, start: Position) -> Vec<Stored> {
         let prefix: Vec<Stored> =
             self.committed.range(..=start.index).map(|(_, (entry, _))| entry.clone()).collect();
@@ -225,7 +225,7 @@ impl Checker {
         prefix
     }
 
-    /// A node's log is about to begin behind `prefix`: nothing of it is committed that is not in there.
+    /// Checks that a log that restarts after `prefix` drops no committed entry outside of it.
     pub fn replaced(&mut self, id: u64, prefix: &[Stored], disk: &Disk, event: &str) {
         let same = disk.log().iter().zip(prefix).take_while(|(a, b)| a == b).count();
         if same < disk.log().len() {
@@ -234,7 +234,7 @@ impl Checker {
         }
     }
 
-    /// A node's disk is an older one: what it believes begins anew. What others were told stays told.
+    /// Records that a node's disk was rolled back. Its own history restarts; what other nodes were told stays.
     pub fn rolled_back(&mut self, id: u64, disk: &Disk) {
         self.rolled_back = true;
         self.seen.insert(id, Seen { durable_promise: disk.promise, ..Seen::default() });
@@ -245,7 +245,7 @@ impl Checker {
         seen.high_water = Index::ZERO;
     }
 
-    /// After every event of a node.
+    /// Checks the invariants after an event of a node.
     pub fn look(&mut self, id: u64, replica: &Replica, disk: &Disk, event: &str) {
         let (marks, generation) = (replica.marks(), replica.generation());
         let lost = replica.lost_peers().next();
@@ -355,7 +355,7 @@ impl Checker {
         self.acked.insert(at, entry.clone());
     }
 
-    /// A client was told, for good, why its request was not admitted (invariant 21).
+    /// Checks a definite refusal that a client was given (invariant 21).
     pub fn refused(&mut self, refusal: &Refusal, event: &str) {
         match refusal.refused {
             Refused::Mismatch { end } => {
@@ -472,8 +472,8 @@ impl Checker {
                     Asserting::Vote { last, .. } => {
                         claim(vote == Some(NodeId(from)), "the candidate's vote is durable");
                         let end = disk.durable.last().map_or(Position::ZERO, |e| e.meta.position);
-                        // A candidate may have installed a committed base since it asked. Then it has more than it
-                        // says, and voters are stricter than they need be.
+                        // A candidate may have installed a committed base since it asked. It then has more than it
+                        // claims, and voters are stricter than necessary.
                         let up_to_date = |at: &Position| (at.generation, at.index);
                         claim(
                             up_to_date(&end) >= up_to_date(last),

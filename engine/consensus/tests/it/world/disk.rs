@@ -1,4 +1,4 @@
-//! One replica's log on a disk that says when a step is durable and forgets the rest at a crash.
+//! One replica's log on a simulated disk, which reports durable steps and loses the others at a crash.
 
 use std::collections::{BTreeSet, VecDeque};
 use tidelog_consensus::{Configuration, DamagedRange, Reconfiguration, Restored, SnapshotMeta};
@@ -9,7 +9,7 @@ use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, RecordKind, 
 pub struct Stored {
     pub meta: EntryMeta,
     pub payload: String,
-    /// Of a configuration: its bytes.
+    /// The payload of a configuration entry.
     pub change: Vec<u8>,
 }
 
@@ -51,8 +51,7 @@ pub enum DiskOp {
     /// With the bytes of the log's base, as a snapshot holds them.
     SnapshotMark(Position, Vec<u8>),
     LowWater(Index),
-    /// The log begins behind this entry: with the base's bytes, and with the committed
-    /// entries that it stands for.
+    /// The log begins after this entry. The step has the base's bytes, and the committed entries that it stands for.
     Base {
         start: Position,
         keeps: bool,
@@ -60,7 +59,7 @@ pub enum DiskOp {
         base: Vec<u8>,
         prefix: Vec<Stored>,
     },
-    /// The replica that this entry added begins; what came before is gone.
+    /// The replica that this entry added begins, and the earlier log is dropped.
     Begin(Position),
     /// The replica is gone.
     Remove,
@@ -82,9 +81,9 @@ pub fn name(configuration: &Configuration) -> String {
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     node: u64,
-    /// Everything ever durable, in order: what a restart reads.
+    /// All steps that ever became durable, in order. A restart replays them.
     log_size: Vec<DiskOp>,
-    /// Places in it (step, entry of the step) whose bytes are lost; and whether that is only suspected.
+    /// The places (step, entry of the step) whose bytes are lost. `suspect` has those of torn writes.
     rotten: BTreeSet<(usize, usize)>,
     suspect: BTreeSet<(usize, usize)>,
     /// Indexes of the durable log whose newest copy is rotten.
@@ -97,20 +96,20 @@ pub struct Disk {
     appended: Vec<Stored>,
     pub durable: Vec<Stored>,
     pub promise: (Generation, Option<NodeId>),
-    /// Highest ticket durable in this life.
+    /// The highest durable ticket since the last start.
     pub reported: Ticket,
     /// The mark that the shard knows; a hint of it becomes durable with the next step.
     pub high_water: Index,
-    /// What the durable snapshot covers, and the durable low-water mark.
+    /// The last entry that the durable snapshot covers. `low_water` is the durable low-water mark.
     pub snapshot: Position,
     pub low_water: Index,
     /// The entry that added the replica that it holds, or held last.
     pub added: Position,
-    /// The same as of what is durable, while the entry is on its way with which the replica goes on alone.
+    /// The durable value of `added`, while a recovery's entry is not durable yet.
     added_before: Option<Position>,
-    /// It holds none any more.
+    /// Whether the replica was removed.
     pub removed: bool,
-    /// It holds no hints of the mark.
+    /// Whether the disk stores no high-water hints.
     pub forgets_marks: bool,
 }
 
@@ -137,7 +136,7 @@ fn apply(log: &mut Vec<Stored>, op: &DiskOp) {
     }
 }
 
-/// The entry with which the replica of this node goes on alone, if the step makes it.
+/// Returns the position of this node's recovery entry, if the step appends it.
 fn recovery(op: &DiskOp, node: u64) -> Option<Position> {
     let DiskOp::Append(entries) = op else { return None };
     let recovers = |entry: &&Stored| {
@@ -239,8 +238,7 @@ impl Disk {
             _ => {}
         }
         self.log_size.push(op);
-        // A hint speaks of the log as it is in front of it: entries that are about to be cut are
-        // not what the mark is about.
+        // A hint refers to the log that precedes it, so it must not cover entries that are about to be truncated.
         let same = self.appended.iter().zip(&self.durable).take_while(|(a, b)| a == b).count();
         let hint = self.high_water.min(Index(same as u64));
         if !self.forgets_marks {
@@ -255,7 +253,7 @@ impl Disk {
         self.damaged.contains(&index.0)
     }
 
-    /// The damaged entries of the log as appended: one that is about to be cut does not count.
+    /// The damaged entries of the log as appended, without those that are about to be truncated.
     pub fn damaged(&self) -> impl Iterator<Item = Index> {
         let at = |i: u64| usize::try_from(i).unwrap() - 1;
         let begins = self.pending.iter().any(|(_, op)| matches!(op, DiskOp::Base { keeps: false, .. }));
@@ -263,13 +261,13 @@ impl Disk {
         self.damaged.iter().copied().filter(there).map(Index)
     }
 
-    /// Whether the bytes of any entry were lost and not written again, removed entries included: a restart finds
-    /// out nothing about them.
+    /// Whether the bytes of any entry were lost and not rewritten, including removed entries. A restart learns nothing
+    /// about those.
     pub fn lost_any(&self) -> bool {
         !self.rotten.is_empty()
     }
 
-    /// The bytes of a durable entry are lost. False if there is none, or they are lost already.
+    /// Destroys the bytes of a durable entry. Returns false if there is no such entry, or it is already damaged.
     pub fn rot(&mut self, index: Index) -> bool {
         let Some(entry) =
             index.0.checked_sub(1).and_then(|at| self.durable.get(usize::try_from(at).unwrap()))
@@ -290,15 +288,14 @@ impl Disk {
         true
     }
 
-    /// The bytes of the newest base are lost. False if there is none.
+    /// Destroys the bytes of the newest base. Returns false if there is none.
     pub fn rot_base(&mut self) -> bool {
-        // A snapshot would tell the same.
+        // A snapshot would have the same contents.
         let is_base = |op: &DiskOp| matches!(op, DiskOp::Base { snapshot: false, .. });
         self.log_size.iter().rposition(is_base).is_some_and(|step| self.rotten.insert((step, 0)))
     }
 
-    /// The node stops in the middle of writing its next step: what that holds is known,
-    /// its entries' bytes are not.
+    /// Crashes in the middle of writing the next step. The positions of its entries survive, but their bytes do not.
     pub fn crash_suspect(&mut self, each: &mut dyn FnMut(&Disk)) {
         if let Some((_, op)) = self.pending.front().cloned() {
             let step = self.log_size.len();
@@ -317,7 +314,7 @@ impl Disk {
         self.crash(0, each);
     }
 
-    /// The node stops; the first `survives` steps that were under way are on the disk, nobody was told.
+    /// Crashes the node. The first `survives` pending steps reach the disk without being reported.
     pub fn crash(&mut self, survives: usize, each: &mut dyn FnMut(&Disk)) {
         for _ in 0..survives {
             self.make_durable();
@@ -380,8 +377,8 @@ impl Disk {
         newest.map(|base| SnapshotMeta::decode(base).expect("what was encoded"))
     }
 
-    /// What a start finds: from the whole log, or from the newest snapshot's base and what came behind it
-    /// (where nothing ever rotted).
+    /// Returns the state that a restart finds. It replays the whole log, or, with `from_base` and no damage, the newest
+    /// snapshot's base and the later steps.
     pub fn restored(&self, from_base: bool) -> Restored {
         let marks = self.log_size.iter().rposition(|op| matches!(op, DiskOp::SnapshotMark(..)));
         let begins = |op: &DiskOp| matches!(op, DiskOp::Begin(_) | DiskOp::Remove | DiskOp::Base { .. });
@@ -417,7 +414,7 @@ impl Disk {
                 _ => restored.entry(&entry.meta),
             }
         }
-        // A mark that follows says less than the base does.
+        // Skip later low-water marks that the base already covers.
         let more = (at..)
             .zip(behind)
             .filter(|(_, op)| !matches!(op, DiskOp::LowWater(first) if first.prev() <= covered.index));

@@ -1,4 +1,4 @@
-//! A small world for replicas: what a shard, a disk, a network and clients do around the protocol.
+//! A small test world for replicas, which stands in for shards, disks, the network and clients.
 //!
 //! Each node's disk makes log steps durable when told to and loses the rest at a crash. The network holds
 //! packets until they are delivered or dropped. Every event ends with the [`checker::Checker`], which
@@ -45,22 +45,22 @@ pub const BASE_BYTES: usize = 64 << 10;
 pub struct Node {
     pub replica: Option<Replica>,
     pub disk: Disk,
-    /// What waits for its ticket. It alone is asked about again when it leaves: what leaves in the step that
-    /// made it must be right by itself, as a shard does it.
+    /// Messages that wait for their ticket. As in a shard, only these are checked again before they are sent. A message
+    /// that is sent in the step that created it must be correct without that check.
     held: Vec<(Ticket, Outgoing<Asserting>)>,
-    /// A disk put aside, as it was at some moment.
+    /// A saved copy of the disk.
     saved: Option<Disk>,
     waiters: Vec<Waiter>,
     lives: u64,
-    /// The last generation in which it asked everyone for what it lost.
+    /// The last generation in which the node asked all peers for its damaged entries.
     inquired: Generation,
-    /// How far its wall clock is from the truth.
+    /// The error of the node's wall clock.
     pub skew_ms: i64,
-    /// What its shard sees of its disk.
+    /// The disk's state as the shard sees it.
     pub health: tidelog_consensus::Disk,
-    /// The partition was formed with it.
+    /// Whether the node is an initial member.
     founder: bool,
-    /// Its process runs. Without a replica of the partition it waits until a leader sends to one.
+    /// Whether the process runs. A node without a replica waits until a leader sends to one.
     runs: bool,
 }
 
@@ -80,13 +80,13 @@ impl Node {
     }
 }
 
-/// The contents of the configurations among entries.
+/// Returns the contents of the configuration entries among `entries`.
 pub(crate) fn changes(entries: &[Stored]) -> Vec<(Index, Reconfiguration)> {
     let of = |entry: &Stored| Some((entry.meta.position.index, entry.reconfiguration()?));
     entries.iter().filter_map(of).collect()
 }
 
-/// All of it.
+/// The nodes, the network, the clients and the checker.
 #[derive(Clone, Debug)]
 pub struct World {
     pub nodes: BTreeMap<u64, Node>,
@@ -97,32 +97,32 @@ pub struct World {
     pub outcomes: BTreeMap<String, Outcome>,
     /// Read requests: number to (least index to be reflected, answer).
     pub reads: BTreeMap<u64, (Index, Option<ReadOutcome>)>,
-    /// Reads that replicas served which did not lead.
+    /// The number of reads served by non-leaders.
     pub read_elsewhere: u64,
     /// Refusals that wait until they are definite, by node and number.
     refused: BTreeMap<(u64, u64), Refusal>,
     refusals: u64,
-    /// The fence of the next append that is asked for, and the end that it expects.
+    /// The fence and the expected log end for the next proposed append.
     pub conditions: (Option<Fence>, Option<Expect>),
-    /// How long sessions live that nodes started from now on open.
+    /// The session expiry for nodes that start from now on.
     pub session_expiry: Duration,
     /// Most entries put into one append.
     pub fit_max: u64,
-    /// Whether an elected candidate asks everyone for what it lost by itself.
+    /// Whether an elected candidate automatically asks all peers for its damaged entries.
     pub inquires: bool,
-    /// Cuts of candidates that had been denied an entry.
+    /// The number of truncations caused by denials.
     pub decided: u64,
-    /// Vote requests after a hand-over.
+    /// The number of vote requests after a leadership transfer.
     pub handed_over: u64,
-    /// Replicas that left the partition, and that began for a node which had none.
+    /// The number of replicas that left the partition. `joined` counts those created on a node without one.
     pub left: u64,
     pub joined: u64,
-    /// Logs that began behind a base, and those that a base made whole.
+    /// The number of logs restarted after a base. `recovered` counts those repaired by a base.
     pub begun: u64,
     pub recovered: u64,
     /// Snapshots of peers that were installed.
     pub installed: u64,
-    /// The disk of this node loses nothing: where logs are short, somebody has to know what was removed.
+    /// A node whose disk loses nothing. With short logs, some node must know the removed entries' effects.
     pub sound: Option<u64>,
     formed: Configuration,
     /// The outcome of the last planned transfer that was asked for or aborted, and how many were aborted.
@@ -130,12 +130,12 @@ pub struct World {
     pub aborted: u64,
     /// Leaders that refuse appends for the sake of a transfer: their generation, and the first such refusal.
     blocked: BTreeMap<u64, (Generation, Monotonic)>,
-    /// Appends that were refused so.
+    /// The number of appends refused because of a transfer.
     pub busy: u64,
     seed: u64,
-    /// The event under way, for messages of failures.
+    /// The current event, for failure messages.
     pub event: String,
-    /// Answers to beats pledge something.
+    /// Whether answers to shard heartbeats carry lease promises.
     pub pledges: bool,
 }
 
@@ -152,12 +152,12 @@ impl World {
         World::with_expiry(voters, seed, Duration::from_secs(3600))
     }
 
-    /// One in which sessions expire when unused for so long.
+    /// Creates a world in which sessions expire after `session_expiry` without use.
     pub fn with_expiry(voters: u64, seed: u64, session_expiry: Duration) -> World {
         World::with_spares(voters, 0, seed, session_expiry)
     }
 
-    /// One with nodes that have no replica of the partition yet.
+    /// Creates a world with `spares` nodes that have no replica of the partition yet.
     pub fn with_spares(voters: u64, spares: u64, seed: u64, session_expiry: Duration) -> World {
         let mut world = World {
             nodes: BTreeMap::new(),
@@ -265,13 +265,13 @@ impl World {
         self.checker.life_ended(id);
     }
 
-    /// Puts a copy of a node's disk aside.
+    /// Saves a copy of a node's disk.
     pub fn save(&mut self, id: u64) {
         let node = self.node_mut(id);
         node.saved = Some(node.disk.clone());
     }
 
-    /// Stops a node, and gives it the disk that was put aside.
+    /// Stops a node, and restores its saved disk.
     pub fn roll_back(&mut self, id: u64) -> bool {
         self.crash(id, 0);
         let node = self.nodes.get_mut(&id).unwrap();
@@ -282,7 +282,7 @@ impl World {
         true
     }
 
-    /// LogStarts a node from its disk.
+    /// Starts a node from its disk.
     pub fn start(&mut self, id: u64) {
         let clock = self.clock(id);
         let formed = self.formed.clone();
@@ -479,7 +479,7 @@ impl World {
         self.pump(id);
     }
 
-    /// The replica of a node gives way to another one, or to none.
+    /// Replaces a node's replica by a new one, or removes it.
     fn reset(&mut self, id: u64, added: Option<Position>) {
         let node = self.nodes.get_mut(&id).unwrap();
         node.replica = None;
@@ -498,7 +498,7 @@ impl World {
         }
     }
 
-    /// Sends what may be sent.
+    /// Sends all messages that the node may send now.
     fn pump(&mut self, id: u64) {
         let clock = self.clock(id);
         let fit_max = self.fit_max;

@@ -1,4 +1,4 @@
-//! Time passes, and what is on its way arrives.
+//! The passing of time, and the delivery of packets.
 
 use super::{Packet, World, millis};
 use core::time::Duration;
@@ -37,7 +37,7 @@ impl World {
         panic!("{}: the world does not settle", self.event);
     }
 
-    /// Ticks of every node that wants one.
+    /// Ticks every node whose deadline has passed.
     pub fn tick_due(&mut self) {
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             if self.is_up(id) && self.replica(id).deadline() <= self.now {
@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    /// What every node of a world without spares holds durably, the same everywhere and committed.
+    /// Returns the last committed index that is durable and identical on every node of a world without spares.
     pub fn on_all(&self) -> Index {
         let logs = || self.nodes.values().map(|node| &node.disk.durable);
         let shortest = logs().map(Vec::len).min().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Entries whose bytes are lost, and the way back for them: what the shard does beside the replica.
+//! The shard's part in repairing damaged entries.
 
 use super::disk::Stored;
 use super::{BASE_BYTES, Body, Packet, World, changes};
@@ -96,12 +96,12 @@ impl World {
         rotted
     }
 
-    /// Asks a peer for what is damaged first. False if nothing is.
+    /// Asks a peer for the first damaged entries. Returns false if there are none.
     pub fn fetch(&mut self, id: u64, peer: u64) -> bool {
         self.fetch_from(id, peer, Index(1))
     }
 
-    /// The same for what is damaged at or behind `from`.
+    /// Like `fetch`, for damage at or after `from`.
     pub fn fetch_from(&mut self, id: u64, peer: u64, from: Index) -> bool {
         let replica = self.node(id).replica.as_ref();
         let helper = replica.and_then(|r| r.helpers().into_iter().find(|helper| helper.node.0 == peer));
@@ -113,8 +113,8 @@ impl World {
         true
     }
 
-    /// Lets go of everything that the log start allows, whatever others lack, but for entries that it never
-    /// read: a shard keeps those. False if there is nothing.
+    /// Raises the low-water mark to the log start, whatever peers lack. Like a shard, it keeps entries that were never
+    /// read. Returns false if the mark cannot rise.
     pub fn let_go(&mut self, id: u64) -> bool {
         let replica = self.replica(id);
         let unknown = replica.unknown_from(replica.marks().low_water);
@@ -148,7 +148,7 @@ impl World {
         taken == Some(true)
     }
 
-    /// The base of a log that lies behind a durable step is lost, as a bad place of the disk loses it.
+    /// Destroys the bytes of a durable base, as a bad sector would.
     pub fn rot_base(&mut self, id: u64) -> bool {
         self.node_mut(id).disk.rot_base()
     }

@@ -1,15 +1,15 @@
-//! Messages on their way, and clients' requests: those that wait, and how they ended.
+//! Packets in flight, and clients' requests with their outcomes.
 
 use super::disk::Stored;
 use tidelog_consensus::{Base, Message, Refused, Repair};
 use tidelog_types::{Fence, Generation, Index, Position, SessionRef};
 
-/// What nodes say to each other.
+/// A message between nodes.
 #[derive(Clone, Debug)]
 pub enum Body {
     /// To the replica.
     Raft(Message),
-    /// To whoever has the entries' bytes.
+    /// To the shard, which has the entries' bytes.
     Repair(Repair),
 }
 
@@ -48,7 +48,7 @@ pub struct Refusal {
     pub session: Option<SessionRef>,
     pub fence: Option<Fence>,
     pub refused: Refused,
-    /// The leader's last entry when it came.
+    /// The leader's last entry when the request arrived.
     pub end: Index,
 }
 

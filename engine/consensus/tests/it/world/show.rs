@@ -5,7 +5,7 @@ use super::{Body, Packet};
 use tidelog_consensus::{Append, Asserting, Free, Health, Message, NoTransfer, Repair};
 use tidelog_types::Index;
 
-/// Why a leadership was not transferred, short.
+/// Returns a short form of the reason why leadership was not transferred.
 pub fn show_no_transfer(why: &NoTransfer) -> String {
     match why {
         NoTransfer::NotLeader { hint } => {
@@ -25,7 +25,7 @@ pub fn show_no_transfer(why: &NoTransfer) -> String {
     }
 }
 
-/// A message, short.
+/// Returns a short form of a message.
 pub fn show(packet: &Packet) -> String {
     let position = |p: tidelog_types::Position| format!("{}@{}", p.index, p.generation);
     match &packet.message {
