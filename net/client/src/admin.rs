@@ -1,7 +1,8 @@
-//! [`Admin`]: the operator's view of a cluster, and the recovery of partitions that cannot go on by themselves.
+//! [`Admin`]: the operator's view of a cluster, and the recovery of partitions that cannot recover by themselves.
 //!
-//! The decisions are made without I/O, so the command `tidelog recover` and the simulator share them. [`RecoveryPlan`] compares the
-//! replicas in a [`Survey`]. [`Recovery`] names the next requests of a plan that the operator has accepted. [`Admin`] asks the nodes.
+//! The decisions are made without I/O, so the command `tidelog recover` and the simulator share them. [`RecoveryPlan`]
+//! compares the replicas in a [`Survey`]. [`Recovery`] yields the next requests of a plan that the operator has
+//! accepted. [`Admin`] talks to the nodes.
 //!
 //! # Examples
 //! ```no_run
@@ -42,7 +43,7 @@ pub fn names(nodes: &Nodes) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// The reason why a recovery does not begin, or does not go on.
+/// The reason why a recovery cannot start or continue.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{why}: {advice}")]
 #[non_exhaustive]
@@ -66,7 +67,7 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// It sends its requests through this client.
+    /// Creates an `Admin` that sends its requests through `client`.
     pub fn new(client: Client) -> Admin {
         Admin { client }
     }
@@ -95,7 +96,8 @@ impl Admin {
         })
     }
 
-    /// Asks these nodes for their replicas and for their copies of the partition map. Name every node that may be left.
+    /// Asks these nodes for their replicas and for their copies of the partition map. Name every node that may have
+    /// survived.
     pub fn survey(&self, nodes: impl IntoIterator<Item = u64>) -> Steps<Survey> {
         let (admin, mut silent) = (self.clone(), Nodes::from_iter(nodes));
         Steps::new(async move {

@@ -11,14 +11,14 @@ use tidelog_metadata::{Answer, Command, NodeProgress, NodeView, Outcome, Partiti
 use tidelog_protocol::{InvalidReason, Level, Outcome as Effect, Reply, RequestError, UnavailableReason};
 use tidelog_types::{Index, NodeId, PartitionId};
 
-/// A command whose outcome is unknown is sent again so often. All of them may take effect twice.
+/// The most attempts for a command whose outcome is unknown. Such commands must be safe to apply twice.
 const TRIES: usize = 4;
-/// Longest that one question waits at a node. The node has to reach the leader for each question. So a node that is cut off
-/// from the others is left after twice this time.
+/// The longest wait of one query at a node. The node must reach the leader for each query, so the client leaves an
+/// isolated node after twice this time.
 const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// The result of several requests that is on its way. It is a future for any executor; [`Steps::wait`] blocks without
-/// one. The next request is sent only while somebody waits.
+/// The pending result of a sequence of requests. It is a future for any executor; [`Steps::wait`] blocks without one.
+/// The next request is sent only while the future is polled.
 #[must_use = "nothing happens before somebody waits"]
 pub struct Steps<T>(Pin<Box<dyn Future<Output = Result<T, ClientError>> + Send>>);
 
@@ -33,7 +33,7 @@ impl<T> Steps<T> {
         Steps(Box::pin(steps))
     }
 
-    /// Blocks this thread until the result is there.
+    /// Blocks this thread until the result is available.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -61,12 +61,13 @@ impl ConsistentCore {
         ConsistentCore { client }
     }
 
-    /// Every partition, with the nodes that hold it, and with the move that is under way.
+    /// Returns every partition, with the nodes that hold it and any move in progress.
     pub fn partitions(&self) -> Steps<Vec<PartitionView>> {
         self.partitions_at(Level::Linearizable, Target::Leader)
     }
 
-    /// The same as one node knows it, which may be old: also while the core has no majority.
+    /// Returns all partitions from one node's copy of the map, which may be stale. Works while the core has no
+    /// majority.
     pub fn partitions_known(&self) -> Steps<Vec<PartitionView>> {
         self.partitions_at(Level::Local, Target::Leader)
     }
@@ -83,7 +84,7 @@ impl ConsistentCore {
         })
     }
 
-    /// Whether partitions move to level the loads: see [`ConsistentCore::set_balancing`].
+    /// Returns whether partitions move to balance the load: see [`ConsistentCore::set_balancing`].
     pub fn is_balancing(&self) -> Steps<bool> {
         let client = self.client.clone();
         Steps::new(async move {
@@ -94,7 +95,7 @@ impl ConsistentCore {
         })
     }
 
-    /// What operators have said about nodes. A node of which they have said nothing is not among them.
+    /// Returns the settings that operators have made for nodes. Nodes without such settings are omitted.
     pub fn nodes(&self) -> Steps<Vec<NodeView>> {
         self.all(Query::Nodes(NodeId(0)), |answer| match answer {
             Answer::Nodes { nodes, next, .. } => Some((nodes, next.map(Query::Nodes))),
@@ -102,7 +103,7 @@ impl ConsistentCore {
         })
     }
 
-    /// Nodes whose disks are full, as one node knows it. They get no new replicas.
+    /// Returns the nodes whose disks are full, from one node's local state. They get no new replicas.
     pub fn full_nodes(&self) -> Steps<Vec<NodeId>> {
         let client = self.client.clone();
         Steps::new(async move {
@@ -113,23 +114,23 @@ impl ConsistentCore {
         })
     }
 
-    /// A node is to hold and lead nothing, as far as others can; or it may hold and lead again. Returns the version of
-    /// the partition map.
+    /// Drains a node, or ends its drain. A drained node gives up its replicas and leaderships as far as other nodes can
+    /// take them. Returns the version of the partition map.
     pub fn drain(&self, node: NodeId, drained: bool) -> Steps<u64> {
         self.command(Command::Drain { node, drained })
     }
 
-    /// A node is to leave the cluster as soon as it holds nothing.
+    /// Removes a node from the cluster as soon as it holds no replicas.
     pub fn remove(&self, node: NodeId) -> Steps<u64> {
         self.command(Command::Remove { node, force: false })
     }
 
-    /// The same, even if partitions have too few replicas then.
+    /// Removes a node even if that leaves partitions with too few replicas.
     pub fn remove_by_force(&self, node: NodeId) -> Steps<u64> {
         self.command(Command::Remove { node, force: true })
     }
 
-    /// How many replicas a node holds, and how many of them are still to be replaced.
+    /// Returns how many replicas a node holds, and how many of them must still be replaced.
     pub fn progress(&self, node: NodeId) -> Steps<NodeProgress> {
         let client = self.client.clone();
         Steps::new(async move {
@@ -140,32 +141,35 @@ impl ConsistentCore {
         })
     }
 
-    /// The replica of a partition on one node is to be on another one. The cluster may move it again to level the loads:
+    /// Moves the replica of a partition from one node to another. The cluster may move it again to balance the load:
     /// see [`ConsistentCore::set_balancing`].
     pub fn move_replica(&self, partition: PartitionId, from: NodeId, to: NodeId) -> Steps<u64> {
         self.command(Command::Move { partition, from, to })
     }
 
-    /// The move of a partition is taken back.
+    /// Cancels the move of a partition.
     pub fn cancel_move(&self, partition: PartitionId) -> Steps<u64> {
         self.command(Command::Cancel(partition))
     }
 
-    /// Whether partitions get missing replicas, and move to level the loads of the nodes. Otherwise they only leave drained
-    /// nodes.
+    /// Sets whether partitions get missing replicas and move to balance the load. With balancing off, they only leave
+    /// drained nodes.
     pub fn set_balancing(&self, balances: bool) -> Steps<u64> {
         self.command(Command::Freeze(!balances))
     }
 
-    /// Has the core go on without an entry that its state machine fails at, and without the commands behind it so far. The
-    /// [waits](crate::NodeStatus::waits) of the nodes name the entry. The command is refused unless the leader has failed there.
+    /// Makes the core skip an entry that its state machine fails to apply, and all commands appended after it so far.
+    /// The [waits](crate::NodeStatus::waits) of the nodes name the entry. The command is refused unless the leader has
+    /// failed at that entry.
     ///
-    /// Use it only if no node has applied the entry. Such a node gives up its state for that of the others.
+    /// Use it only if no node has applied the entry. A node that has applied it replaces its state with that of the
+    /// others.
     pub fn skip_entry(&self, entry: Index) -> Steps<u64> {
         self.command(Command::Skip(entry))
     }
 
-    /// All parts of a list. `part`: what an answer has of it, and the question for the rest; none: it is no such answer.
+    /// Fetches all pages of a list. `part` returns the items of an answer and the query for the next page, or `None`
+    /// for an answer of the wrong kind.
     pub(crate) fn all<T: Send + 'static>(
         &self,
         first: Query,
@@ -193,7 +197,7 @@ impl ConsistentCore {
         })
     }
 
-    /// A command that may take effect twice.
+    /// Runs a command that is safe to apply twice.
     pub(crate) fn command(&self, command: Command) -> Steps<u64> {
         let core = self.clone();
         Steps::new(async move {
@@ -204,7 +208,7 @@ impl ConsistentCore {
         })
     }
 
-    /// What comes of a command that may take effect twice. A refusal is an error; that it is too early is
+    /// Runs a command that is safe to apply twice, and returns its outcome. A refusal is an error, and `NotYet` becomes
     /// [`RequestError::Unavailable`].
     pub(crate) async fn outcome(&self, command: Command) -> Result<Outcome, ClientError> {
         let mut earlier = None;
@@ -228,7 +232,7 @@ impl ConsistentCore {
         Err(ClientError::Unknown { why: why.into() })
     }
 
-    /// A command that is sent once. None: it is in the log, and the node does not know what came of it.
+    /// Sends a command once. Returns `None` if the command is in the log but the node does not know its outcome.
     pub(crate) fn once(&self, command: Command) -> Steps<Option<Outcome>> {
         let client = self.client.clone();
         Steps::new(async move {
@@ -254,7 +258,7 @@ async fn ask_of(client: &Client, query: &Query, level: Level, target: Target) ->
     }
 }
 
-/// Waits for an answer, for [`ASKED_AGAIN_AFTER`] at most. None: there is none yet.
+/// Waits up to [`ASKED_AGAIN_AFTER`] for an answer. Returns `None` if there is none yet.
 pub(crate) async fn await_answer(client: &Client, query: Query) -> Result<Option<Answer>, ClientError> {
     let request = ClientRequest::query(PartitionId::CORE, query.encode(), Level::Linearizable);
     match client.request(request.wait_for_answer(ASKED_AGAIN_AFTER)).await? {
@@ -268,7 +272,7 @@ pub(crate) fn refused(why: String) -> ClientError {
     ClientError::Refused(RequestError::invalid(InvalidReason::NotPermitted, why))
 }
 
-/// A command is in the log, and nobody can say with what outcome.
+/// Returns the error for a command that is in the log with an unknown outcome.
 pub(crate) fn unknown() -> ClientError {
     ClientError::Unknown {
         why: "the command is in the log of the consistent core, but its outcome is not known: another node leads since, or the command could not be applied. Look at the state, and at `tidelog status`".into(),

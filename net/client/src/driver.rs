@@ -65,13 +65,13 @@ impl Driver {
         let host = Host::Driven(Arc::clone(&driven));
         let (commands, inbox) = unbounded();
         let client = Client::new(commands, io.waker(), None, host.clone(), options.in_flight_max);
-        // A client that has a keeper starts no thread for one.
+        // With a keeper already set, the client starts no keeper thread.
         let keeper = Arc::new(Keeper::new(host));
         *client.keeper() = Arc::downgrade(&keeper);
         Driver { worker: Worker::new(io, options, inbox), client, driven, keeper, said: Vec::new() }
     }
 
-    /// The handle.
+    /// Returns the client's handle.
     pub fn client(&self) -> &Client {
         &self.client
     }

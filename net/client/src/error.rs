@@ -2,7 +2,7 @@
 
 use tidelog_protocol::{BusyReason, Outcome, RequestError};
 
-/// The reason why a request was not carried out, or why that is not known. It concerns all tries of the
+/// The reason why a request was not carried out, or why its outcome is unknown. The error covers all attempts of the
 /// request.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -14,13 +14,13 @@ pub enum ClientError {
     /// log.
     #[error("outcome unknown: {why}")]
     Unknown {
-        /// The events, and advice, for people.
+        /// A human-readable account of what happened, with advice.
         why: String,
     },
     /// The request was not carried out within its time. Nothing was appended.
     #[error("not done in time: {why}")]
     Unavailable {
-        /// The last obstacle, and advice, for people.
+        /// A human-readable description of the last obstacle, with advice.
         why: String,
     },
     /// The request was not carried out within its time, and the last node that was asked was busy. Nothing
@@ -29,10 +29,10 @@ pub enum ClientError {
     Busy {
         /// The resource that the node lacks.
         reason: BusyReason,
-        /// The node, and advice, for people.
+        /// A human-readable text that names the node, with advice.
         why: String,
     },
-    /// The client has as much in flight as it may. Nothing was sent.
+    /// The client has reached its in-flight limit. Nothing was sent.
     #[error(
         "the request was not sent: this client has reached its limit of requests in flight. Wait for earlier ones to finish"
     )]
@@ -40,13 +40,13 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Whether the same request may succeed later: no node was there for it, or the nodes were busy, for its whole time. Programs
-    /// that wait for something ask again.
+    /// Whether the error is transient: no node was available, or the nodes were busy, until the time-out. The same
+    /// request may succeed later.
     pub const fn is_passing(&self) -> bool {
         matches!(self, ClientError::Unavailable { .. } | ClientError::Busy { .. })
     }
 
-    /// The effect of the request, over all its tries.
+    /// Returns the effect of the request, over all its attempts.
     ///
     /// # Examples
     /// ```

@@ -1,4 +1,4 @@
-//! [`Membership`]: a program's part in a group, with the tasks that it holds.
+//! [`Membership`]: a program's membership in a group, with the tasks that it holds.
 
 use crate::consistent_core::{ConsistentCore, Steps, ask, await_answer, mismatched};
 use crate::leases::{Lease, milliseconds};
@@ -11,43 +11,43 @@ use tidelog_types::Fence;
 /// A task that this program holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HeldTask {
-    /// Its number in the group, from 0.
+    /// The task's number in the group, from 0.
     pub number: u32,
-    /// The condition for appends that rely on it.
+    /// The fence for appends that rely on holding the task.
     pub fence: Fence,
 }
 
-/// News of a program's tasks.
+/// A change of a program's tasks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum TaskEvent {
     /// The program holds a task from now on.
     Got(HeldTask),
-    /// Another program is to have the task: give it back with [`Membership::give_back`] as soon as the work allows it.
+    /// The task was reassigned. Return it with [`Membership::give_back`] as soon as the work allows.
     AskedBack(HeldTask),
-    /// The program holds no task any more: it was not heard for the whole time of its lease, or the lease was revoked.
+    /// The program holds no tasks any more: its lease has expired or was revoked.
     Ended,
 }
 
-/// A program's part in a group: see [`ConsistentCore::join`].
+/// A program's membership in a group: see [`ConsistentCore::join`].
 #[derive(Debug)]
 pub struct Membership {
     core: ConsistentCore,
     group: String,
     lease: Lease,
     seen: u64,
-    /// The tasks that it holds, and whether they are asked back.
+    /// The held tasks, each with whether it was asked back.
     tasks: BTreeMap<u32, (HeldTask, bool)>,
-    /// Tasks that it has given back, while the group may not show that yet.
+    /// Tasks that were given back, which the group's state may not show yet.
     given_back: BTreeMap<u32, HeldTask>,
-    /// The group has given its tasks to others: the lease has ended before its time.
+    /// Whether the lease ended early and the group reassigned the tasks.
     ended: bool,
     news: VecDeque<TaskEvent>,
 }
 
 impl ConsistentCore {
-    /// Takes part in the tasks of a group. They are spread over the programs that take part: each task has one holder at a
-    /// time, and goes to another one when its holder was not heard for `time`. With one task, its holder is the group's leader.
+    /// Joins a group, whose tasks are spread over its members. Each task has one holder at a time, and is reassigned
+    /// when its holder has been silent for `time`. In a group with one task, the holder is the group's leader.
     ///
     /// The first program decides how many tasks there are: 1 to 1,024. The others name the same number, or 0.
     ///
@@ -87,7 +87,7 @@ impl ConsistentCore {
         })
     }
 
-    /// A group, with the holders of its tasks; none if there is no such group.
+    /// Returns a group with the holders of its tasks, or `None` if there is no such group.
     pub fn group(&self, name: impl Into<String>) -> Steps<Option<GroupView>> {
         let (core, name) = (self.clone(), name.into());
         Steps::new(async move {
@@ -105,7 +105,7 @@ impl Membership {
         self.lease.token()
     }
 
-    /// For how long it holds its tasks at least: see [`Lease::left`].
+    /// Returns the minimum time for which the tasks are still held: see [`Lease::left`].
     pub fn left(&self) -> Duration {
         self.lease.left()
     }
@@ -115,17 +115,18 @@ impl Membership {
         self.lease.release()
     }
 
-    /// The tasks that it holds, as far as it has heard.
+    /// Returns the tasks that this member holds, as far as it knows.
     pub fn tasks(&self) -> impl Iterator<Item = HeldTask> {
         self.tasks.values().map(|(task, _)| *task)
     }
 
-    /// The next event, as soon as there is one. A caller that stops waiting loses nothing.
+    /// Waits for the next event. Dropping the future loses no event.
     ///
-    /// While no node answers, it waits: the program holds its tasks until its own clock says that the lease is over.
+    /// The call keeps waiting while no node answers: the program holds its tasks until the lease expires by its own
+    /// clock.
     ///
     /// # Errors
-    /// If the nodes do not understand the question: are they of another version?
+    /// If the nodes do not understand the query, perhaps because they run another version.
     pub async fn next_event(&mut self) -> Result<TaskEvent, ClientError> {
         loop {
             if self.ended || self.lease.left().is_zero() {
@@ -148,7 +149,7 @@ impl Membership {
         }
     }
 
-    /// The same for threads: blocks until there is an event.
+    /// Blocks this thread until the next event.
     ///
     /// # Errors
     /// See [`Membership::next_event`].
@@ -158,7 +159,7 @@ impl Membership {
             .unwrap_or_else(|| Err(crate::handle::stopped()))
     }
 
-    /// The group has changed.
+    /// Turns a new state of the group into events.
     fn see(&mut self, group: &GroupView) {
         self.seen = group.changed;
         for (number, now) in (0..).zip(&group.tasks) {
@@ -182,8 +183,8 @@ impl Membership {
         }
     }
 
-    /// Gives a task back: the program does nothing for it any more. That is said again until the core has heard it, or the lease is
-    /// over.
+    /// Gives back a task that the program has stopped working on. The command is retried until the core acknowledges it
+    /// or the lease ends.
     pub fn give_back(&mut self, task: HeldTask) -> Steps<()> {
         if self.tasks.remove(&task.number).is_some() {
             self.given_back.insert(task.number, task);

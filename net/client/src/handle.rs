@@ -35,8 +35,8 @@ use tidelog_types::{
 
 /// A handle to a client. Clones share the client.
 ///
-/// A request waits for the partition's leader, within its time: there is no need to wait for one first.
-/// Dropping the last handle waits for the requests in flight. Those of tails and watches, which wait for news, end at once.
+/// A request waits for the partition to have a leader, up to its time-out, so callers need not wait for one first.
+/// Dropping the last handle waits for the requests in flight. The long polls of tails and watches end at once.
 ///
 /// # Examples
 /// ```
@@ -62,7 +62,8 @@ impl core::fmt::Debug for Client {
 }
 
 impl Client {
-    /// A client over blocking calls, which suit a client's thread. It connects when the first request comes.
+    /// Creates a client with the blocking I/O back-end, which suits a client's thread. It connects on the first
+    /// request.
     ///
     /// # Errors
     /// If the back-end cannot be opened.
@@ -113,7 +114,7 @@ impl Client {
         Client { shared, in_flight_max }
     }
 
-    /// What keeps the leases of this client.
+    /// Locks the reference to this client's lease keeper.
     pub(crate) fn keeper(&self) -> MutexGuard<'_, Weak<Keeper>> {
         self.shared.keeper.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -146,8 +147,8 @@ impl Client {
     /// Appends a record if conditions hold, such as the end of the log or the token of a resource. Otherwise
     /// nothing is appended, and the error names the end of the log or the highest token.
     ///
-    /// The append of a record with an expected end is repeated when its outcome is unknown: only one can follow
-    /// that end. The outcome stays unknown if another record is there, because it may be this one.
+    /// An append with an expected end is retried when its outcome is unknown, because only one record can follow that
+    /// end. The outcome stays unknown if a record is there already, because it may be this one.
     ///
     /// # Examples
     /// ```
@@ -200,11 +201,10 @@ impl Client {
         self.pending(ClientRequest::append_once(partition, session, payload), appended)
     }
 
-    /// Waits for room for an append of up to `bytes`, instead of an append that ends as
-    /// [`ClientError::Full`]. The [`Permit`](crate::Permit) is for one record. It comes when the client would
-    /// take that many bytes, to the callers in their order. While they wait, appends without a permit end as
-    /// [`ClientError::Full`]. [`ClientOptions::in_flight_bytes_max`] and [`ClientOptions::in_flight_max`] are
-    /// the bounds.
+    /// Waits for room for one append of up to `bytes`, so that the append does not fail with [`ClientError::Full`].
+    /// Each [`Permit`](crate::Permit) is for one record, and callers get them in order of arrival. While callers wait,
+    /// appends without a permit fail with [`ClientError::Full`]. The limits are [`ClientOptions::in_flight_bytes_max`]
+    /// and [`ClientOptions::in_flight_max`].
     ///
     /// # Examples
     /// ```
@@ -302,8 +302,8 @@ impl Client {
         })
     }
 
-    /// Has the leadership of a partition handed over to `to`, or without a name to the voter that is best
-    /// placed: see [`ClientRequest::transfer_leadership`]. Returns the new leader.
+    /// Transfers the leadership of a partition to `to`, or to the best-placed voter if `to` is `None`: see
+    /// [`ClientRequest::transfer_leadership`]. Returns the new leader.
     ///
     /// # Examples
     /// ```
@@ -369,7 +369,8 @@ impl Client {
         Steps::new(async move {
             let mut error = None;
             if client.partitions().is_none() {
-                // A node says how many there are before it answers, also if it refuses because it has no replica.
+                // A node reports the number of partitions in its hello, even if it then refuses the read for lack of a
+                // replica.
                 error = client.read(PartitionId(0), ..Index(1), Level::Local, Target::Leader).await.err();
             }
             let count = client.partitions().ok_or_else(|| error.unwrap_or_else(stopped))?;
@@ -384,7 +385,7 @@ impl Client {
         })
     }
 
-    /// How the client has found its way to the leaders so far.
+    /// Returns the routing statistics so far.
     pub fn routing(&self) -> crate::Routing {
         self.shared.ask(Command::Routing).unwrap_or_default()
     }
@@ -394,11 +395,11 @@ impl Client {
         self.shared.ask(Command::Nodes).unwrap_or_default()
     }
 
-    /// The committed records of a partition from some place on, and each new one when it is committed.
+    /// Streams the committed records of a partition from a given start, and then each new record when it is committed.
     ///
-    /// It goes on through fail-over, restarts and changes of the members, without a gap and without giving a record
-    /// twice. Any replica serves it; [`Target::Node`] chooses one. `.await` [`Tail::next`], or iterate: the iterator
-    /// blocks its thread. The tail says once when it has caught up.
+    /// The tail continues through fail-overs, restarts and membership changes, without gaps or duplicates. Any replica
+    /// can serve it; [`Target::Node`] chooses one. `.await` [`Tail::next`], or iterate: the iterator blocks its thread.
+    /// The tail reports once that it has caught up.
     ///
     /// # Examples
     /// ```
@@ -420,8 +421,8 @@ impl Client {
         Tail::new(self.clone(), partition, from, target)
     }
 
-    /// Asks the state machine of a partition a question, which it understands. Any replica answers, from a state that
-    /// is as fresh as `level` says.
+    /// Sends a query to the state machine of a partition, in that machine's own format. Any replica can answer, from a
+    /// state that is as fresh as `level` requires.
     pub fn query(&self, partition: PartitionId, query: impl Into<Bytes>, level: Level) -> Pending<Bytes> {
         self.pending(ClientRequest::query(partition, query, level), |reply| match reply {
             Reply::Answer { answer } => Ok(answer),
@@ -446,8 +447,8 @@ impl Client {
         ConsistentCore::new(self.clone())
     }
 
-    /// The token of an acknowledged record: a read at [`Level::Session`] with it reflects that record, whichever
-    /// node serves the read. None if the client has met no node yet.
+    /// Returns the token of an acknowledged record, or `None` if the client has reached no node yet. A read at
+    /// [`Level::Session`] with the token reflects that record, whichever node serves the read.
     ///
     /// # Examples
     /// ```
@@ -492,7 +493,7 @@ pub(crate) fn appended(reply: Reply) -> Result<Appended, ClientError> {
 
 type Map<T> = fn(Reply) -> Result<T, ClientError>;
 
-/// A result that is on its way. It is a future for any executor; [`Pending::wait`] blocks without one.
+/// The pending result of a request. It is a future for any executor; [`Pending::wait`] blocks without one.
 #[must_use = "a request's outcome is known only by waiting for it"]
 pub struct Pending<T> {
     result: oneshot::Receiver<Outcome>,
@@ -510,7 +511,7 @@ impl<T> Pending<T> {
         Pending { result, map }
     }
 
-    /// Blocks this thread until the result is there.
+    /// Blocks this thread until the result is available.
     ///
     /// # Errors
     /// See [`ClientError`].

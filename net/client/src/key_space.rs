@@ -3,18 +3,18 @@
 use crate::consistent_core::{ConsistentCore, Steps, ask, mismatched, unknown};
 use tidelog_metadata::{Answer, Command, KeyView, Outcome, Query};
 
-/// A change that was not made: the key has another version than the one that was expected.
+/// A conditional change failed, because the key does not have the expected version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the key has another version: {version} (0: it is not there)")]
 #[non_exhaustive]
 pub struct Conflict {
-    /// The version of the key; 0: it is not there.
+    /// The key's version, or 0 if the key does not exist.
     pub version: u64,
 }
 
 impl ConsistentCore {
-    /// A key, with its value and version; none if it is not there. The answer has every change that was acknowledged
-    /// before.
+    /// Returns a key with its value and version, or `None` if it does not exist. The answer reflects every change that
+    /// was acknowledged before.
     pub fn get(&self, key: impl Into<Vec<u8>>) -> Steps<Option<KeyView>> {
         let (client, query) = (self.client.clone(), Query::Get(key.into()));
         Steps::new(async move {
@@ -25,8 +25,8 @@ impl ConsistentCore {
         })
     }
 
-    /// Every key that begins with these bytes, in the order of the keys' bytes. A long list comes in several parts,
-    /// and keys that change meanwhile may be in it as they were or as they are.
+    /// Returns every key with this prefix, in byte order. A long list is fetched in pages, so a key that changes
+    /// meanwhile may appear in its old or its new state.
     pub fn list(&self, prefix: impl Into<Vec<u8>>) -> Steps<Vec<KeyView>> {
         let prefix = prefix.into();
         self.all(Query::List { prefix: prefix.clone(), behind: None }, move |answer| match answer {
@@ -39,7 +39,8 @@ impl ConsistentCore {
         })
     }
 
-    /// The version of the last change of any key. The answer has every change that was acknowledged before.
+    /// Returns the version of the last change of any key. The answer reflects every change that was acknowledged
+    /// before.
     pub fn version(&self) -> Steps<u64> {
         let client = self.client.clone();
         Steps::new(async move {
@@ -50,20 +51,20 @@ impl ConsistentCore {
         })
     }
 
-    /// Sets a key, whatever it has now. Returns its new version, which is higher than that of every change before.
+    /// Sets a key unconditionally. Returns its new version, which is higher than that of every earlier change.
     ///
-    /// A change whose outcome is unknown is sent again, so it may take effect twice: then the second one has overwritten
-    /// what others have written in between. Use [`ConsistentCore::put_if`] for keys that several programs change.
+    /// A change with an unknown outcome is retried, so it may take effect twice and overwrite what others wrote in
+    /// between. Use [`ConsistentCore::put_if`] for keys that several programs change.
     pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Steps<u64> {
         self.command(Command::Put { key: key.into(), value: value.into(), expected: None, lease: 0 })
     }
 
-    /// Sets a key that is deleted when the lease ends. `lease`: its token. See [`ConsistentCore::put`].
+    /// Sets a key that is deleted when the lease with the token `lease` ends. See [`ConsistentCore::put`].
     pub fn put_leased(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>, lease: u64) -> Steps<u64> {
         self.command(Command::Put { key: key.into(), value: value.into(), expected: None, lease })
     }
 
-    /// Sets a key if it has the `expected` version; 0: if it is not there. Returns its new version.
+    /// Sets a key if it has the `expected` version, where 0 means that it must not exist. Returns its new version.
     ///
     /// It is sent only once. After [`crate::ClientError::Unknown`], a [`ConsistentCore::get`] says whether it took effect.
     ///
@@ -97,7 +98,7 @@ impl ConsistentCore {
         })
     }
 
-    /// Deletes a key, whatever it has now. Returns the version of the last change of the key space.
+    /// Deletes a key unconditionally. Returns the version of the last change of the key space.
     pub fn delete(&self, key: impl Into<Vec<u8>>) -> Steps<u64> {
         self.command(Command::Delete { key: key.into(), expected: None })
     }

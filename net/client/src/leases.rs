@@ -1,7 +1,7 @@
-//! [`Lease`]: a resource that a program holds, for as long as it is there.
+//! [`Lease`]: a resource that a program holds for as long as it stays alive and reachable.
 //!
-//! One thread keeps all leases of a program. It asks when a third of a lease's time is over, and names all those in one
-//! request that are due soon.
+//! One thread renews all leases of a program. It renews a lease after a third of its time, and includes the other
+//! leases that are due soon in the same request.
 
 use crate::consistent_core::{ConsistentCore, Steps, ask_at, await_answer, mismatched};
 use crate::driver::Host;
@@ -19,14 +19,14 @@ use tidelog_metadata::{Answer, Command, ITEMS_MAX, LeaseView, Outcome, Query};
 use tidelog_protocol::{Level, Reply};
 use tidelog_types::{Fence, Monotonic, ResourceId};
 
-/// A holder counts its lease as over by this part of the lease's time earlier than it would be by its own clock: clocks of
-/// two hosts do not run equally fast.
+/// A holder treats its lease as expired `1 / DRIFT` of the lease's time early, because the clocks of two hosts run at
+/// different rates.
 const DRIFT: u32 = 100;
-/// A lease is kept after this part of its time.
+/// A lease is renewed after `1 / KEPT_AFTER` of its time.
 const KEPT_AFTER: u32 = 3;
-/// A lease that nobody needs any more is revoked again after this time, until that is acknowledged.
+/// The interval at which the revocation of a released lease is retried until it is acknowledged.
 const REVOKED_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Shortest time between two tries to keep a lease.
+/// The shortest interval between two attempts to renew a lease.
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// Another program holds the resource.
@@ -37,35 +37,35 @@ pub struct Held {
     pub holder: String,
 }
 
-/// What the thread that keeps leases knows of one.
+/// The keeper's state of one lease.
 #[derive(Debug)]
 struct Keeping {
     time: Duration,
-    /// Until then it is held, by this host's clock.
+    /// The expiry time, by this host's clock.
     until: Monotonic,
-    /// It is kept again then.
+    /// The time of the next renewal.
     next: Monotonic,
     ended: Vec<futures_channel::oneshot::Sender<()>>,
-    /// The program does not need it any more.
+    /// Whether the program has dropped the lease.
     released: bool,
 }
 
-/// How long a lease lasts that the core has granted or kept: the request was sent at `sent`.
+/// Returns the expiry time and the next renewal time of a lease, whose grant or renewal was requested at `sent`.
 fn lasts(sent: Monotonic, time: Duration) -> (Monotonic, Monotonic) {
     (sent.after(time - time / DRIFT), sent.after(time / KEPT_AFTER))
 }
 
-/// Keeps leases, on a thread of its own, until there are none.
+/// Renews leases on its own thread, until there are none.
 #[derive(Debug, Default)]
 pub(crate) struct Keeper {
     leases: Mutex<BTreeMap<u64, Keeping>>,
     thread: OnceLock<Thread>,
-    /// The thread is to look at the leases.
+    /// Tells the thread to check the leases again.
     changed: AtomicBool,
     host: Host,
 }
 
-/// Holders were said to be there, and the answer is on its way.
+/// A renewal or revocation in flight.
 pub(crate) struct Said {
     leases: Vec<u64>,
     sent: Monotonic,
@@ -85,7 +85,7 @@ impl Keeper {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// For how long a lease is held at least; zero: it is over.
+    /// Returns the minimum time for which a lease is still held, or zero if it has ended.
     fn left(&self, token: u64) -> Duration {
         self.lock().get(&token).map_or(Duration::ZERO, |lease| lease.until.since(self.host.now()))
     }
@@ -95,7 +95,7 @@ impl Keeper {
         self.thread.get().into_iter().for_each(Thread::unpark);
     }
 
-    /// The thread. It ends when there is no lease, and nobody who could add one.
+    /// Runs the keeper's thread. It ends when there is no lease and no handle that could add one.
     fn run(keeper: Arc<Keeper>, core: &ConsistentCore) {
         let mut said: Vec<Said> = Vec::new();
         keeper.thread.get_or_init(std::thread::current);
@@ -124,7 +124,7 @@ impl Keeper {
         Arc::strong_count(self) == 1 && self.lock().is_empty()
     }
 
-    /// Takes the answers that have come. Returns whether there were any, or the leases have changed.
+    /// Handles the answers that have arrived. Returns whether there were any, or the leases have changed.
     pub(crate) fn take_news(&self, said: &mut Vec<Said>, cx: &mut Context<'_>) -> bool {
         let before = said.len();
         said.retain_mut(|said| {
@@ -134,11 +134,12 @@ impl Keeper {
         self.changed.swap(false, Ordering::Acquire) || said.len() < before
     }
 
-    /// Sends what is due. Returns when there is something to do again; none: there are no leases.
+    /// Sends the renewals and revocations that are due. Returns the time until the next turn, or `None` if there are no
+    /// leases.
     pub(crate) fn turn(&self, core: &ConsistentCore, said: &mut Vec<Said>) -> Option<Duration> {
         let mut leases = self.lock();
         let now = self.host.now();
-        // Whoever holds a lease hears that it is over before anybody else can get it.
+        // The holder learns of the expiry before another program can get the lease.
         leases.retain(|_, lease| lease.until > now);
         for (id, lease) in leases.iter_mut().filter(|(_, lease)| lease.released && lease.next <= now) {
             lease.next = now.after(REVOKED_AGAIN_AFTER);
@@ -148,7 +149,7 @@ impl Keeper {
         if leases.values().any(|lease| !lease.released && lease.next <= now) {
             let mut due = Vec::new();
             let ends = leases.values().map(|lease| lease.until).min().unwrap_or(now);
-            // Those that are due soon go with them.
+            // Leases that are due soon join the same request.
             let soon =
                 |lease: &Keeping| !lease.released && lease.next <= now.after(lease.time / (2 * KEPT_AFTER));
             for (id, lease) in leases.iter_mut().filter(|(_, lease)| soon(lease)).take(ITEMS_MAX) {
@@ -163,7 +164,8 @@ impl Keeper {
         next.map(|next| next.since(now).max(Duration::from_millis(1)))
     }
 
-    /// What came of it. None: that is not known, and is said again.
+    /// Handles the answer to a renewal or revocation. With `None` the outcome is unknown, and the request is repeated
+    /// later.
     fn hear(&self, said: &Said, answer: Option<Reply>) {
         let result = match answer {
             Some(Reply::Appended { result, .. }) => result,
@@ -186,11 +188,12 @@ impl Keeper {
     }
 }
 
-/// A lease that is kept until it is dropped, or until no node of the cluster has answered for its whole time.
+/// A lease that is renewed until it is dropped, or until no node of the cluster has answered for its whole time.
 ///
-/// A lease alone is not mutual exclusion: a program can stand still, and go on when another one has the resource. So every
-/// append that relies on the lease names [`Lease::fence`]. A partition refuses it once an append of a later holder is in its log.
-/// A new holder therefore appends a record to each partition that it will rely on, before it reads there.
+/// A lease alone is not mutual exclusion: a program can be paused, and resume after another one has got the resource.
+/// So every append that relies on the lease carries [`Lease::fence`]. A partition refuses it once an append of a later
+/// holder is in its log. A new holder therefore appends a record to each partition that it will rely on, before it
+/// reads there.
 ///
 /// # Examples
 /// ```no_run
@@ -210,8 +213,8 @@ pub struct Lease {
 }
 
 impl ConsistentCore {
-    /// Gets a lease of a resource, if nobody else holds it. It ends by itself when the program was not heard for `time`: 1
-    /// second to 1 hour.
+    /// Acquires a lease on a resource, unless another program holds it. The lease expires when this program has been
+    /// silent for `time`, which is 1 second to 1 hour.
     pub fn lease(&self, resource: impl Into<String>, time: Duration) -> Steps<Result<Lease, Held>> {
         let (core, resource) = (self.clone(), resource.into());
         Steps::new(async move {
@@ -220,7 +223,7 @@ impl ConsistentCore {
         })
     }
 
-    /// The same once the resource is free: waits for as long as others hold it, also while no node answers.
+    /// Acquires a lease as soon as the resource is free. Keeps waiting while others hold it, and while no node answers.
     pub fn lease_when_free(&self, resource: impl Into<String>, time: Duration) -> Steps<Lease> {
         let (core, resource) = (self.clone(), resource.into());
         Steps::new(async move {
@@ -238,7 +241,7 @@ impl ConsistentCore {
         })
     }
 
-    /// Waits until nobody holds a resource, also while no node answers. Another program may be faster to get it.
+    /// Waits until a resource is free, even while no node answers. Another program may still acquire it first.
     pub fn wait_until_free(&self, resource: impl Into<String>) -> Steps<()> {
         let (core, resource) = (self.clone(), resource.into());
         Steps::new(async move {
@@ -253,7 +256,7 @@ impl ConsistentCore {
         })
     }
 
-    /// Sends a command that grants a lease, and keeps the lease from then on.
+    /// Sends a command that grants a lease, and renews the lease from then on.
     pub(crate) async fn hold(
         &self,
         command: Command,
@@ -271,7 +274,8 @@ impl ConsistentCore {
         Ok(Ok(Lease { core: self.clone(), keeper, fence }))
     }
 
-    /// Sends a command that grants a lease. Returns the number of the resource, and the lease. Nobody keeps it.
+    /// Sends a command that grants a lease, without starting renewals. Returns the resource's number and the lease's
+    /// token.
     ///
     /// The same command gets the same lease, so it is sent again if its outcome is unknown.
     async fn granted(&self, command: Command) -> Result<Result<(ResourceId, u64), Held>, ClientError> {
@@ -282,8 +286,8 @@ impl ConsistentCore {
         }
     }
 
-    /// Gets a lease that nobody keeps: for programs that do so themselves, with [`ConsistentCore::keep`]. `holder` is a name
-    /// that no other program uses: whoever asks again under the same name gets the same lease. Returns its fence.
+    /// Acquires a lease that the caller renews itself, with [`ConsistentCore::keep`]. Returns its fence. `holder` must
+    /// be unique to this program: another request under the same name gets the same lease.
     pub fn grant(
         &self,
         resource: impl Into<String>,
@@ -298,7 +302,7 @@ impl ConsistentCore {
         })
     }
 
-    /// Gives leases their whole time again. `tokens`: their tokens. Returns those that have ended.
+    /// Renews the leases with these tokens for their full time. Returns the tokens of those that have ended.
     pub fn keep(&self, tokens: impl Into<Vec<u64>>) -> Steps<Vec<u64>> {
         let (core, tokens) = (self.clone(), tokens.into());
         Steps::new(async move {
@@ -313,7 +317,7 @@ impl ConsistentCore {
         })
     }
 
-    /// Ends a lease, and deletes the keys that go with it. `token`: its token. Nothing happens if it has ended.
+    /// Ends the lease with this token, and deletes the keys attached to it. Does nothing if the lease has ended.
     pub fn revoke(&self, token: u64) -> Steps<u64> {
         self.command(Command::Revoke(token))
     }
@@ -329,9 +333,10 @@ impl ConsistentCore {
         })
     }
 
-    /// The number of a resource in fences, by its name; none if the core does not know it. `jobs#3` is task 3 of the group `jobs`.
+    /// Returns the number that fences use for the named resource, or `None` if the core does not know it. `jobs#3` is
+    /// task 3 of the group `jobs`.
     ///
-    /// A node that knows the name answers alone, also while the core has no leader: numbers never change.
+    /// Numbers never change, so a node that knows the name answers locally, even while the core has no leader.
     pub fn resource(&self, name: impl Into<String>) -> Steps<Option<ResourceId>> {
         let (client, query) = (self.client.clone(), Query::Resource(name.into()));
         Steps::new(async move {
@@ -346,7 +351,7 @@ impl ConsistentCore {
         })
     }
 
-    /// The thread that keeps the leases of this client.
+    /// Returns this client's lease keeper, and starts its thread if there is none.
     fn keeper(&self) -> Result<Arc<Keeper>, ClientError> {
         let mut known = self.client.keeper();
         if let Some(keeper) = known.upgrade() {
@@ -370,22 +375,23 @@ pub(crate) fn milliseconds(time: Duration) -> u32 {
 }
 
 impl Lease {
-    /// The condition for appends that rely on this lease.
+    /// Returns the fence for appends that rely on this lease.
     pub fn fence(&self) -> Fence {
         self.fence
     }
 
-    /// The token: higher than that of every lease before.
+    /// Returns the fencing token, which is higher than that of every earlier lease.
     pub fn token(&self) -> u64 {
         self.fence.token
     }
 
-    /// For how long it is held at least, by the clock of this host; zero: it is over. It grows whenever the lease is kept.
+    /// Returns the minimum time for which the lease is still held, by this host's clock, or zero if it has ended. Each
+    /// renewal extends it.
     pub fn left(&self) -> Duration {
         self.keeper.left(self.fence.token)
     }
 
-    /// The same for something that outlives the lease.
+    /// Returns a function that works like `left` and may outlive the lease.
     pub(crate) fn watch_left(&self) -> impl Fn() -> Duration + Send + use<> {
         let (keeper, token) = (Arc::downgrade(&self.keeper), self.fence.token);
         move || keeper.upgrade().map_or(Duration::ZERO, |keeper| keeper.left(token))
@@ -398,7 +404,7 @@ impl Lease {
         Steps::new(async move { core.revoke(token).await.map(|_| ()) })
     }
 
-    /// What comes of it; none: the lease is over first.
+    /// Awaits `what`. Returns `None` if the lease ends first.
     pub(crate) async fn while_held<T>(&self, what: impl Future<Output = T>) -> Option<T> {
         let (mut what, mut ended) = (pin!(what), self.ended());
         poll_fn(|cx| match what.as_mut().poll(cx) {
@@ -415,7 +421,7 @@ impl Lease {
             lease.ended.retain(|sender| !sender.is_canceled());
             lease.ended.push(sender);
         }
-        // The sender goes with the lease.
+        // The sender is dropped when the lease ends.
         Steps::new(async move {
             _ = over.await;
             Ok(())
@@ -424,7 +430,7 @@ impl Lease {
 }
 
 impl Drop for Lease {
-    /// The lease ends, in the background.
+    /// Revokes the lease in the background.
     fn drop(&mut self) {
         if let Some(lease) = self.keeper.lock().get_mut(&self.fence.token) {
             (lease.released, lease.next) = (true, Monotonic(0));

@@ -21,7 +21,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # Promises (R4)
+//! # Guarantees (R4)
 //! - A plain append is sent again only if the node said that nothing was appended. If its connection breaks
 //!   or its time is up after it was sent, the result is [`ClientError::Unknown`].
 //! - An append within a session is sent again under the same session and sequence until its time is up. It is
@@ -53,7 +53,7 @@ mod tail;
 mod watch;
 mod worker;
 
-/// Parts of the client that the simulator needs. They are no promise, and may change or go with each version.
+/// Parts of the client that the simulator needs. They are unstable, and may change or disappear in any version.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::driver::Driver;

@@ -9,18 +9,17 @@ use tidelog_types::Monotonic;
 /// The state of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
-    /// It waits for its turn to connect.
+    /// The connection waits for its turn to connect.
     Idle,
     /// The connect is in flight.
     Dialling,
     /// The client's hello was sent. Requests wait for the node's hello.
     Greeting,
     Up,
-    /// It waits for its last completions.
+    /// The connection is closed, and waits for its last completions.
     Closed,
 }
 
-/// A connection.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) address: SiteId,
@@ -32,12 +31,12 @@ pub(super) struct Link {
     pub(super) queue: VecDeque<Key>,
     /// Number of requests that were sent and not answered.
     pub(super) in_flight: usize,
-    /// The earliest time at which the oldest of them was sent. The node is not to blame for silence before
-    /// that.
+    /// A lower bound of the send time of the oldest unanswered request. Earlier silence does not count against the
+    /// node.
     pub(super) asked_since: Monotonic,
-    /// Most of them that the node accepts.
+    /// The most requests in flight that the node accepts.
     pub(super) in_flight_max: usize,
-    /// Its hello named its cluster. A node without one may become part of any cluster while the connection lasts.
+    /// Whether the node's hello named a cluster. A node without one may join any cluster while the connection lasts.
     pub(super) is_formed: bool,
     pub(super) dirty: bool,
     /// The time since which an answer or a hello is awaited, and the silence after which the node is in

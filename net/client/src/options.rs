@@ -24,21 +24,21 @@ pub struct ClientOptions {
     pub addresses: Vec<Address>,
     /// The cluster's name; a node of another cluster is refused. Empty: the first cluster that the client meets.
     pub cluster: String,
-    /// Connections to each node that is used. The lanes of requests are spread over them. Tails and watches wait on
-    /// as many further ones.
+    /// Connections to each node in use. The lanes of requests are spread over them. Tails and watches use the same
+    /// number of additional connections.
     pub connections_per_node: u32,
-    /// Time for a request that has no time of its own, retries included.
+    /// The default time-out of a request, including retries.
     pub timeout: Duration,
-    /// Most requests in flight. Tails and watches that wait for news may have as many again.
+    /// The most requests in flight. The long polls of tails and watches have a separate limit of the same size.
     pub in_flight_max: usize,
     /// Most bytes of payload in flight.
     pub in_flight_bytes_max: usize,
-    /// First and longest time before a retry. Up to half of it is taken off at random.
+    /// The initial and the longest delay before a retry. Jitter shortens each delay by up to half.
     pub back_off: (Duration, Duration),
-    /// A connection with requests in flight is given up when nothing arrives for this time. Nodes send a sign
-    /// of life every 0.4 s.
+    /// A connection with requests in flight is closed when nothing arrives for this time. Nodes send a keepalive every
+    /// 0.4 s.
     pub link_timeout: Duration,
-    /// A connection that sent nothing for this time sends a sign of life.
+    /// The idle time after which a connection sends a keepalive.
     pub keepalive: Duration,
 }
 
@@ -82,7 +82,7 @@ impl ClientOptions {
         ClientOptions { connections_per_node, ..self }
     }
 
-    /// Time for a request that has no time of its own.
+    /// Sets the default time-out of a request.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> ClientOptions {
         ClientOptions { timeout, ..self }
@@ -100,7 +100,7 @@ impl ClientOptions {
         ClientOptions { in_flight_bytes_max, ..self }
     }
 
-    /// First and longest time before a retry.
+    /// Sets the initial and the longest delay before a retry.
     #[must_use]
     pub fn back_off(self, back_off: (Duration, Duration)) -> ClientOptions {
         ClientOptions { back_off, ..self }
@@ -112,7 +112,7 @@ impl ClientOptions {
         ClientOptions { link_timeout, ..self }
     }
 
-    /// Time after which a connection that sent nothing sends a sign of life.
+    /// Sets the idle time after which a connection sends a keepalive.
     #[must_use]
     pub fn keepalive(self, keepalive: Duration) -> ClientOptions {
         ClientOptions { keepalive, ..self }

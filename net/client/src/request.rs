@@ -1,4 +1,4 @@
-//! Requests, and the node, connection and time that each is given.
+//! Requests, each with its target, lane and time-out.
 
 use bytes::Bytes;
 use core::ops::RangeBounds;
@@ -13,7 +13,7 @@ use tidelog_types::{
 /// Most bytes of records in the answer to [`ClientRequest::read`].
 const READ_BYTES_MAX: u32 = 1 << 20;
 
-/// Time that a question has beyond the time for which it waits.
+/// The time-out of a waiting query, in addition to its wait at the node.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 
 /// The node that a request is sent to.
@@ -29,7 +29,7 @@ pub enum Target {
     Address(Address),
 }
 
-/// A request, with the node, connection and time that it is given.
+/// A request with its target, lane and time-out.
 ///
 /// # Examples
 /// ```
@@ -46,12 +46,12 @@ pub enum Target {
 pub struct ClientRequest {
     /// The request itself.
     pub request: Request,
-    /// The node that it is sent to. A status has no leader: it needs a node or an address.
+    /// The destination. A status request has no leader, so it needs a node or an address.
     pub target: Target,
-    /// The lane, which selects one of the connections to the node. None: the partition selects it, so that
-    /// the requests of a partition stay in order.
+    /// The lane, which selects one of the connections to the node. With `None` the partition selects it, so that the
+    /// requests of a partition stay in order.
     pub lane: Option<u32>,
-    /// Time for the request, retries included; none: that of the client's options.
+    /// The time-out, including retries. `None` uses the one in the client's options.
     pub timeout: Option<Duration>,
 }
 
@@ -104,10 +104,10 @@ impl ClientRequest {
         ClientRequest::new(Request::OpenSession { partition, key })
     }
 
-    /// Reads the records of a range of indexes, which begins with the first one if it has no other bound.
+    /// Reads the records in a range of indexes. A range without a lower bound begins at the first index.
     ///
-    /// A node that is named ([`Self::at`]) serves every [`Level`], whether it leads or not. It may wait for that as
-    /// long as the request has time.
+    /// An explicitly targeted node ([`Self::at`]) serves every [`Level`], whether or not it leads. It may wait for that
+    /// level until the request times out.
     pub fn read(partition: PartitionId, range: impl RangeBounds<Index>, level: Level) -> ClientRequest {
         let (from, to) = index_bounds(&range);
         let (from, bytes_max) = (from.unwrap_or(Index(1)), READ_BYTES_MAX);
@@ -115,11 +115,10 @@ impl ClientRequest {
         ClientRequest::new(Request::Read { partition, from, to, bytes_max, level, patience })
     }
 
-    /// The same read with an answer of at most so many bytes of records, or one larger record. Without this it is
-    /// 1 MiB.
+    /// Limits the answer of a read to `bytes` of records, or one larger record. The default is 1 MiB.
     ///
-    /// A node keeps that much memory free for each read that it works on, and works on few large reads of a connection
-    /// at a time. Many small reads at once are faster when they say that they are small.
+    /// A node reserves that much memory for each read in progress, and serves few large reads of a connection at a
+    /// time. Many concurrent small reads are faster with a small limit.
     #[must_use]
     pub fn at_most(mut self, bytes: u32) -> ClientRequest {
         if let Request::Read { bytes_max, .. } = &mut self.request {
@@ -140,14 +139,14 @@ impl ClientRequest {
         ClientRequest::new(Request::Status { first, partitions_max }).at(target)
     }
 
-    /// Asks the state machine of a partition a question, which it understands. Any replica answers, from a state that
-    /// is as fresh as `level` says. The question has at most 32 KiB.
+    /// Sends a query of at most 32 KiB to the state machine of a partition, in that machine's own format. Any replica
+    /// can answer, from a state that is as fresh as `level` requires.
     pub fn query(partition: PartitionId, query: impl Into<Bytes>, level: Level) -> ClientRequest {
         let patience = Patience { until: Until::Applied, ..Patience::default() };
         ClientRequest::new(Request::Query { partition, level, patience, query: query.into() })
     }
 
-    /// The answer to a question comes when it is not empty, or after this time.
+    /// Makes a query wait up to `time` for a non-empty answer.
     #[must_use]
     pub fn wait_for_answer(mut self, time: Duration) -> ClientRequest {
         if let Request::Query { patience, .. } = &mut self.request {
@@ -174,7 +173,7 @@ impl ClientRequest {
         ClientRequest::new(Request::Reconfigure { partition, expect, voters, learners, force: false })
     }
 
-    /// The same change of members, even if it leaves fewer voters than the cluster's replication factor.
+    /// Forces a change of members, even if it leaves fewer voters than the cluster's replication factor.
     #[must_use]
     pub fn forced(mut self) -> ClientRequest {
         if let Request::Reconfigure { force, .. } = &mut self.request {
@@ -183,36 +182,36 @@ impl ClientRequest {
         self
     }
 
-    /// Has the consistent core admit the node that waits at `address` to the cluster. With `replace` it takes the place of
-    /// a member whose data directory is lost. The core carries that out by itself: see
+    /// Asks the consistent core to admit the node that waits at `address`. With `replace`, the node replaces a member
+    /// whose data directory is lost. The core does the rest by itself: see
     /// [`ConsistentCore::progress`](crate::ConsistentCore::progress). Until the node is a member, the answer is
     /// `MembersUnchanged`, which says whether to ask again.
     pub fn admit(node: NodeId, address: impl Into<Address>, replace: bool) -> ClientRequest {
         ClientRequest::new(Request::Admit { node, address: address.into(), replace })
     }
 
-    /// Has the partition's leader hand the leadership over to `to`, or without a name to the voter that is
-    /// best placed. The answer comes when another node leads, or says why the leader leads on.
+    /// Transfers the partition's leadership to `to`, or to the best-placed voter if `to` is `None`. The answer comes
+    /// when another node leads, or says why the transfer failed.
     pub fn transfer_leadership(partition: PartitionId, to: Option<NodeId>) -> ClientRequest {
         ClientRequest::new(Request::Transfer { partition, to })
     }
 
-    /// Has a node give up its replica of a partition, if another node says that it was removed from it.
+    /// Tells a node to drop its replica of a partition, provided that another node confirms its removal.
     pub fn forget(partition: PartitionId, node: NodeId) -> ClientRequest {
         ClientRequest::new(Request::Forget { partition }).at(Target::Node(node))
     }
 
-    /// Has a node use the highest feature level that its program speaks, if every member of its partitions
-    /// speaks it as well.
+    /// Raises a node to the highest feature level that its binary supports, if every member of its partitions supports
+    /// that level too.
     pub fn raise(node: NodeId) -> ClientRequest {
         ClientRequest::new(Request::Raise).at(Target::Node(node))
     }
 
-    /// Has a node promise a generation before [`ClientRequest::recover`]. Every replica that is left is to promise the
-    /// same one: 131,072 above the highest that any of them has. A later recovery then cannot be taken for this one.
+    /// Tells a node to persist a generation before [`ClientRequest::recover`]. All surviving replicas must get the same
+    /// one: 131,072 above the highest that any of them has. A later recovery then cannot be mistaken for this one.
     ///
-    /// `chosen` is the node that is to go on, and is asked first. The others wait for it from then on. A node stops waiting when it is
-    /// itself named as `chosen`, with a higher generation.
+    /// `chosen` is the node that will continue the partition, and is asked first. The others wait for it from then on.
+    /// A node stops waiting when it is itself named as `chosen`, with a higher generation.
     pub fn prepare_recovery(
         partition: PartitionId,
         node: NodeId,
@@ -222,8 +221,9 @@ impl ClientRequest {
         ClientRequest::new(Request::PrepareRecovery { partition, generation, chosen }).at(Target::Node(node))
     }
 
-    /// Has a node go on alone with a partition whose majority is lost for good. `end` is the end of that
-    /// node's log, or the entry before its first damaged one. [`crate::admin::Recovery`] makes these requests. Entries that only the lost nodes had are lost with them.
+    /// Tells a node to continue alone with a partition that has permanently lost its quorum. `end` is the end of that
+    /// node's log, or the entry before its first damaged one. [`crate::admin::Recovery`] makes these requests. Entries
+    /// that only the lost nodes had are lost.
     ///
     /// `prepared` is the generation of [`ClientRequest::prepare_recovery`]. The members among `kept` keep their replicas, as
     /// learners; their logs must not be newer than `end`.
@@ -237,8 +237,8 @@ impl ClientRequest {
         ClientRequest::new(Request::Recover { partition, end, prepared, kept }).at(Target::Node(node))
     }
 
-    /// Has a node lead nothing that others can lead, or lets it lead again. It is not durable: a node that
-    /// was restarted leads again.
+    /// Tells a node to give up every leadership that another node can take, or lets it lead again. The setting is not
+    /// durable: a restarted node leads again.
     pub fn drain(node: NodeId, drained: bool) -> ClientRequest {
         ClientRequest::new(Request::Drain { drained }).at(Target::Node(node))
     }
@@ -260,7 +260,7 @@ impl ClientRequest {
         ClientRequest { lane: Some(lane), ..self }
     }
 
-    /// Sets the time for the request, retries included.
+    /// Sets the time-out of the request, including retries.
     #[must_use]
     pub fn within(self, timeout: Duration) -> ClientRequest {
         ClientRequest { timeout: Some(timeout), ..self }
@@ -274,12 +274,12 @@ impl ClientRequest {
         }
     }
 
-    /// Whether it waits for a record or a change that may never come, as those of tails and watches do.
+    /// Whether this is a long poll, which waits for a record or a change that may never come.
     pub(crate) fn awaits_news(&self) -> bool {
         awaits_news(&self.request)
     }
 
-    /// Bytes of its payload.
+    /// Returns the size of the payload in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match &self.request {
             Request::Append { payload, .. } | Request::Command { command: payload } => payload.len(),

@@ -14,7 +14,7 @@ use tidelog_io::wait_on_this_thread;
 use tidelog_protocol::Reply;
 use tidelog_types::{Monotonic, PartitionId, SessionRef};
 
-/// The end of a request of a [`RequestQueue`].
+/// The result of a request of a [`RequestQueue`].
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct Completed {
@@ -138,8 +138,8 @@ impl RequestQueue {
         }
     }
 
-    /// Sends the batch, and adds the results that are there to `done`. With none, and requests in flight,
-    /// `cx` is woken when there are some.
+    /// Sends the batch, and adds the available results to `done`. If there are none and requests are in flight, `cx` is
+    /// woken when results arrive.
     pub fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completed>) -> Poll<()> {
         self.flush();
         let before = done.len();

@@ -1,7 +1,7 @@
-//! Room for an append that is waited for, in place of [`ClientError::Full`] in a loop.
+//! Reservations: waiting for room for an append, instead of retrying on [`ClientError::Full`].
 //!
-//! The client's thread alone grants room and counts it ([`Waiting`]). Room that was granted is counted like a
-//! request in flight until it is used or given back.
+//! Only the client's thread grants and counts room ([`Waiting`]). Granted room counts like a request in flight until it
+//! is used or released.
 
 use crate::handle::{Pending, appended, stopped};
 use crate::worker::{Command, Shared};
@@ -19,23 +19,23 @@ use tidelog_protocol::{Appended, RequestError};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{PartitionId, SessionRef};
 
-/// Most callers who wait for room at a client.
+/// The most callers that may wait for room at one client.
 const WAITING_MAX: usize = 1024;
 
-/// Room for one append of so many bytes, from [`Client::reserve`](crate::Client::reserve). Other requests do
-/// not get this room. Dropping it gives the room back.
+/// Reserved room for one append, from [`Client::reserve`](crate::Client::reserve). Dropping the permit releases the
+/// room.
 ///
 /// Use it soon: while it is held, other callers wait for the room.
 #[must_use = "dropping it gives the room back"]
 pub struct Permit {
     shared: Arc<Shared>,
     bytes: usize,
-    /// Neither used nor given back.
+    /// Whether the room is still reserved: neither used nor released.
     holds: bool,
 }
 
 impl Permit {
-    /// Bytes that the payload may have.
+    /// Returns the largest payload that the permit allows, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -43,12 +43,12 @@ impl Permit {
     /// Appends one record, as [`Client::append`](crate::Client::append) does. It does not end as
     /// [`ClientError::Full`].
     ///
-    /// [`RequestError::TooLarge`] if the payload is larger than the room.
+    /// Fails with [`RequestError::TooLarge`] if the payload is larger than the room.
     pub fn append(self, partition: PartitionId, payload: impl Into<Bytes>) -> Pending<Appended> {
         self.send(ClientRequest::append(partition, payload))
     }
 
-    /// The same at most once under (session, sequence): a retry gets the position of the first.
+    /// Appends one record at most once for its session and sequence. A retry gets the position of the first attempt.
     pub fn append_once(
         self,
         partition: PartitionId,
@@ -82,13 +82,13 @@ fn too_large(bytes: usize, limit: usize) -> ClientError {
     ClientError::Refused(RequestError::TooLarge { bytes: bytes as u64, limit: limit as u64 })
 }
 
-/// The wait for room, from [`Client::reserve`](crate::Client::reserve): a future, or a wait without an
-/// executor. Dropping it gives up the place in line.
+/// A pending reservation, from [`Client::reserve`](crate::Client::reserve). Await it, or block on it without an
+/// executor. Dropping it gives up the place in the queue.
 #[must_use = "it waits when it is awaited, or by its wait()"]
 pub struct Reserving {
     shared: Arc<Shared>,
     bytes: usize,
-    /// None: it has ended.
+    /// `None` after the future has completed.
     granted: Option<oneshot::Receiver<Granted>>,
 }
 
@@ -143,7 +143,7 @@ impl Drop for Reserving {
         granted.close();
         match granted.try_recv() {
             Ok(Some(Ok(()))) => self.shared.send(Command::GiveBack(self.bytes)),
-            // Those behind it may have room now.
+            // The callers behind this one may have room now.
             _ => self.shared.wake(),
         }
     }
@@ -174,7 +174,7 @@ impl Waiting {
         }
     }
 
-    /// Gives the callers the room that there is. A small one does not overtake a large one.
+    /// Grants the available room to the callers in order. A small reservation does not overtake a large one.
     pub(crate) fn grant(&mut self, core: &mut ClientCore) {
         self.asks.retain(|ask| !ask.grant.is_canceled());
         while let Some(Ask { bytes, .. }) = self.asks.front()

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use tidelog_connection::{Key, jittered};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
-/// An address that the client has met, by its place in [`Addresses`]. Requests and routes carry this number.
+/// The index of an address in [`Addresses`]. Requests and routes carry this number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct SiteId(usize);
 
-/// The addresses that the client has met.
+/// The table of all addresses that the client has seen.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
     by_id: Vec<Address>,
@@ -24,7 +24,8 @@ impl Addresses {
         })
     }
 
-    /// The address that the node at `by` means. A single node that listens on all its addresses names none of them.
+    /// Resolves an address reported by the node at `by`. A single node that listens on all interfaces reports a
+    /// wildcard, which stands for its own host.
     pub(super) fn meant(&mut self, address: Address, by: SiteId) -> SiteId {
         self.id(if address.is_wildcard() { self[by].with_port(address.port()) } else { address })
     }
@@ -46,7 +47,7 @@ pub(super) enum RouteKey {
     Address(SiteId),
 }
 
-/// A route.
+/// The routing state of one destination.
 #[derive(Debug, Default)]
 pub(super) struct Route {
     /// The partition's leader, as far as known.
@@ -55,18 +56,18 @@ pub(super) struct Route {
     rotor: usize,
     /// Requests that have no connection yet, in the order in which they were submitted.
     pub(super) waiting: BTreeMap<u64, Key>,
-    /// These requests wait at least until this time.
+    /// The end of the back-off of the waiting requests.
     pub(super) hold_until: Monotonic,
     attempts: u32,
     /// The append that was given to a connection last.
     pub(super) newest_append: Option<Key>,
-    /// A node that has that append does not lead. Requests wait for its answer until this time, or they
-    /// would overtake the appends that have yet to come back.
+    /// Set when the node that has `newest_append` turns out not to lead. Requests wait for its answer until this time,
+    /// so that they do not overtake the appends that it has yet to refuse.
     pub(super) gathers_until: Monotonic,
 }
 
 impl Route {
-    /// The time from which on requests may go to a connection.
+    /// Returns the earliest time at which requests may go to a connection.
     pub(super) fn opens_at(&self) -> Monotonic {
         self.hold_until.max(self.gathers_until)
     }
@@ -93,7 +94,7 @@ impl Route {
         self.hold_until = now.after(jittered(whole, random).max(at_least));
     }
 
-    /// The route works.
+    /// Resets the back-off after a success.
     pub(super) fn worked(&mut self) {
         self.attempts = 0;
     }
@@ -104,15 +105,15 @@ impl Route {
         from.iter().chain(behind).copied()
     }
 
-    /// `address` is being tried: the one after it is next, even if `address` can be tried again earlier.
+    /// Makes the address after `address` the next candidate, even if `address` could be retried earlier.
     pub(super) fn next_behind(&mut self, address: SiteId, known: &[SiteId]) {
         if let Some(at) = known.iter().position(|a| *a == address) {
             self.rotor = at + 1;
         }
     }
 
-    /// `address` does not lead, or does not answer. Several of its answers count once. The node that named it
-    /// as the leader is not asked next: it would name it again.
+    /// Records that `address` does not lead or does not answer. Repeated calls count once. The node that named it as
+    /// the leader is not asked next, because it would name it again.
     pub(super) fn not_there(&mut self, address: SiteId, known: &[SiteId]) {
         let named = self.leader == Some(address);
         if named {
@@ -126,7 +127,7 @@ impl Route {
         }
     }
 
-    /// `address` says that `leader` leads.
+    /// Records a redirect from `address` to `leader`.
     pub(super) fn redirected(&mut self, address: SiteId, leader: SiteId) {
         if self.leader.is_none_or(|known| known == address) {
             self.leader = Some(leader);
@@ -142,19 +143,19 @@ pub(super) struct Site {
     failures: u32,
     /// The node was silent for longer than its share of a request's time. Other nodes are asked first.
     pub(super) doubted: bool,
-    /// Connects to it that the client gave up and that have not ended yet.
+    /// The number of abandoned connects to this address that have not completed yet.
     pub(super) abandoned: usize,
-    /// Its last answer or failure, for people.
+    /// The last answer or failure, for error messages.
     pub(super) said: String,
-    /// Its redirects since the client asked it for its routes, and the earliest time to ask again.
+    /// The redirects since the client last asked this address for routes, and the earliest time to ask again.
     pub(super) redirects: u32,
     pub(super) routes_at: Monotonic,
 }
 
-/// Most connects to one address that were given up and have not ended yet. They begin a connection time-out
-/// apart, so that one of them notices soon when the address can be reached again.
+/// The most abandoned, uncompleted connects to one address. They start one connection time-out apart, so that one of
+/// them soon notices when the address is reachable again.
 const ABANDONED_MAX: usize = 16;
-/// Most such connects to all addresses together. Each address has an equal share.
+/// The most abandoned connects to all addresses together. Each address has an equal share.
 pub(super) const ABANDONED_ALL_MAX: usize = 128;
 
 impl Site {
@@ -173,7 +174,7 @@ impl Site {
         (self.retry_at, self.failures) = (Monotonic(0), 0);
     }
 
-    /// The time from which on the client may connect to it, given the number of known addresses.
+    /// Returns the earliest time of the next connect, given the number of known addresses.
     pub(super) fn dial_at(
         &self,
         now: Monotonic,

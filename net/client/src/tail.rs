@@ -11,14 +11,13 @@ use tidelog_types::{Index, PartitionId};
 
 /// Most bytes of records that a node is asked for at a time.
 const READ_BYTES_MAX: u32 = 1 << 20;
-/// Time for a request beyond that for which the node waits for the next record.
+/// The time-out of a request, in addition to the node's wait for the next record.
 const TIME: Duration = Duration::from_secs(10);
-/// A tail that may read from any node waits at one only while that one knows what was committed until so long ago:
-/// one that is cut off from the others would never have the next record.
+/// The staleness bound of a tail that may read from any node. It keeps the tail from waiting at an isolated node, which
+/// would never get the next record.
 const STALENESS: Duration = Duration::from_secs(5);
 
-/// The committed records of a partition from some place on, and each new one when it is committed: see
-/// [`Client::tail`].
+/// A stream of the committed records of a partition, which follows new commits: see [`Client::tail`].
 #[derive(Debug)]
 pub struct Tail(tail::Tail<Asking>);
 
@@ -26,7 +25,7 @@ pub struct Tail(tail::Tail<Asking>);
 struct Asking {
     client: Client,
     target: Target,
-    /// The time for a request, if the program has chosen one.
+    /// The time-out of a request, if the program has set one.
     time: Option<Duration>,
 }
 
@@ -75,12 +74,12 @@ impl Tail {
         self
     }
 
-    /// The index at which it goes on.
+    /// Returns the index at which the tail continues.
     pub fn position(&self) -> Index {
         self.0.position()
     }
 
-    /// What comes next. A caller that stops waiting loses nothing.
+    /// Waits for the next item. Dropping the future loses nothing.
     ///
     /// # Errors
     /// [`TailError::Lagged`] if the log does not have the next record any more; [`TailError::Failed`] if no node
@@ -89,7 +88,7 @@ impl Tail {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// The same for a program that polls.
+    /// Polls for the next item.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Tailed, TailError<ClientError>>> {
         self.0.poll_next(cx)
     }
@@ -99,7 +98,7 @@ impl IntoIterator for Tail {
     type Item = Result<Tailed, TailError<ClientError>>;
     type IntoIter = BlockingTail;
 
-    /// An iterator that blocks its thread until there is more. It has no end.
+    /// Returns an endless iterator that blocks its thread until the next item arrives.
     fn into_iter(self) -> BlockingTail {
         BlockingTail(self)
     }

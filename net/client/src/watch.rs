@@ -5,17 +5,17 @@ use crate::consistent_core::{ConsistentCore, await_answer, mismatched};
 use std::collections::VecDeque;
 use tidelog_metadata::{Answer, Change, Query};
 
-/// A watch cannot go on from where it is.
+/// The reason why a watch cannot continue from its position.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// The changes that come next are not kept any more: about 16,000 are. Ask for the version, read the keys, and watch from
-    /// behind that version.
+    /// The next changes were discarded; only about 16,000 are kept. Get the version, read the keys, and watch from
+    /// after that version.
     #[error(
         "changes before version {first} are not kept any more: read the keys again, and watch on from then"
     )]
     Compacted {
-        /// The first version from which the watch can go on.
+        /// The first version from which a watch can continue.
         first: u64,
     },
     /// No node has answered. The watch can be asked again, and has missed nothing.
@@ -23,7 +23,7 @@ pub enum WatchError {
     Failed(#[from] ClientError),
 }
 
-/// The changes of keys that begin with some bytes: see [`ConsistentCore::watch`].
+/// A stream of the changes of keys with a given prefix: see [`ConsistentCore::watch`].
 #[derive(Debug)]
 pub struct Watch {
     core: ConsistentCore,
@@ -33,11 +33,11 @@ pub struct Watch {
 }
 
 impl ConsistentCore {
-    /// Every change of a key that begins with `prefix`, from version `from` on, without a gap or a double, whichever nodes
-    /// fail meanwhile.
+    /// Streams every change of a key that begins with `prefix`, from version `from` on. There are no gaps or
+    /// duplicates, whichever nodes fail meanwhile.
     ///
-    /// To know the keys and all their later changes, ask for [`ConsistentCore::version`], then for
-    /// [`ConsistentCore::list`], and watch from behind that version. Changes that were made during the list come again.
+    /// To get the keys and all their later changes, call [`ConsistentCore::version`], then [`ConsistentCore::list`],
+    /// and watch from after that version. Changes made during the listing are delivered again.
     ///
     /// # Examples
     /// ```no_run
@@ -58,7 +58,7 @@ impl ConsistentCore {
 }
 
 impl Watch {
-    /// The next change, as soon as there is one. A caller that stops waiting loses nothing.
+    /// Waits for the next change. Dropping the future loses nothing.
     ///
     /// # Errors
     /// See [`WatchError`].
@@ -80,7 +80,7 @@ impl Watch {
         }
     }
 
-    /// The same for threads: blocks until there is a change.
+    /// Blocks this thread until the next change.
     ///
     /// # Errors
     /// See [`WatchError`].

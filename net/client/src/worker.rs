@@ -1,4 +1,4 @@
-//! The client's thread, and the way of requests to it.
+//! The client's thread, and the commands that handles send to it.
 
 use crate::driver::Host;
 use crate::leases::Keeper;
@@ -19,7 +19,7 @@ use tidelog_io::{Completion, Io, TokenClass, Wait, Waker};
 use tidelog_protocol::Reply;
 use tidelog_types::{Address, Monotonic, NodeId};
 
-/// Least time between two searches for long polls that were dropped, unless their room is used up.
+/// The shortest interval between two scans for dropped long polls, unless their limit is reached.
 const CANCEL_EVERY: Duration = Duration::from_millis(100);
 
 pub(crate) type Outcome = Result<Reply, ClientError>;
@@ -29,13 +29,13 @@ pub(crate) enum Command {
     Many(u64, Vec<(u64, ClientRequest)>),
     /// A caller waits for room.
     Reserve(Ask),
-    /// An append for whose payload so many bytes were reserved.
+    /// An append with a reservation of `bytes`.
     Reserved {
         bytes: usize,
         request: ClientRequest,
         reply: oneshot::Sender<Outcome>,
     },
-    /// Reserved room was not used.
+    /// Releases an unused reservation.
     GiveBack(usize),
     Open(u64, UnboundedSender<Vec<Completed>>),
     Shut(u64),
@@ -50,16 +50,16 @@ enum Sink {
     Queue { queue: u64, tag: u64 },
 }
 
-/// State that all handles share. When the last handle is dropped, the thread ends after everything in flight
-/// is done, except for requests that wait for news.
+/// State that all handles share. After the last handle is dropped, the thread ends once all requests in flight are
+/// done, except long polls.
 pub(crate) struct Shared {
     pub(crate) commands: Option<Sender<Command>>,
     pub(crate) waker: Waker,
-    /// Queues that were opened.
+    /// The number of queues opened so far.
     pub(crate) queues: AtomicU64,
-    /// The tag of the cluster, once somebody has asked for it.
+    /// The cluster's tag, cached on first use.
     pub(crate) cluster: OnceLock<u32>,
-    /// Number of its partitions, in the same way.
+    /// The cluster's number of partitions, cached on first use.
     pub(crate) partitions: OnceLock<NonZeroU64>,
     pub(crate) thread: Option<JoinHandle<()>>,
     /// Keeps the leases, if there are any.
@@ -104,7 +104,7 @@ pub(crate) struct Worker {
     io: Box<dyn Io>,
     core: ClientCore,
     inbox: Receiver<Command>,
-    /// Where the result of each request goes, and whether the request waits for news.
+    /// The destination of each request's result, and whether the request is a long poll.
     sinks: Slab<(Sink, bool)>,
     queues: BTreeMap<u64, UnboundedSender<Vec<Completed>>>,
     batches: BTreeMap<u64, Vec<Completed>>,
@@ -114,7 +114,7 @@ pub(crate) struct Worker {
     waiting: Waiting,
     /// The time of the last search for long polls that were dropped.
     cancelled_at: Monotonic,
-    /// All handles are gone.
+    /// Whether all handles were dropped.
     closed: bool,
 }
 
@@ -155,7 +155,7 @@ impl Worker {
         self.deliver();
     }
 
-    /// Takes answers from the nodes, and looks at deadlines.
+    /// Receives answers from the nodes, and checks deadlines.
     pub(crate) fn receive(&mut self, wait: Wait) {
         self.io.poll(wait, &mut self.completions);
         for completion in self.completions.drain(..) {
@@ -225,8 +225,8 @@ impl Worker {
         }
     }
 
-    /// Hands a request to the core. Room that becomes free belongs to those who wait for it: appends without
-    /// a permit are refused meanwhile.
+    /// Submits a request to the core. Freed room belongs to the waiting reservations, so appends without a permit are
+    /// refused while any wait.
     fn submit(&mut self, request: ClientRequest, sink: Sink, has_permit: bool) {
         let awaits_news = request.awaits_news();
         if awaits_news && !self.core.has_room_for_long_poll() && self.cancelled_at != self.now() {

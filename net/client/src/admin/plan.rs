@@ -1,7 +1,8 @@
-//! [`RecoveryPlan`]: the partitions that cannot go on by themselves, the replica that can go on in each, and the cost.
+//! [`RecoveryPlan`]: the partitions that cannot recover by themselves, the replica that can continue each, and the data
+//! lost.
 //!
-//! A replica may have been removed while its node was away, and name voters that have left long ago. So the members are those of the
-//! partition map, where that is newer than every log. This module does no I/O.
+//! A replica may have been removed while its node was down, and may name voters that left long ago. So the members are
+//! taken from the partition map, where that is newer than every log. This module does no I/O.
 
 use super::{Nodes, Recovery, RecoveryError, Survey, names};
 use crate::{NodeStatus, PartitionStatus, PartitionView};
@@ -13,15 +14,16 @@ use tidelog_types::{Generation, Index, NodeId, PartitionId, Position, is_before_
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Prospect {
-    /// It has a leader.
+    /// The partition has a leader.
     Works,
     /// A majority answers, and can elect a leader by itself.
     Waits,
-    /// Its majority is missing. One of the replicas that are left can go on.
+    /// The majority is missing. One of the surviving replicas can continue.
     Recoverable,
-    /// A majority answers, but nobody has the bytes of an entry that may have been committed. One replica can go on without it.
+    /// A majority answers, but no replica has the bytes of an entry that may have been committed. One replica can
+    /// continue without it.
     Undecidable,
-    /// Every replica that is left has lost entries which it knows to be committed.
+    /// Every surviving replica has lost entries that it knows to be committed.
     Damaged,
     /// No replica answers.
     #[default]
@@ -32,11 +34,11 @@ pub enum Prospect {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct DamagedEntry {
-    /// The node whose log has it.
+    /// The node whose log has the entry.
     pub node: u64,
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
-    /// Its generation.
+    /// The entry's generation.
     pub generation: u64,
 }
 
@@ -46,40 +48,42 @@ pub struct DamagedEntry {
 pub struct PartitionPlan {
     /// The partition.
     pub partition: u64,
-    /// Its outlook.
+    /// The partition's outlook.
     pub outcome: Prospect,
-    /// Its voters, outgoing ones included.
+    /// The partition's voters, including outgoing ones.
     pub voters: Nodes,
-    /// Learners that answer, of a partition that has gone on with one voter: its recovery is not finished.
+    /// Reachable learners of a recovered partition that still has only one voter. They show that its recovery is
+    /// unfinished.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     pub unpromoted: Nodes,
-    /// Voters that do not answer, have no replica, or are barred.
+    /// Voters that do not answer, have no replica, or are excluded.
     pub missing: Nodes,
-    /// The same of learners. A learner that was away while the partition went on without its leader does not follow again by
-    /// itself.
+    /// Learners that do not answer, have no replica, or are excluded. A learner that was down during a recovery does
+    /// not follow the new leader by itself.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     pub missing_learners: Nodes,
-    /// Nodes that must answer or be named as lost before a recovery changes the partition. Those that are no members are among them.
+    /// Nodes that must answer or be declared lost before a recovery changes the partition. They may include
+    /// non-members.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     pub silent: Nodes,
-    /// The node that leads, or is to go on.
+    /// The node that leads, or that is chosen to continue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<u64>,
     /// The last entry of that node's log that is kept.
     pub kept_to: u64,
-    /// The generation of that entry.
+    /// The generation of the entry at `kept_to`.
     pub kept_to_generation: u64,
-    /// Entries up to here are known to have been committed. They are surely kept, as far as that log reaches.
-    /// Others may have been committed where nobody is left to say so.
+    /// The highest index known to be committed. Entries up to it are kept, as far as the chosen log reaches. Later
+    /// entries may have been committed without any survivor knowing it.
     pub committed_to: u64,
     /// The first damaged entry of the newest log that has one, if the partition has no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damaged: Option<DamagedEntry>,
-    /// Nodes that still run with replicas of before the partition went on without them.
+    /// Nodes that still run with replicas from before a recovery that left them out.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     pub left_behind: Nodes,
-    /// One of those leads the others, or a node that went on in another recovery leads: it serves clients, too, with
-    /// other records.
+    /// A second leader, which also serves clients but with other records. It leads the nodes in `left_behind`, or
+    /// continued in another recovery.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub also_led_by: Option<u64>,
     /// Nodes that wait for a recovery of which no log has an entry, although a majority of the voters answers.
@@ -101,7 +105,7 @@ pub(super) fn end(replica: &PartitionStatus) -> Position {
     Position::new(Index(replica.last), Generation(replica.last_generation))
 }
 
-/// The last entry that a replica keeps if it goes on; none if it cannot.
+/// Returns the last entry that a replica keeps if it is chosen, or `None` if it cannot be chosen.
 pub(super) fn keeps(replica: &PartitionStatus) -> Option<Position> {
     let Some(damage) = &replica.damage else { return Some(end(replica)) };
     Some(Position::new(Index(damage.index).prev(), Generation(damage.generation_before?)))
@@ -119,7 +123,7 @@ fn is_majority(members: &PartitionStatus, counts: impl Fn(u64) -> bool) -> bool 
     won(&members.voters) && won(&members.outgoing)
 }
 
-/// Whether damage keeps a majority that answers from electing a leader, and will go on to do so.
+/// Whether damage permanently keeps a reachable majority from electing a leader.
 fn is_blocked(members: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -> bool {
     let can_lead = |&(node, p): &(u64, &PartitionStatus)| {
         let grants = |voter| replicas.iter().any(|(other, of)| *other == voter && end(of) <= end(p));
@@ -138,7 +142,7 @@ fn is_blocked(members: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -
         && !replicas.iter().any(|replica| can_lead(replica) || is_being_repaired(replica))
 }
 
-/// Nodes with replicas of a partition as it was before it went on without them.
+/// Returns the nodes whose replicas date from before a recovery of the partition.
 fn left_behind(partition: u64, nodes: &[NodeStatus]) -> Nodes {
     let of = |node: &NodeStatus| {
         let replica = node.partitions.iter().find(|p| p.partition == partition)?;
@@ -155,7 +159,7 @@ impl PartitionPlan {
     /// Compares the replicas of a partition. `mapped` is the partition in the newest map.
     pub(super) fn new(partition: u64, nodes: &[NodeStatus], mapped: Option<&PartitionView>) -> PartitionPlan {
         let replicas = replicas_of(partition, nodes);
-        // One that goes on alone leads once that is durable.
+        // A replica that continues alone leads once its new configuration is durable.
         let settled = |p: &PartitionStatus| p.voters.len() > 1 || p.high_water >= p.configuration;
         let leads = |p: &PartitionStatus| p.role == "leader" && settled(p);
         // A leader of replicas from before a recovery does not count, even if the recovered log has no leader.
@@ -188,7 +192,7 @@ impl PartitionPlan {
             .iter()
             .find(|&&(node, p)| may_lead(node, p) && (left_behind.contains(&node) || is_apart(node, p)));
         let there = |node: u64| replicas.iter().any(|(there, _)| *there == node);
-        // Among equals an undamaged voter: the others that are left ask it first.
+        // Among equal logs prefer an undamaged voter, because the other survivors ask it first.
         let able = replicas.iter().filter(|(_, p)| keeps(p).is_some());
         let best = able
             .max_by_key(|(node, p)| (keeps(p), p.damage.is_none(), members.voters.contains(node)))
@@ -242,7 +246,7 @@ impl PartitionPlan {
         }
     }
 
-    /// Whether a recovery has one replica go on alone.
+    /// Whether a recovery makes one replica continue alone.
     pub fn goes_on_alone(&self) -> bool {
         matches!(self.outcome, Prospect::Recoverable | Prospect::Undecidable)
     }
@@ -260,7 +264,7 @@ impl PartitionPlan {
             && troubled.iter().all(|nodes| nodes.is_empty())
     }
 
-    /// Whether it is in trouble that no recovery ends.
+    /// Whether the partition has a problem that no recovery can fix.
     pub fn is_beyond_recovery(&self) -> bool {
         match self.outcome {
             Prospect::Works => !self.contradicted.is_empty(),
@@ -277,7 +281,7 @@ impl PartitionPlan {
 /// The operator's agreement to a plan.
 #[derive(Clone, Debug, Default)]
 pub struct Consent {
-    /// The nodes that never come back. Records that only they have are given up.
+    /// The nodes that are permanently lost. Records that only they have are given up.
     pub lost: Nodes,
     /// The [id](RecoveryPlan::id) of the plan that the operator has read. It is needed if a partition may lose entries.
     pub plan: Option<String>,
@@ -286,7 +290,7 @@ pub struct Consent {
 /// The plan for the partitions of a cluster. [The module](super) has an example.
 #[derive(Clone, Debug)]
 pub struct RecoveryPlan {
-    /// A name that changes with the replicas that go on, with the entries that they keep, and with the nodes that are silent.
+    /// A fingerprint of the chosen replicas, the entries that they keep, and the silent nodes.
     pub id: String,
     /// The partitions, in ascending order.
     pub partitions: Vec<PartitionPlan>,
@@ -341,7 +345,8 @@ impl RecoveryPlan {
         }
     }
 
-    /// The recovery by this plan. It leaves out the partitions that are [beyond it](PartitionPlan::is_beyond_recovery).
+    /// Returns the recovery for this plan. It leaves out the partitions that are
+    /// [beyond it](PartitionPlan::is_beyond_recovery).
     ///
     /// # Errors
     /// If the consent does not cover all of the plan. Nothing has changed then.

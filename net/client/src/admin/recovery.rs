@@ -1,10 +1,12 @@
-//! [`Recovery`]: the steps of a plan that was accepted. The logs record each step, so a later plan goes on from there.
+//! [`Recovery`] carries out an accepted plan. The logs record each step, so a later plan resumes where this one
+//! stopped.
 //!
-//! 1. Every replica that is left confirms that it has had no leader for a long time, and that its log is the one in the plan.
-//! 2. They all promise a higher generation, the chosen one first. The others wait for it from then on.
-//! 3. The chosen one goes on. Members whose logs are not newer keep them, as its learners.
-//! 4. The other nodes with a replica become learners, too, and begin anew.
-//! 5. The learners become voters. The consistent core chooses its voters itself.
+//! 1. Every surviving replica confirms that it has long had no leader, and that its log matches the plan.
+//! 2. All survivors persist a higher generation, the chosen replica first. The others then wait for that replica.
+//! 3. The chosen replica continues as the only voter. Members whose logs are not newer keep them and become its
+//!    learners.
+//! 4. The other nodes with a replica become learners too, and start from an empty log.
+//! 5. The learners become voters. The consistent core chooses its own voters.
 //!
 //! Each step follows from the present status of the nodes, so a lost request or answer only costs time. This module does no I/O.
 
@@ -15,11 +17,11 @@ use std::collections::BTreeMap;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position, is_before_recovery};
 
-/// Requests that bring a recovery on. [`Admin::perform`](super::Admin::perform) sends them.
+/// Requests that advance a recovery. [`Admin::perform`](super::Admin::perform) sends them.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RecoveryStep {
-    /// The requests, which may be sent at once. There are none if the recovery only waits.
+    /// The requests, which may be sent concurrently. Empty if the recovery only waits.
     pub requests: Vec<ClientRequest>,
     /// The event that the first unfinished partition waits for.
     pub waits_for: String,
@@ -31,22 +33,23 @@ impl RecoveryStep {
     }
 }
 
-/// The next promise for a replica of this generation. A recovery that the replica has not heard of lies at most one era above its
-/// generation, and the promise lies as far above that.
+/// Returns the generation that a replica at `generation` must persist next. A recovery unknown to the replica is at
+/// most one era above `generation`, and the result is one era above that.
 fn promise_above(generation: u64) -> Generation {
     Generation(generation).plus_eras(2)
 }
 
-/// A replica that is to go on. The choice stands: if its node falls silent, another one must not go on beside it.
+/// The replica chosen to continue the partition. The choice is final: if its node stops answering, no second replica
+/// may continue as well.
 #[derive(Clone, Debug)]
 struct Chosen {
     node: u64,
     end: Position,
     /// The nodes with a replica, and the last entry that each could keep when the plan was made.
     planned: BTreeMap<u64, Option<Position>>,
-    /// The generation that all are to promise.
+    /// The generation that all survivors must persist.
     promise: Generation,
-    /// The node was told to go on.
+    /// Whether the node was sent the request to recover.
     told: bool,
 }
 
@@ -79,7 +82,7 @@ impl Chosen {
                 return Err(RecoveryError::new(why, "read the new plan with `tidelog recover plan`"));
             }
         }
-        // A majority that answers goes on with its elections, which may overtake the promise.
+        // A reachable majority keeps holding elections, which may overtake the chosen generation.
         let highest = replicas.iter().map(|(_, p)| p.generation).max().unwrap_or(0);
         if self.promise == Generation::ZERO || highest > self.promise.0 {
             self.promise = promise_above(highest);
@@ -100,7 +103,7 @@ impl Chosen {
         if !unprepared.is_empty() {
             return Ok(RecoveryStep::new("the other nodes have yet to promise a generation", unprepared));
         }
-        // A damaged end that is not known to be committed is cut by the new leader, like any other.
+        // The new leader truncates a damaged tail that is not known to be committed, like any other tail.
         let fits = |p: &PartitionStatus| keeps(p).unwrap_or(end(p)) <= self.end;
         replicas.retain(|(node, p)| *node != self.node && fits(p));
         replicas.sort_by_key(|(node, _)| !own.voters.contains(node));
@@ -114,12 +117,12 @@ impl Chosen {
 /// The work that is left in one partition.
 #[derive(Clone, Debug)]
 enum Task {
-    /// One replica goes on alone, and the others become its members.
+    /// One replica continues alone, and the others then become members.
     GoOn(Chosen),
-    /// The partition has gone on. These nodes have yet to become its members.
+    /// The partition has recovered. These nodes are not members yet.
     Finish(Nodes),
-    /// These replicas wait for a recovery that has not taken place. Each is to promise a generation above that recovery, in case a
-    /// lost node has carried it out.
+    /// These replicas wait for a recovery that has not taken place. Each must persist a generation above that recovery,
+    /// in case a lost node carried it out.
     Release(BTreeMap<u64, Generation>),
 }
 
@@ -165,12 +168,12 @@ impl Recovery {
         self.nodes.clone()
     }
 
-    /// The partitions that it has yet to finish.
+    /// Returns the partitions that are not finished yet.
     pub fn partitions(&self) -> Vec<u64> {
         self.tasks.keys().copied().collect()
     }
 
-    /// The next step, by the present status of the nodes that answer. None: the recovery is finished.
+    /// Returns the next step, given the current status of the reachable nodes, or `None` if the recovery is finished.
     ///
     /// # Errors
     /// If a log is not the one in the plan any more.
@@ -221,7 +224,7 @@ impl Task {
     }
 }
 
-/// The next step that makes the nodes `back` members of a partition that has gone on, as far as a configuration has room.
+/// Returns the next step that adds the nodes `back` to a recovered partition, as far as its configuration has room.
 fn finish(now: &PartitionPlan, nodes: &[NodeStatus], back: &Nodes) -> Option<RecoveryStep> {
     let partition = PartitionId(now.partition);
     let leads = |(node, _): &(u64, _)| now.outcome == Prospect::Works && now.node == Some(*node);
@@ -246,7 +249,7 @@ fn finish(now: &PartitionPlan, nodes: &[NodeStatus], back: &Nodes) -> Option<Rec
     if !strangers.is_empty() {
         return change("the other nodes have yet to become learners", voters, &learners | &strangers);
     }
-    // A replica that was kept refuses this, and follows its leader in a moment.
+    // A replica that was kept refuses this request, and soon follows its leader.
     let forget = |node: &u64| ClientRequest::forget(partition, NodeId(*node));
     let stale: Vec<_> = now.left_behind.intersection(back).map(forget).collect();
     if !stale.is_empty() {

@@ -1,7 +1,7 @@
-//! [`Survey`]: the nodes that answer before a recovery, and those that do not.
+//! [`Survey`]: the reachable and unreachable nodes before a recovery.
 //!
-//! A node that was away does not know the nodes that joined meanwhile, and one of those may have the newest log. So every
-//! sign of a node that was not asked holds a recovery up.
+//! A node that was down does not know the nodes that joined meanwhile, and one of those may have the newest log. So any
+//! sign of a node that was not asked blocks a recovery.
 
 use super::{Nodes, RecoveryError};
 use crate::{NodeStatus, PartitionView};
@@ -15,14 +15,14 @@ pub struct Survey {
     pub answered: Vec<NodeStatus>,
     /// Nodes that do not answer at the addresses that the others know.
     pub silent: Nodes,
-    /// Addresses that were given and do not answer, of which no node knows whose they are.
+    /// Addresses that were given, do not answer, and belong to no known node.
     pub nameless: Vec<String>,
-    /// Each partition as the newest copy of the partition map has it.
+    /// The view of each partition in the newest copy of the partition map.
     pub map: BTreeMap<u64, PartitionView>,
 }
 
 impl Survey {
-    /// Takes from one node's copy of the partition map what is newer than the copies before.
+    /// Merges one node's copy of the partition map, keeping the newer view of each partition.
     pub fn add_map(&mut self, views: impl IntoIterator<Item = PartitionView>) {
         let age = |view: &PartitionView| (view.members.at, view.order.as_ref().map(|order| order.number));
         for view in views {
@@ -37,14 +37,15 @@ impl Survey {
         self.answered.iter().find_map(|node| node.core_partition)
     }
 
-    /// Every partition of the cluster, also those of which no replica answers.
+    /// Returns every partition of the cluster, including those with no reachable replica.
     pub(super) fn partitions(&self) -> BTreeSet<u64> {
         let count = self.answered.iter().map(|node| node.cluster_partitions).max().unwrap_or(0);
         let held = self.answered.iter().flat_map(|node| &node.partitions).map(|p| p.partition);
         (0..count).chain(held).chain(self.core()).collect()
     }
 
-    /// Those of these nodes that may have replicas which they have not shown. One that serves has shown all.
+    /// Returns the subset of `nodes` that may have unreported replicas. A serving node has reported all of its
+    /// replicas.
     pub(super) fn unheard(&self, nodes: &Nodes) -> Nodes {
         let serves = |node: &&NodeStatus| {
             node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.barred)

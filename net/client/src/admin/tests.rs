@@ -36,7 +36,7 @@ fn survivor(id: u64, voters: &[u64], last: u64) -> NodeStatus {
     survivor
 }
 
-/// The same with a damaged entry 91 at the end.
+/// Like `survivor`, but the log ends with a damaged entry 91.
 fn torn(id: u64, voters: &[u64]) -> NodeStatus {
     let mut torn = survivor(id, voters, 91);
     torn.partitions[0].damage =
@@ -50,7 +50,7 @@ impl RecoveryPlan {
     }
 }
 
-/// Lets the nodes make the promises that a recovery asks for. Returns its request to go on.
+/// Lets the nodes persist the generations that a recovery asks for. Returns its `Recover` request.
 fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
     for _ in 0..3 {
         for asked in recovery.next(nodes).unwrap().unwrap().requests {
@@ -66,7 +66,7 @@ fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
     panic!("no node is told to go on");
 }
 
-/// The plan said that a majority answered, and that nothing had to be done.
+/// Regression: the plan said that a majority answered, and that nothing had to be done.
 #[test]
 fn a_barred_replica_is_no_voter_that_is_left() {
     let mut nodes = [1, 2, 3].map(|id| node(id, "follower", (2, 90 + id), 90, 0));
@@ -79,7 +79,8 @@ fn a_barred_replica_is_no_voter_that_is_left() {
     );
 }
 
-/// A learner that was asleep while the others went on stayed behind for ever, and with it the grants of the consistent core.
+/// Regression: a learner that was paused during the recovery stayed behind for ever, and so did the grants of the
+/// consistent core.
 #[test]
 fn silent_learners_are_asked_for() {
     let mut left = node(5, "follower", (2, 90), 90, 0);
@@ -89,7 +90,7 @@ fn silent_learners_are_asked_for() {
     assert_eq!(found.silent, Nodes::from([1, 2, 3, 4, 6, 7]));
 }
 
-/// The target of a move had no replica yet. It was taken for silent, and could not be named as lost either.
+/// Regression: the target of a move had no replica yet. It counted as silent, but could not be declared lost.
 #[test]
 fn a_member_that_answers_without_a_replica_is_not_waited_for() {
     let left = node(1, "follower", (2, 90), 90, 0);
@@ -98,7 +99,8 @@ fn a_member_that_answers_without_a_replica_is_not_waited_for() {
     assert_eq!(found_among(&[left, open, opening]).silent, Nodes::from([3, 4, 5]));
 }
 
-/// An interrupted recovery was given again for another node. The first one came back, and the plan said that all was well.
+/// Regression: an interrupted recovery was repeated for another node. The first node came back, and the plan reported
+/// no problem.
 #[test]
 fn two_nodes_that_each_went_on_alone_are_named() {
     let alone = |id| {
@@ -113,13 +115,13 @@ fn two_nodes_that_each_went_on_alone_are_named() {
     let mut old = alone(3);
     old.partitions[0].voters = vec![1, 2, 3, 4, 5];
     assert_eq!(found_among(&[alone(2), old.clone()]).also_led_by, Some(2));
-    // The two depose each other in turn.
+    // The two leaders depose each other in turn.
     let mut deposed = alone(2);
     deposed.partitions[0].role = "follower".into();
     assert_eq!(found_among(&[deposed, old]).also_led_by, Some(2));
 }
 
-/// The newest log is the one of the highest generation, not the longest one; a damaged one cannot go on.
+/// The newest log has the highest generation, and need not be the longest. A damaged log cannot be chosen.
 #[test]
 fn the_newest_whole_log_goes_on() {
     let look = |nodes: &[NodeStatus]| {
@@ -133,7 +135,7 @@ fn the_newest_whole_log_goes_on() {
     assert_eq!(look(std::slice::from_ref(&damaged)).0, Prospect::Damaged);
     assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, Prospect::Waits);
     assert_eq!(look(&[long, node(2, "leader", (3, 80), 75, 0)]).0, Prospect::Works);
-    // One that goes on alone leads once its disk has that.
+    // A replica that continues alone leads once the recovery's entry is durable.
     let mut alone = node(1, "leader", (70_000, 91), 90, 0);
     alone.partitions[0].voters = vec![1];
     alone.partitions[0].configuration = 91;
@@ -141,7 +143,7 @@ fn the_newest_whole_log_goes_on() {
     alone.partitions[0].high_water = 91;
     assert_eq!(look(&[alone]).0, Prospect::Works);
     assert_eq!(look(&[filled!(NodeStatus { node: 1, cluster_partitions: 1 })]).0, Prospect::Gone);
-    // Those that were given up as lost run again, and have a leader of their own.
+    // The nodes that were declared lost run again, and have their own leader.
     let again = [node(1, "leader", (70_000, 91), 91, 0), node(2, "leader", (3, 91), 91, 0)];
     let mut again = again.to_vec();
     // They have held an election since.
@@ -151,7 +153,7 @@ fn the_newest_whole_log_goes_on() {
     assert_eq!(found_among(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
 }
 
-/// The node that was to go on may be one that does not answer, and may have gone on.
+/// The chosen node may be one that does not answer, and may have carried out the recovery.
 #[test]
 fn a_replica_that_waits_in_vain_is_released_only_when_all_nodes_are_heard() {
     let mut nodes = [1, 2, 3, 5].map(|id| node(id, "follower", (2, 90), 90, 0));
@@ -159,13 +161,13 @@ fn a_replica_that_waits_in_vain_is_released_only_when_all_nodes_are_heard() {
     (waits.awaits_recovery, waits.generation) = (true, 2 + 2 * Generation::ERA);
     let found = found_among(&nodes);
     assert_eq!((&found.stranded, &found.silent), (&Nodes::from([5]), &Nodes::from([4])));
-    // Node 4 has gone on, and was restarted a moment ago.
+    // Node 4 carried out the recovery, and has just restarted.
     let mut all = nodes.to_vec();
     all.push(node(4, "follower", (2 + 3 * Generation::ERA, 91), 90, 0));
     assert_eq!(found_among(&all).stranded, Nodes::new());
 }
 
-/// The plan said that all was well while only one of two logs had a leader.
+/// Regression: the plan reported no problem while only one of two diverged logs had a leader.
 #[test]
 fn a_replica_that_contradicts_its_leader_is_named() {
     let mut nodes = [node(1, "leader", (2, 90), 90, 0), node(2, "follower", (2, 90), 90, 0)];
@@ -175,7 +177,7 @@ fn a_replica_that_contradicts_its_leader_is_named() {
     assert_eq!((found.is_well(), found.contradicted), (false, Nodes::from([2])));
 }
 
-/// The plan said that the partition works, and named the leader of the lost majority.
+/// Regression: the plan said that the partition works, and named the leader of the lost majority.
 #[test]
 fn the_lost_majority_does_not_stand_for_a_recovered_log_without_a_leader() {
     let mut left = node(1, "follower", (2 + 3 * Generation::ERA, 95), 95, 0);
@@ -184,7 +186,7 @@ fn the_lost_majority_does_not_stand_for_a_recovered_log_without_a_leader() {
     assert_eq!((found.outcome, found.node, found.also_led_by), (Prospect::Recoverable, Some(1), Some(5)));
 }
 
-/// The plan said that a majority answered, and that the partition needed no recovery.
+/// Regression: the plan said that a majority answered, and that the partition needed no recovery.
 #[test]
 fn an_entry_that_nobody_has_or_can_deny_is_named() {
     let mut nodes = [torn(1, &[1, 2, 3]), survivor(2, &[1, 2, 3], 90)];

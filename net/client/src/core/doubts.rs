@@ -1,5 +1,5 @@
-//! Nodes in doubt: a node that is silent for longer than its share of a request's time. The client asks other
-//! nodes as well.
+//! Detection of slow nodes. A node is *in doubt* when it has been silent for longer than its share of a request's
+//! time-out. The client then tries other nodes as well.
 //!
 //! The connection to a node in doubt stays open. The doubt ends when bytes arrive from the node, or when the
 //! connection ends. A plain append that such a node may have taken is never sent to another node. It waits
@@ -17,11 +17,11 @@ use tidelog_io::Io;
 use tidelog_protocol::{Level, Patience, Request};
 use tidelog_types::{Index, Monotonic};
 
-/// Shortest and longest silence that is accepted from a node before its hello.
+/// Lower and upper bound of the time to wait for a node's hello.
 const GREETING: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
-/// Shortest silence that is accepted after its hello.
+/// Lower bound of the silence that is tolerated after a node's hello.
 const ANSWER_MIN: Duration = Duration::from_millis(50);
-/// Most slow connections that a request remembers. Answers from further ones are ignored.
+/// The most slow connections that a request remembers. Answers from further ones are ignored.
 const EARLIER_MAX: usize = 8;
 
 impl ClientCore {
@@ -29,8 +29,8 @@ impl ClientCore {
         self.sites.get(&address).is_some_and(|site| site.doubted)
     }
 
-    /// The silence that is accepted for a request with this deadline. Each known address has an equal share
-    /// of its time, and one share is left over.
+    /// Returns the silence that is tolerated for a request with this deadline. Each known address gets an equal share
+    /// of the remaining time, and one share is spare.
     fn share(&self, deadline: Monotonic, now: Monotonic) -> Duration {
         let shares = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX).saturating_add(1);
         deadline.since(now) / shares
@@ -41,13 +41,13 @@ impl ClientCore {
         self.share(deadline, now).clamp(GREETING.0, GREETING.1)
     }
 
-    /// The longest silence that is accepted from a node with unanswered requests. It sends a sign of life
-    /// every 0.4 s. The default of 0.6 s is a little less than the usual time until a silent leader has a successor.
+    /// Returns the longest silence that is tolerated from a node with unanswered requests. Such a node sends a
+    /// keepalive every 0.4 s. The default of 0.6 s is a little less than the usual time to replace a silent leader.
     fn silence_max(&self) -> Duration {
         self.options.link_timeout / 5
     }
 
-    /// A request was queued for a connection, or sent over it: from now on the node's silence counts.
+    /// Starts timing the node's silence, after a request was queued for a connection or sent over it.
     pub(super) fn watch(&mut self, link: Key, deadline: Monotonic, now: Monotonic) {
         let (share, silence_max) = (self.share(deadline, now), self.silence_max());
         let greeting = self.greeting_patience(deadline, now);
@@ -116,7 +116,7 @@ impl ClientCore {
         }
     }
 
-    /// Bytes came from `address`: the doubt ends.
+    /// Ends the doubt about `address`, after bytes arrived from it.
     pub(super) fn heard(&mut self, address: SiteId) {
         let Some(site) = self.sites.get_mut(&address) else { return };
         if std::mem::take(&mut site.doubted) {
@@ -124,7 +124,7 @@ impl ClientCore {
         }
     }
 
-    /// Takes requests that other nodes may be asked from nodes in doubt, and places them again.
+    /// Reroutes the requests at nodes in doubt that may be sent to another node.
     fn leave_doubted(&mut self) {
         if self.addresses.iter().all(|a| self.is_doubted(*a)) {
             return; // no other node is better
@@ -157,7 +157,7 @@ impl ClientCore {
         self.ask_who_leads();
     }
 
-    /// Plain appends that nodes in doubt may have taken, with the addresses of these nodes.
+    /// Returns the plain appends that nodes in doubt may have accepted, with the addresses of these nodes.
     fn stuck(&self) -> impl Iterator<Item = (Key, &Asked, SiteId)> {
         self.requests.iter().filter_map(|(key, asked)| {
             let Place::Sent(link) = asked.place else { return None };
@@ -166,9 +166,9 @@ impl ClientCore {
         })
     }
 
-    /// Asks for the leader where plain appends wait for a node in doubt, because perhaps no other request
-    /// does. The question is a linearizable read above the end of the log: only a leader answers it, and the
-    /// answer has no records.
+    /// Probes for the leader of each partition whose plain appends wait at a node in doubt, because there may be no
+    /// other request that would find it. The probe is a linearizable read beyond the end of the log: only a leader
+    /// answers it, and the answer has no records.
     fn ask_who_leads(&mut self) {
         let mut wanted: BTreeMap<RouteKey, (Monotonic, SiteId)> = BTreeMap::new();
         for (_, asked, silent) in self.stuck() {
@@ -177,7 +177,7 @@ impl ClientCore {
         }
         for (route, (deadline, silent)) in wanted {
             let RouteKey::Leader(partition) = route else { continue };
-            // Otherwise the silent node stays the leader as far as known, and nobody who names another is heard.
+            // Otherwise the silent node would remain the known leader, and no node that names another would be asked.
             self.routes.entry(route).or_default().not_there(silent, &self.addresses);
             let (from, level, patience) = (Index(u64::MAX), Level::Linearizable, Patience::default());
             self.ask(
@@ -189,7 +189,7 @@ impl ClientCore {
         }
     }
 
-    /// Submits a request of the client's own, unless one is under way on that route.
+    /// Submits an internal request, unless one is in flight on that route.
     pub(super) fn ask(&mut self, route: RouteKey, lane: u32, request: Request, deadline: Monotonic) {
         if self.questions.contains_key(&route) {
             return;
@@ -216,8 +216,8 @@ impl ClientCore {
         self.wait(key);
     }
 
-    /// `leader` has answered a request that was sent at `sent_at` as only a leader does. Plain appends that a
-    /// silent node took before that end as unknown: that node was deposed, or will not answer in time.
+    /// Handles an answer that proves `leader` to be the leader, to a request sent at `sent_at`. Plain appends sent
+    /// earlier to a silent node end as unknown: that node was deposed, or will not answer in time.
     pub(super) fn leader_answered(&mut self, route: RouteKey, leader: SiteId, sent_at: Monotonic) {
         if !self.sites.values().any(|site| site.doubted) {
             return;
@@ -236,7 +236,7 @@ impl ClientCore {
         }
     }
 
-    /// The client gives up a connect. The kernel still works on it.
+    /// Abandons a connect that is still in progress in the kernel.
     pub(super) fn abandon_dial(&mut self, link: Key, address: SiteId) {
         let attempt = self.dials.iter().find(|(_, key)| **key == link).map(|(attempt, _)| *attempt);
         if let Some(attempt) = attempt {
@@ -246,7 +246,7 @@ impl ClientCore {
         }
     }
 
-    /// Such a connect has ended.
+    /// Handles the completion of an abandoned connect.
     pub(super) fn abandoned_ended(&mut self, attempt: u64, connected: bool) {
         let Some(address) = self.abandoned.remove(&attempt) else { return };
         if let Some(site) = self.sites.get_mut(&address) {
@@ -257,7 +257,7 @@ impl ClientCore {
         }
     }
 
-    /// The last answer or failure of each node except `but`, for people.
+    /// Describes the last answer or failure of each node except `but`, for error messages.
     pub(super) fn tried(&self, but: Option<SiteId>, now: Monotonic) -> String {
         const NAMED_MAX: usize = 5;
         let known: BTreeSet<SiteId> = self.addresses.iter().chain(self.sites.keys()).copied().collect();
@@ -271,7 +271,7 @@ impl ClientCore {
         words.join("; ")
     }
 
-    /// The last answer or failure of a node, for people.
+    /// Describes the last answer or failure of a node, for error messages.
     pub(super) fn last_of(&self, address: SiteId, now: Monotonic) -> String {
         let mut links = self.by_place.range((address, 0)..=(address, u32::MAX));
         let coming = links.find_map(|(_, key)| {
@@ -297,8 +297,7 @@ impl ClientCore {
         self.sites.entry(address).or_default().said = what.into();
     }
 
-    /// The time of a request is up before its answer came. If the node was silent since the request was sent,
-    /// it is in doubt.
+    /// Puts a node in doubt if a request timed out and the node has been silent since the request was sent.
     pub(super) fn doubt_for(&mut self, key: Key, io: &dyn Io) {
         let Some(asked) = self.requests.get(key) else { return };
         let Place::Sent(link) = asked.place else { return };

@@ -83,7 +83,7 @@ impl ClientCore {
         }
     }
 
-    /// Takes the complete frames of a connection, then receives more. Answers before an invalid frame count.
+    /// Handles the complete frames of a connection, then receives more. Answers before an invalid frame are kept.
     fn read(&mut self, io: &mut dyn Io, key: Key) -> Result<(), String> {
         let mut answers = Vec::new();
         let outcome = self.frames(key, &mut answers);
@@ -125,7 +125,7 @@ impl ClientCore {
     }
 
     fn greeted(&mut self, key: Key, hello: &ServerHello) -> Result<(), String> {
-        // The first cluster may be met at an address that an unformed seed has named.
+        // The first cluster may be found at an address named by a seed that is not bootstrapped yet.
         let address = self.links.get(key).map(|link| link.address);
         if let Some(address) = address.filter(|at| self.cluster.is_none() || self.given().contains(at)) {
             self.seeds.meet(&self.met[address], hello);
@@ -143,7 +143,7 @@ impl ClientCore {
         link.is_formed = hello.cluster.is_some();
         link.in_flight_max = usize::try_from(hello.in_flight_max).unwrap_or(usize::MAX).max(1);
         let address = link.address;
-        // The waits between connections to a node without a cluster go on growing.
+        // The reconnect back-off keeps growing for a node without a cluster.
         if hello.cluster.is_some() {
             self.sites.entry(address).or_default().worked();
         }
@@ -169,8 +169,8 @@ impl ClientCore {
         Ok(())
     }
 
-    /// A request for a partition was not sent, because the node had no cluster when it greeted. The node may belong to
-    /// another cluster by now. The hello of a new connection tells.
+    /// Handles a request that was held back because the node had no cluster at its hello. The node may have joined
+    /// another cluster since, which only the hello of a new connection can show.
     pub(super) fn greet_again(&mut self, io: &mut dyn Io, link: Key, request: Key) {
         const WHY: &str = "the cluster is not formed yet, or the node waits to join it: all nodes in [cluster] nodes must run and be connected at the same time";
         let (Some(found), Some(asked)) = (self.links.get(link), self.requests.get(request)) else { return };
@@ -197,14 +197,14 @@ impl ClientCore {
         }
     }
 
-    /// The time at which [`Self::tick`] must be called next; none: not before another event.
+    /// Returns the time at which [`Self::tick`] must be called next, or `None` if no timer is pending.
     pub fn deadline(&self) -> Option<Monotonic> {
         let held = self.waiting.iter().filter_map(|key| self.routes.get(key)).map(|r| r.opens_at()).min();
         let check = (!self.links.is_empty()).then(|| self.last_check.after(CHECK));
         [self.sweep_at, held, check, self.doubt_at, self.seeds.deadline()].into_iter().flatten().min()
     }
 
-    /// Handles everything that is due by time.
+    /// Handles all timers that are due.
     pub fn tick(&mut self, io: &mut dyn Io) {
         let now = io.clock().now;
         if self.sweep_at.is_some_and(|at| at <= now) {
@@ -268,7 +268,7 @@ impl ClientCore {
     }
 }
 
-/// Adds the answers of the frame at hand to `out`.
+/// Appends the answers in the current frame to `out`.
 fn answers_of(
     kind: FrameKind,
     inbound: &mut Inbound,

@@ -1,8 +1,8 @@
-//! Long polls: the requests of tails and watches, which wait at a node until there is news.
+//! Long polls: the requests of tails and watches, which wait at a node until there is new data.
 //!
-//! Long polls have their own room in the client, and their own connections. Appends and reads therefore never wait
-//! behind them. The wire has no message that takes a request back. Instead the client closes a connection on which
-//! many long polls were cancelled: the node forgets them all, and the client sends the others again.
+//! Long polls have their own in-flight limit and their own connections, so appends and reads never wait behind them.
+//! The protocol cannot cancel a request. Instead the client closes a connection on which many long polls were
+//! cancelled: the node drops them all, and the client resends the live ones.
 
 use super::{ClientCore, Place};
 use crate::ClientError;
@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 use tidelog_connection::Key;
 use tidelog_io::Io;
 
-/// A connection is closed when so many of its long polls are cancelled, ...
+/// The minimum number of cancelled long polls for closing a connection.
 const CANCELLED_MIN: usize = 64;
-/// ... and these are this part of all that it has.
+/// A connection is closed only if at least one in this many of its long polls is cancelled.
 const CANCELLED_PART: usize = 8;
 
 impl ClientCore {
@@ -39,7 +39,7 @@ impl ClientCore {
         links.into_iter().for_each(|link| self.renew_if_clogged(io, link));
     }
 
-    /// Closes a connection if many of the requests that its node holds have ended here. The others are placed again.
+    /// Closes a connection if many of the requests that its node holds have ended at the client. Reroutes the others.
     fn renew_if_clogged(&mut self, io: &mut dyn Io, key: Key) {
         let placed = self.requests.iter().map(|(request, asked)| (request, asked.place));
         let held: Vec<_> =

@@ -1,4 +1,4 @@
-//! The client without a thread. The crate's documentation lists its promises.
+//! The client without a thread. The crate's documentation lists its guarantees.
 
 mod doubts;
 mod links;
@@ -23,20 +23,20 @@ use tidelog_protocol::{BusyReason, InvalidReason, Level, Reply, Request, Request
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{Address, FixedMap, Index, Monotonic, NodeId, PartitionId, Sequence, SessionId};
 
-/// Most connects in flight.
+/// The most connects in flight.
 const DIALS_MAX: usize = 64;
-/// Time between two looks at the deadlines of requests.
+/// The interval between checks of request deadlines.
 const SWEEP: Duration = Duration::from_millis(10);
-/// Time between two looks at the connections.
+/// The interval between checks of the connections.
 const CHECK: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Place {
-    /// It waits in its route.
+    /// The request waits in its route.
     Waiting,
-    /// It waits in the queue of a connection.
+    /// The request waits in the queue of a connection.
     Queued(Key),
-    /// It was sent and not answered.
+    /// The request was sent and is unanswered.
     Sent(Key),
 }
 
@@ -49,13 +49,13 @@ struct Asked {
     order: u64,
     deadline: Monotonic,
     place: Place,
-    /// The time that it was given.
+    /// The total time allowed for the request.
     timeout: Duration,
-    /// The time at which it was last sent.
+    /// The time of the latest send.
     sent_at: Monotonic,
-    /// Slow connections over which it was sent before. They may still answer.
+    /// Slow connections that carried earlier attempts. They may still answer.
     earlier: Vec<Key>,
-    /// The client asks for leaders itself, see [`doubts`] and [`routing`].
+    /// Whether this is an internal request to find leaders; see [`doubts`] and [`routing`].
     question: bool,
     /// An earlier try was sent and its outcome is unknown.
     ambiguous: bool,
@@ -72,7 +72,7 @@ impl Asked {
     /// Whether a second try may append the record twice.
     fn is_plain_append(&self) -> bool {
         match &self.request {
-            // Behind an expected end there is room for one.
+            // At most one append can match an expected end.
             Request::Append { session: None, conditions, .. } => {
                 conditions.is_none_or(|conditions| conditions.expected.is_none())
             }
@@ -81,7 +81,7 @@ impl Asked {
         }
     }
 
-    /// The text for an unknown outcome: `what` happened, and advice.
+    /// Builds the message for an unknown outcome from the event `what` and advice.
     fn unknown(&self, what: &str) -> String {
         match &self.request {
             Request::OpenSession { .. } => {
@@ -103,7 +103,7 @@ impl Asked {
         }
     }
 
-    /// The text for a request that was not carried out: `what` happened, and advice.
+    /// Builds the message for a request that was not carried out, from the event `what` and advice.
     fn not_done(&self, what: &str) -> String {
         let nothing = if self.is_write() { "nothing was appended; " } else { "" };
         let advice = match (self.busy, self.route) {
@@ -116,7 +116,7 @@ impl Asked {
         format!("{nothing}{what}. {advice}")
     }
 
-    /// The time at which it was sent, if only a leader gives this answer.
+    /// Returns the send time of the request if only a leader can give this answer.
     fn answered_by_leader(&self, answer: &Result<Reply, RequestError>) -> Option<Monotonic> {
         let of_leader = matches!(self.route, RouteKey::Leader(_)) && !is_patient(&self.request);
         let linearizable =
@@ -129,14 +129,14 @@ impl Asked {
         leads.then_some(self.sent_at)
     }
 
-    /// Whether this refusal holds for all tries of the request, those included of which nothing was heard. A
-    /// sequence gap is looked at on its own.
+    /// Whether this refusal holds for all attempts of the request, including unanswered ones. A sequence gap is checked
+    /// separately.
     fn settles(&self, error: &RequestError) -> bool {
         let Request::Append { session, conditions, .. } = &self.request else { return false };
         let expected = conditions.and_then(|conditions| conditions.expected);
         match error {
             RequestError::SequenceReused { .. } | RequestError::SequenceGap { .. } => true,
-            // The log does not have the sequence, and an end or a token that has passed does not come back.
+            // The log lacks the sequence, and an outdated expected end or fencing token never becomes valid again.
             RequestError::TokenTooOld { .. } => session.is_some(),
             RequestError::Mismatch { end } => {
                 session.is_some() && expected.is_some_and(|expected| end.index >= expected.index)
@@ -145,8 +145,8 @@ impl Asked {
         }
     }
 
-    /// Whether a read by token has waited at a node that is committed only up to `high_water`, and has time for
-    /// another node.
+    /// Whether a read with a token has waited at a node that has committed only up to `high_water`, and has time left
+    /// to try another node.
     fn may_find_token(&self, high_water: Index, now: Monotonic) -> bool {
         let (Request::Read { level, patience, .. } | Request::Query { level, patience, .. }) = &self.request
         else {
@@ -171,7 +171,7 @@ impl Asked {
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct Done {
-    /// The tag under which it was submitted.
+    /// The tag under which the request was submitted.
     pub tag: u64,
     /// The reply, or the error.
     pub result: Result<Reply, ClientError>,
@@ -214,10 +214,10 @@ pub struct ClientCore {
     sites: BTreeMap<SiteId, Site>,
     nodes: BTreeMap<NodeId, SiteId>,
     routes: FixedMap<RouteKey, Route>,
-    /// The newest version of the partition map that came with routes, and when it came.
+    /// The newest version of the partition map that came with routes, and its arrival time.
     map: (u64, Monotonic),
     redirects: u64,
-    /// When it asks for routes though nobody has redirected it; none before the first answer.
+    /// The time of the next route refresh without a redirect; `None` before the first answer.
     refresh_at: Option<Monotonic>,
     /// Routes on which requests wait.
     waiting: BTreeSet<RouteKey>,
@@ -225,17 +225,17 @@ pub struct ClientCore {
     by_place: BTreeMap<(SiteId, u32), Key>,
     to_dial: VecDeque<Key>,
     dials: BTreeMap<u64, Key>,
-    /// Connects that were given up and have not ended yet.
+    /// Abandoned connects that have not completed yet.
     abandoned: BTreeMap<u64, SiteId>,
     attempts: u64,
     dirty: Vec<Key>,
     requests: Slab<Asked>,
-    /// The client's own requests among them.
+    /// The internal requests in `requests`.
     questions: BTreeMap<RouteKey, Key>,
-    /// The number of [long polls](long_polls) among them.
+    /// The number of [long polls](long_polls) in `requests`.
     long_polls: usize,
     request_bytes: usize,
-    /// Requests for which room is kept, and the bytes of their payloads.
+    /// The number of reserved requests, and the bytes of their payloads.
     reserved: usize,
     reserved_bytes: usize,
     /// The sequences of each session that are in flight.
@@ -244,12 +244,12 @@ pub struct ClientCore {
     done: Vec<Done>,
     sweep_at: Option<Monotonic>,
     last_check: Monotonic,
-    /// The time of the next look for silent connections.
+    /// The time of the next check for silent connections.
     doubt_at: Option<Monotonic>,
 }
 
 impl ClientCore {
-    /// A client without connections. It connects when the first request comes.
+    /// Creates a client without connections. It connects on the first request.
     pub fn new(options: ClientOptions) -> ClientCore {
         let mut met = Addresses::default();
         ClientCore {
@@ -288,7 +288,7 @@ impl ClientCore {
         }
     }
 
-    /// Number of submitted requests whose results are not there yet.
+    /// Returns the number of submitted requests that have no result yet.
     pub fn in_flight(&self) -> usize {
         self.requests.len() - self.questions.len()
     }
@@ -300,7 +300,7 @@ impl ClientCore {
             && (bytes == 0 || bytes + payload_bytes <= self.options.in_flight_bytes_max)
     }
 
-    /// Keeps room for one request with a payload of this size. False: there is none now.
+    /// Reserves room for one request with a payload of this size. Returns `false` if there is none.
     pub(crate) fn reserve(&mut self, payload_bytes: usize) -> bool {
         let has_room = self.has_room(payload_bytes);
         if has_room {
@@ -310,7 +310,7 @@ impl ClientCore {
         has_room
     }
 
-    /// The room of a reservation is free again.
+    /// Releases a reservation.
     pub(crate) fn give_back(&mut self, payload_bytes: usize) {
         self.reserved -= 1;
         self.reserved_bytes -= payload_bytes;
@@ -321,12 +321,12 @@ impl ClientCore {
         self.nodes.iter().map(|(node, site)| (*node, self.met[*site].clone())).collect()
     }
 
-    /// Number of partitions of the cluster; none before a node has said it.
+    /// Returns the cluster's number of partitions, or `None` until a node has reported it.
     pub fn partitions(&self) -> Option<NonZeroU64> {
         self.partitions
     }
 
-    /// The tag of the cluster; none before a node has said it.
+    /// Returns the cluster's tag, or `None` until a node has reported it.
     pub fn cluster(&self) -> Option<u32> {
         self.cluster
     }
@@ -334,7 +334,7 @@ impl ClientCore {
     /// Accepts a request. [`Self::drain`] returns its result under `tag`, exactly once.
     ///
     /// # Errors
-    /// Returns the request if as much is in flight as the options allow.
+    /// Returns the request if the in-flight limits of the options are reached.
     #[allow(clippy::result_large_err)] // the request itself, given back
     pub fn submit(&mut self, io: &mut dyn Io, asked: ClientRequest, tag: u64) -> Result<(), ClientRequest> {
         let bytes = asked.bytes();
@@ -407,8 +407,8 @@ impl ClientCore {
         Ok(())
     }
 
-    /// The refusal of a request to a node that the cluster does not have; none until a node has named the
-    /// cluster's nodes.
+    /// Returns the refusal for a request to a node that is not in the cluster. Refuses nothing until the cluster's
+    /// nodes are known.
     pub(super) fn unknown(&self, node: NodeId) -> Option<ClientError> {
         if self.nodes.is_empty() || self.nodes.contains_key(&node) {
             return None;
@@ -418,7 +418,7 @@ impl ClientCore {
         Some(ClientError::Refused(RequestError::invalid(InvalidReason::UnknownNode, why)))
     }
 
-    /// Moves the results that are there to `out`.
+    /// Moves the available results to `out`.
     pub fn drain(&mut self, out: &mut Vec<Done>) {
         out.append(&mut self.done);
     }
@@ -441,7 +441,7 @@ impl ClientCore {
         }
     }
 
-    /// Gives a request to a connection; false: the route has to wait.
+    /// Queues a request on a connection. Returns `false` if the route has to wait.
     fn place(&mut self, io: &mut dyn Io, key: Key, now: Monotonic) -> bool {
         let Some((route, lane)) = self.requests.get(key).map(|a| (a.route, a.lane)) else { return true };
         let Some(address) = self.choose(io, route, now) else { return false };
@@ -461,7 +461,7 @@ impl ClientCore {
         true
     }
 
-    /// The address to try for a route now; none: the route has to wait.
+    /// Returns the address to try for a route, or `None` if the route has to wait.
     fn choose(&mut self, io: &mut dyn Io, key: RouteKey, now: Monotonic) -> Option<SiteId> {
         let back_off = self.options.back_off;
         let route = self.routes.entry(key).or_default();
@@ -495,8 +495,8 @@ impl ClientCore {
             }
             return None;
         }
-        // A node in doubt is asked only if all are in doubt. The others can be asked after a back-off at the
-        // latest.
+        // A node in doubt is tried only if all nodes are in doubt. Any other node can be tried after at most one
+        // back-off.
         if candidates.iter().any(trusted) {
             candidates.retain(trusted);
         }
@@ -508,7 +508,7 @@ impl ClientCore {
         found
     }
 
-    /// The connection of a lane to an address. A new one is made if there is none.
+    /// Returns the connection of a lane to an address, and opens one if there is none.
     fn link(&mut self, io: &mut dyn Io, address: SiteId, lane: u32, now: Monotonic) -> Key {
         if let Some(key) = self.by_place.get(&(address, lane)) {
             return *key;
@@ -593,7 +593,7 @@ impl ClientCore {
                 let Some(request) = link.queue.pop_front() else { break };
                 let Some(asked) = self.requests.get_mut(request).filter(|a| a.place == Place::Queued(key))
                 else {
-                    continue; // its time was up
+                    continue; // the request has timed out
                 };
                 if !link.is_formed && asked.request.partition().is_some() {
                     unformed.push((key, request));

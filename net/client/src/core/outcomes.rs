@@ -1,4 +1,4 @@
-//! The ends of requests: answered, refused, tried again, unknown.
+//! The outcomes of requests: answered, refused, retried or unknown.
 
 use super::{ClientCore, Done, Place};
 use crate::ClientError;
@@ -14,9 +14,9 @@ use tidelog_protocol::frame::Answer;
 use tidelog_protocol::{Reply, Request, RequestError};
 use tidelog_types::{Monotonic, PartitionId};
 
-/// So many redirects of a request are followed at once. Further ones wait.
+/// The number of redirects that a request follows without back-off.
 const REDIRECTS_MAX: u32 = 3;
-/// Longest wait for the other appends that a node has, after it has said that it does not lead.
+/// The longest wait for the answers to a node's other appends, after the node has said that it is not the leader.
 const GATHER_MAX: Duration = Duration::from_millis(250);
 
 impl ClientCore {
@@ -51,7 +51,7 @@ impl ClientCore {
         }
     }
 
-    /// Ends a request without an answer: `what` happened.
+    /// Ends a request without an answer. `what` describes the cause.
     pub(super) fn give_up(&mut self, key: Key, what: &str) {
         let Some(asked) = self.requests.get(key) else { return };
         let sent = asked.ambiguous || matches!(asked.place, Place::Sent(_));
@@ -105,7 +105,7 @@ impl ClientCore {
         // Late answers to requests that have ended are dropped.
         let Some(asked) = self.requests.get_mut(key) else { return };
         if asked.place != Place::Sent(link) {
-            // This node was slow, and another one was asked as well. A reply is true whichever node sends it.
+            // This node was slow, and another one was asked as well. A successful reply is valid from either node.
             if let Ok(reply) = answer.response
                 && asked.earlier.contains(&link)
             {
@@ -142,7 +142,7 @@ impl ClientCore {
                 }
                 self.finish(key, Ok(reply));
             }
-            // The node names another one of its shards.
+            // The node redirects to another of its shards.
             Err(RequestError::NotLeader { hint: Some(node), address: Some(at) })
                 if asked.route == RouteKey::Node(node)
                     && asked.redirects < REDIRECTS_MAX
@@ -171,10 +171,11 @@ impl ClientCore {
                 };
                 let sites = &self.sites;
                 let doubted = |a: &SiteId| sites.get(a).is_some_and(|site| site.doubted);
-                // Nodes that have no replica may name each other for ever: then every address has its turn.
+                // Nodes without a replica may redirect to each other for ever, so past the limit every address is tried
+                // in turn.
                 match leader.filter(|a| !doubted(a) && asked.redirects < REDIRECTS_MAX) {
                     Some(leader) => {
-                        // An earlier leader that cannot be reached now does not stand in the way.
+                        // Forget an earlier leader that is unreachable now.
                         let away = |known: &SiteId| sites.get(known).is_some_and(|s| s.retry_at > now);
                         route.leader = route.leader.filter(|known| !away(known));
                         route.redirected(address, leader);
@@ -203,7 +204,7 @@ impl ClientCore {
                 self.note(address, error.to_string());
                 self.wait(key);
             }
-            // This node has waited in vain for the entry of a token; another one may have it.
+            // This node timed out waiting for the token's entry. Another node may have it.
             Err(error @ RequestError::Ahead { high_water, .. })
                 if leads && asked.may_find_token(high_water, now) =>
             {
@@ -239,7 +240,7 @@ impl ClientCore {
                 self.note(address, "stopped leading before it was committed");
                 self.wait(key);
             }
-            // An earlier try may be in the log, or still get there. Only a reused sequence settles that.
+            // An earlier attempt may be in the log, or may still get there. Only some refusals rule that out.
             Err(error) if asked.ambiguous && asked.is_write() && !asked.settles(&error) => {
                 let why = format!(
                     "the outcome of an earlier attempt is unknown; the next one, at {}, failed: {error}",
@@ -261,7 +262,7 @@ impl ClientCore {
                 if !earlier {
                     return self.finish(key, Err(ClientError::Refused(error)));
                 }
-                // An earlier sequence was refused for a time and is on its way again.
+                // An earlier sequence was refused temporarily and is being retried.
                 route.hold(now, back_off, Duration::ZERO, random);
                 self.note(address, error.to_string());
                 self.wait(key);
@@ -270,7 +271,7 @@ impl ClientCore {
         }
     }
 
-    /// The node behind `link` does not lead. The route waits for the appends that this node still has.
+    /// Makes the route wait for the appends still pending on `link`, whose node is not the leader.
     fn gather(&mut self, route: RouteKey, link: Key, now: Monotonic) {
         let route = self.routes.entry(route).or_default();
         let newest = route.newest_append.and_then(|key| self.requests.get(key));
@@ -280,7 +281,7 @@ impl ClientCore {
         }
     }
 
-    /// A connection has ended, or was never made. Its requests are placed again, or end as unknown.
+    /// Handles a connection that broke or could not be made. Its requests are rerouted, or end as unknown.
     pub(super) fn lost(&mut self, io: &mut dyn Io, key: Key, why: &str) {
         let Some(link) = self.links.get_mut(key).filter(|l| l.state != State::Closed) else { return };
         let (address, lane) = (link.address, link.lane);
@@ -313,7 +314,7 @@ impl ClientCore {
             let Some(asked) = self.requests.get_mut(request) else { continue };
             let sent = matches!(asked.place, Place::Sent(_));
             self.routes.entry(asked.route).or_default().not_there(address, &self.addresses);
-            // An answer with routes may have broken the connection: the next redirects ask again.
+            // An answer with routes may have broken the connection, so it is not retried. Later redirects ask again.
             let asks_for_routes = asked.question && matches!(asked.request, Request::Routes { .. });
             if asks_for_routes || sent && asked.is_plain_append() {
                 self.give_up(request, &why);

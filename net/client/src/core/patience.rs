@@ -1,23 +1,22 @@
-//! Reads that a node may keep waiting, and for how long.
+//! How long a node may keep a read waiting.
 
 use crate::route::RouteKey;
 use core::time::Duration;
 use tidelog_protocol::frame::is_patient;
 use tidelog_protocol::{Patience, Request, Until};
 
-/// The node's answer is to be here before the request's time is up: so much of it is left for the way, at most.
+/// The most time that is reserved for network transit, so that the answer arrives before the request's deadline.
 const WAY_MAX: Duration = Duration::from_millis(100);
 
-/// Shortest and longest wait at one node, of a read that other nodes can serve as well. That node may be cut off from
-/// its peers.
+/// Bounds of the wait at one node, for a read that other nodes can serve too. That node may be cut off from its peers.
 pub(super) const AT_ONE_NODE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
 
-/// The request as it is sent over a connection, if that differs; `time` is left for it.
+/// Returns the request with its wait fitted to the remaining `time`, or `None` if it is sent unchanged.
 ///
 /// A read that names its node may wait there until its time is up.
 pub(super) fn fitted(request: &Request, route: RouteKey, time: Duration) -> Option<Request> {
     let Patience { time: wanted, until } = match *request {
-        // The leader is asked for itself: a node that does not lead is to name it.
+        // This read is meant for the leader itself: any other node must redirect it.
         Request::Read { level, .. }
             if level.is_linearizable() && matches!(route, RouteKey::Leader(_)) && !is_patient(request) =>
         {

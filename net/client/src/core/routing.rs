@@ -3,7 +3,7 @@
 //! A redirect corrects the route of one partition. After a few of them the client asks the shard that sent them for
 //! all its routes. No request waits for that answer.
 //!
-//! A client that is never redirected asks now and then as well. All nodes that it knew may be replaced meanwhile.
+//! A client that is never redirected also asks periodically, because all nodes that it knows may be replaced over time.
 
 use super::{ClientCore, Place};
 use crate::route::SiteId;
@@ -13,36 +13,37 @@ use tidelog_connection::Key;
 use tidelog_protocol::{Request, Routes, Way};
 use tidelog_types::{FixedSet, Monotonic, NodeId};
 
-/// After so many redirects by one shard the client asks it for its routes.
+/// The number of redirects from one shard after which the client asks it for its routes.
 const REDIRECTS: u32 = 4;
-/// Shortest time between two such questions to one shard.
+/// The shortest interval between two requests for routes to one shard.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 /// Time after which a client that gets answers asks for the routes again.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
-/// Longest wait for the answer.
+/// The time-out of a request for routes.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// A version of the map outranks lower ones for this long. Not for ever: a recovery of the core may lower it.
+/// How long a version of the map outranks lower ones. The time is bounded because a recovery of the core may lower the
+/// version.
 const VERSION_HOLDS: Duration = Duration::from_secs(10);
 /// Most addresses that the client tries when it knows no leader.
 const ADDRESSES_MAX: usize = 64;
 
-/// How a client has found its way to the leaders.
+/// Statistics of a client's routing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Routing {
-    /// The version of the partition map that its routes follow; 0 before it has asked for routes.
+    /// The version of the partition map that the routes follow; 0 before the client has asked for routes.
     pub map_version: u64,
-    /// Number of answers that sent a request on to another node or shard.
+    /// The number of answers that redirected a request to another node or shard.
     pub redirects: u64,
 }
 
 impl ClientCore {
-    /// How the client has found its way so far.
+    /// Returns the routing statistics so far.
     pub fn routing(&self) -> Routing {
         Routing { map_version: self.map.0, redirects: self.redirects }
     }
 
-    /// The shard behind `link` does not lead the partition of `route`.
+    /// Counts a redirect from the shard behind `link`, and asks it for routes after several.
     pub(super) fn note_redirect(&mut self, link: Key, route: RouteKey, now: Monotonic) {
         self.redirects += 1;
         let Some(address) = self.links.get(link).map(|link| link.address) else { return };
@@ -53,7 +54,7 @@ impl ClientCore {
         }
     }
 
-    /// The shard behind `link` has answered a request of `route`.
+    /// Refreshes the routes, if that is due, after the shard behind `link` has answered a request.
     pub(super) fn note_answer(&mut self, link: Key, route: RouteKey, now: Monotonic) {
         if now >= *self.refresh_at.get_or_insert_with(|| now.after(REFRESH_EVERY)) {
             self.ask_routes(link, route, now);
@@ -102,7 +103,7 @@ impl ClientCore {
         }
     }
 
-    /// A node has named the address of another one. The client keeps an address that works.
+    /// Records a node's address, as reported by another node. A known address that works is kept.
     pub(super) fn learn_node(&mut self, node: NodeId, address: SiteId) {
         let is_silent = |address: &SiteId| self.sites.get(address).is_some_and(Site::is_silent);
         let is_given = |address: &SiteId| self.options.addresses.contains(&self.met[*address]);

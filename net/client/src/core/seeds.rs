@@ -1,9 +1,9 @@
 //! The comparison of the seeds: the addresses that the client was given must belong to one cluster.
 //!
-//! When the first node has named its cluster, the client connects to the other seeds too. It sends no request to a cluster
-//! until they have answered or failed, but waits no longer than for any other hello. If two seeds belong to different
-//! clusters, nobody can say which one is meant, and the client refuses every request for the rest of its life. Otherwise
-//! it keeps to the first cluster, and does not use a node of another one that it meets later.
+//! When the first node has reported its cluster, the client connects to the other seeds too. It sends no request to a
+//! cluster until they have answered or failed, but waits no longer than for any other hello. If two seeds belong to
+//! different clusters, the intended one is ambiguous, and the client permanently refuses every request. Otherwise it
+//! keeps to the first cluster, and ignores nodes of other clusters that it meets later.
 
 use super::ClientCore;
 use crate::ClientError;
@@ -20,7 +20,7 @@ pub(super) enum Seeds {
     /// No node has named its cluster.
     #[default]
     Unknown,
-    /// The client waits for the other seeds. `until` is none before it has dialled them.
+    /// The client waits for the other seeds. `until` is `None` before it has dialled them.
     Comparing { cluster: u32, first: String, until: Option<Monotonic> },
     /// No seed has contradicted the first one in time.
     Agree,
@@ -29,7 +29,7 @@ pub(super) enum Seeds {
 }
 
 impl Seeds {
-    /// Takes the hello of the seed at `address`.
+    /// Handles the hello of the seed at `address`.
     pub(super) fn meet(&mut self, address: &Address, hello: &ServerHello) {
         let Some(theirs) = hello.cluster else { return };
         let met =
@@ -95,7 +95,7 @@ impl ClientCore {
         }
     }
 
-    /// The addresses of the options. They stay at the head of those that the client tries.
+    /// Returns the addresses from the options. They stay at the front of `addresses`.
     pub(super) fn given(&self) -> &[SiteId] {
         &self.addresses[..self.options.addresses.len()]
     }

@@ -1,4 +1,4 @@
-//! Room that writers wait for, at a client with little of it.
+//! Reservations at a client with a small in-flight limit.
 
 use core::future::Future;
 use core::pin::Pin;
@@ -11,7 +11,7 @@ const P: PartitionId = PartitionId(0);
 const PATIENCE: Duration = Duration::from_secs(60);
 const MOMENT: Duration = Duration::from_millis(20);
 
-/// With a client that has room for 1000 bytes.
+/// Runs `check` with a client that has room for 1000 bytes.
 fn with_client(check: impl FnOnce(Client)) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = Config::single(dir.path());
@@ -58,10 +58,10 @@ fn callers_get_room_in_their_order_and_before_appends_without_a_permit() {
             tidelog_io::wait_on_this_thread(Some(PATIENCE), |cx| Pin::new(&mut large).poll(cx));
         let large_permit = large_permit.expect("in time").unwrap();
         assert!(!poll(&mut small));
-        // There would be room for it.
+        // This append would fit, but a reservation is waiting.
         assert!(is_full(client.append(P, vec![0; 50]).wait()));
         client.status(tidelog_client::Target::Node(tidelog_client::NodeId(1))).wait().unwrap();
-        // Those behind a caller that gives up have their turn.
+        // When a caller gives up, the callers behind it get their turn.
         let mut tiny = client.reserve(50);
         assert!(!poll(&mut tiny));
         drop(small);
