@@ -1,4 +1,4 @@
-//! Random waiting times, so that many who failed together do not try again together.
+//! Jitter for back-off, so that callers that failed together do not retry together.
 
 use core::time::Duration;
 

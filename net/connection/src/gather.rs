@@ -1,5 +1,4 @@
-//! One send of many frames: heads and small payloads are copied together, large payloads are sent from where
-//! they lie.
+//! Vectored sends of many frames. Headers and small payloads are copied together; large payloads are sent in place.
 
 use bytes::Bytes;
 use tidelog_protocol::frame::{FrameKind, padded, put_frame, put_frame_head};
@@ -27,12 +26,12 @@ impl Gather {
         self.bytes() == 0
     }
 
-    /// Bytes so far.
+    /// Returns the number of bytes added so far.
     pub fn bytes(&self) -> usize {
         self.bytes + self.small.len()
     }
 
-    /// Pieces so far.
+    /// Returns an upper bound of the number of pieces so far.
     pub fn pieces(&self) -> usize {
         2 * self.pieces.len() + 1
     }
@@ -42,7 +41,7 @@ impl Gather {
         &mut self.small
     }
 
-    /// Makes room for so many more frames, each with a head of `head_bytes` and a payload in one piece.
+    /// Reserves space for `frames` more frames, each with a head of `head_bytes` and a payload in one piece.
     pub fn reserve(&mut self, frames: usize, head_bytes: usize) {
         self.small.reserve(frames * head_bytes);
         self.pieces.reserve(frames);
@@ -69,7 +68,7 @@ impl Gather {
         self.frame_led(kind, fields, &[], payload);
     }
 
-    /// The same with a few bytes in front of the payload, which belong to it.
+    /// Adds a frame without metadata, whose payload is `lead` followed by `payload`. A small `payload` is copied.
     pub fn frame_led(&mut self, kind: FrameKind, fields: [u64; 5], lead: &[u8], payload: &Bytes) {
         let len = lead.len() + payload.len();
         put_frame_head(&mut self.small, kind, fields, &[], len);

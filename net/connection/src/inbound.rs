@@ -12,10 +12,10 @@ use bytes::Bytes;
 use tidelog_io::{AlignedBuf, BufferPool};
 use tidelog_protocol::frame::{FrameHeader, HEADER_BYTES, WireError, padded};
 
-/// The buffer is halved after so many receives in a row that left most of it empty.
+/// The buffer is halved after this many consecutive receives that left most of it empty.
 const QUIET_MAX: u32 = 16;
 
-/// The next buffer of a large frame is at most so many times larger than the part that has arrived.
+/// The largest ratio of a large frame's next buffer to the part of the frame that has arrived.
 pub const GROWTH: usize = 4;
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub struct Inbound {
     filled: usize,
     /// The frame at `start`, once its header is complete and valid.
     header: Option<FrameHeader>,
-    /// That frame has arrived whole and is valid.
+    /// Whether the frame at `start` is complete and valid.
     complete: bool,
     /// Size of the buffer lent last.
     lent: usize,
@@ -90,7 +90,7 @@ impl Inbound {
         self.filled > self.start && !self.complete
     }
 
-    /// The header of the next frame; none if the frame has not arrived whole.
+    /// Returns the header of the next frame, or `None` if the frame is incomplete.
     ///
     /// # Errors
     /// If the bytes are not a valid frame. The connection is then of no more use.
@@ -123,14 +123,14 @@ impl Inbound {
         Ok(complete.then_some(header))
     }
 
-    /// The metadata of that frame, without its padding.
+    /// Returns the metadata of the current frame, without padding.
     pub fn meta(&self) -> &[u8] {
         let len = self.header.map_or(0, |h| h.meta_len as usize);
         let at = self.start + HEADER_BYTES;
         self.bytes().get(at..at + len).unwrap_or_default()
     }
 
-    /// The payload of that frame, without its padding: a slice of the receive buffer.
+    /// Returns the payload of the current frame, without padding, as a slice of the receive buffer.
     pub fn payload(&mut self) -> Bytes {
         let Some(header) = self.header.filter(|h| self.complete && h.payload_len > 0) else {
             return Bytes::new();
@@ -149,7 +149,7 @@ impl Inbound {
         }
     }
 
-    /// Goes on to the frame after it.
+    /// Advances to the next frame.
     pub fn advance(&mut self) {
         if let Some(header) = self.header.take().filter(|_| self.complete) {
             self.start += header.frame_bytes();
@@ -196,14 +196,14 @@ impl Inbound {
         (buffer, self.filled)
     }
 
-    /// Whether the incomplete frame can go on arriving in the buffer of so many bytes in which it lies.
+    /// Whether the incomplete frame can keep arriving in its current buffer of `len` bytes.
     fn fits_on(&self, len: usize) -> bool {
         let rest = self.filled - self.start;
         let frame = self.header.map_or(HEADER_BYTES, |h| h.frame_bytes());
         rest > 0 && (len - self.start >= frame || self.start == 0 && len > rest)
     }
 
-    /// Size of a new buffer: that of the frame, bounded by the part that has arrived.
+    /// Returns the size for a new buffer: that of the frame, bounded by a multiple of the part that has arrived.
     fn wants(&self) -> usize {
         let rest = self.filled - self.start;
         let frame = self.header.map_or(HEADER_BYTES, |h| h.frame_bytes());

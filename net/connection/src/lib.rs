@@ -1,13 +1,12 @@
-//! One connection of Tidelog: frames in, frames out, over the seam of `tidelog-io`. Nodes and clients share
-//! it.
+//! A framed connection over the I/O interface of `tidelog-io`. Nodes and clients both use it.
 //!
 //! A [`Pipe`] receives into aligned buffers, and its [`Inbound`] cuts frames out of them without copying
 //! payloads. [`Gather`] puts many frames into one send. A [`ByteLayer`] stands between the socket's bytes and
 //! the frames.
 //!
-//! - **Promises.** At most one receive and one send are in flight on a connection. Bytes from the network
-//!   never cause a panic. A frame that is announced and does not arrive costs no memory.
-//! - **Not known here.** The meaning of frames, who speaks, time-outs, and repetition.
+//! - **Guarantees.** At most one receive and one send are in flight on a connection. Bytes from the network never cause
+//!   a panic. A frame that is announced and does not arrive costs no memory.
+//! - **Not known here.** The meaning of frames, the identity of the other end, time-outs, and retries.
 //!
 //! This crate serves `tidelog-net` and `tidelog-client`. Programs use those.
 //!

@@ -31,12 +31,12 @@ pub enum NetOp {
     Forget = 6,
 }
 
-/// The token of an operation for the entry of this name.
+/// Returns the I/O token for operation `op` on the slab entry `key`.
 pub fn token(op: NetOp, key: Key) -> Token {
     Token::net((op as u64) << KEY_BITS | key.0)
 }
 
-/// The operation and the entry of a token; none if it is not a network operation.
+/// Splits a token into its operation and key. Returns `None` if it is not a network operation.
 pub fn of_token(token: Token) -> Option<(NetOp, Key)> {
     let op = match token.value >> KEY_BITS {
         1 => NetOp::Recv,
@@ -113,7 +113,7 @@ impl Pipe {
         !self.closing && io.is_abandoned(self.conn)
     }
 
-    /// Whether it was closed.
+    /// Whether a close was started.
     pub fn is_closing(&self) -> bool {
         self.closing
     }
@@ -152,7 +152,7 @@ impl Pipe {
         }
     }
 
-    /// A receive ended. Returns the number of received bytes; 0 is the end of the stream.
+    /// Handles a completed receive. Returns the number of received bytes; 0 is the end of the stream.
     ///
     /// # Errors
     /// If the connection is broken.
@@ -189,7 +189,7 @@ impl Pipe {
         self.partial.map(|(since, _)| since)
     }
 
-    /// This process was suspended: the other end is not to blame for the silence.
+    /// Restarts the silence timers after this process was suspended, since the other end did not cause that silence.
     pub fn excuse(&mut self, now: Monotonic) {
         self.last_received = now;
         if let Some((since, _)) = &mut self.partial {
@@ -197,7 +197,7 @@ impl Pipe {
         }
     }
 
-    /// A send ended.
+    /// Handles a completed send.
     ///
     /// # Errors
     /// If the connection is broken.
@@ -206,7 +206,7 @@ impl Pipe {
         completion.result.map(drop)
     }
 
-    /// The close ended.
+    /// Handles the completed close.
     pub fn closed(&mut self) {
         self.closed = true;
     }

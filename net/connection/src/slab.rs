@@ -1,7 +1,7 @@
-//! Entries with short numeric names that are not used again soon.
+//! A slab with short generational keys, which are not reused soon.
 
-/// The name of an entry: its slot (the low 24 bits) and the number of earlier uses of that slot (the next 24
-/// bits). A token has room for it beside the kind of an operation.
+/// The key of an entry: its slot (the low 24 bits) and the number of earlier uses of that slot (the next 24 bits). It
+/// fits into an I/O token together with the kind of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Key(pub u64);
 
@@ -77,19 +77,19 @@ impl<T> Slab<T> {
         Key(slot as u64 | entry.epoch << SLOT_BITS)
     }
 
-    /// The entry of this name; none if it was removed.
+    /// Returns the entry with this key, or `None` if it was removed.
     pub fn get(&self, key: Key) -> Option<&T> {
         let entry = self.slots.get(key.slot())?;
         if key.0 == key.slot() as u64 | entry.epoch << SLOT_BITS { entry.value.as_ref() } else { None }
     }
 
-    /// The entry of this name, to change it; none if it was removed.
+    /// Returns the entry with this key mutably, or `None` if it was removed.
     pub fn get_mut(&mut self, key: Key) -> Option<&mut T> {
         let entry = self.slots.get_mut(key.slot())?;
         if key.0 == key.slot() as u64 | entry.epoch << SLOT_BITS { entry.value.as_mut() } else { None }
     }
 
-    /// Removes the entry of this name.
+    /// Removes the entry with this key.
     pub fn remove(&mut self, key: Key) -> Option<T> {
         self.get(key)?;
         let entry = self.slots.get_mut(key.slot())?;
@@ -105,7 +105,7 @@ impl<T> Slab<T> {
         })
     }
 
-    /// The names of all entries in the order of their slots.
+    /// Returns the keys of all entries in the order of their slots.
     pub fn keys(&self) -> Vec<Key> {
         self.iter().map(|(key, _)| key).collect()
     }
