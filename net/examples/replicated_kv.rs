@@ -5,10 +5,10 @@
 //!
 //! DIR may name three directories, separated by commas: nodes that share a disk slow each other down.
 //!
-//! The three nodes run in this process, which keeps the example short. With a RATE, appends go on at so many a
-//! second. Their times are printed without a fault and while the lost node is replaced.
+//! The three nodes run in this process, which keeps the example short. With a RATE, the example keeps appending that
+//! many records a second. It prints their latencies without a fault and while the lost node is replaced.
 
-#![allow(clippy::disallowed_methods)] // a program of its own that takes times: nothing here is replayed
+#![allow(clippy::disallowed_methods)] // a standalone program that measures time: nothing here is replayed
 
 #[path = "../../engine/examples/kv/store.rs"]
 mod store;
@@ -28,11 +28,11 @@ use tidelog_types::{NodeId, PartitionId};
 
 const P: PartitionId = PartitionId(0);
 const NODES: [u64; 3] = [1, 2, 3];
-/// Time after which the nodes have come to rest behind a bulk load.
+/// The time for the nodes to settle after a bulk load.
 const SETTLES: Duration = Duration::from_secs(10);
-/// The usual times of appends are measured for this long, which includes some new segments.
+/// The duration of a baseline latency measurement, which is long enough to include some new segments.
 const USUAL: Duration = Duration::from_secs(20);
-/// Between two looks at a node.
+/// The interval between two polls of a node.
 const LOOK: Duration = Duration::from_millis(20);
 
 struct Node {
@@ -65,7 +65,7 @@ fn start(
     Ok(Node { engine, kv })
 }
 
-/// `dirs`: one directory, or one for each node.
+/// Returns the data directory of node `id`. `dirs` names one parent directory, or one for each node.
 fn data_dir(dirs: &str, id: u64) -> PathBuf {
     let mut each = dirs.split(',');
     let dir = each.nth(id as usize - 1).or(dirs.split(',').next()).unwrap_or_default();
@@ -78,7 +78,7 @@ impl Node {
     }
 }
 
-/// Has the node that waits at `address` take the place of the one that was lost. Returns whether that is done.
+/// Replaces the lost node with the one that waits at `address`. Returns whether the replacement is complete.
 fn replace(client: &Client, node: u64, address: SocketAddr) -> bool {
     let admitted = client.request(ClientRequest::admit(NodeId(node), address, true)).wait().is_ok();
     admitted
@@ -124,7 +124,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         || append.wait().map(drop).map_err(io::Error::other)
     };
     if rate > 0 {
-        // Snapshots of what was just filled in are still being written.
+        // Snapshots of the bulk load are still being written.
         std::thread::sleep(SETTLES);
     }
     let measure = |name: &str| -> Result<f64, Box<dyn Error>> {

@@ -14,7 +14,7 @@ pub(crate) const STATUS_CHARGE: usize = (STATUS_PARTITIONS_MAX as usize) << 10;
 /// Least bytes that an answer counts for.
 pub(crate) const ANSWER_BYTES: usize = 64;
 
-/// The share of reads is enough for at least so many connections.
+/// The share for reads is enough for at least this many connections.
 const READERS_MIN: usize = 16;
 
 /// Bytes that a connection holds.
@@ -73,12 +73,12 @@ impl Budget {
         self.held.all()
     }
 
-    /// Bytes that fit the bound beside everything held.
+    /// Returns the number of bytes still free under the bound.
     pub(crate) fn room(&self) -> usize {
         self.bytes_max.saturating_sub(self.held.all())
     }
 
-    /// A connection holds `now` instead of `before`.
+    /// Records that a connection holds `now` instead of `before`.
     pub(crate) fn change(&mut self, before: Held, now: Held) {
         let Held { upload, reads, others } = &mut self.held;
         *upload = *upload - before.upload + now.upload;

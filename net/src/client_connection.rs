@@ -22,7 +22,7 @@ struct Asked {
     number: u64,
     charge: usize,
     reads: bool,
-    /// The client takes more about an answer than early ones do.
+    /// Whether the request is a `PatientRead`. Only its answer carries the staleness; other clients would refuse that.
     patient: bool,
 }
 
@@ -102,13 +102,13 @@ impl ClientConnection {
         self.asked_bytes + self.answer_bytes
     }
 
-    /// The same bytes by shares.
+    /// Returns the bytes in flight, split by share.
     pub(crate) fn held(&self) -> Held {
         let reads = self.read_bytes;
         Held { upload: 0, reads, others: self.in_flight_bytes() - reads }
     }
 
-    /// The time since which nothing was asked; none while anything is in flight.
+    /// Returns the time of the last request, or `None` while anything is in flight.
     pub(crate) fn idle_since(&self) -> Option<Monotonic> {
         (self.in_flight() == 0).then_some(self.asked_at)
     }
@@ -117,7 +117,7 @@ impl ClientConnection {
     /// an unused session expires.
     ///
     /// # Errors
-    /// If it may not, with the time until the first of them no longer counts.
+    /// If the limit is reached. The error is the time until the oldest session no longer counts.
     pub(crate) fn may_open(
         &mut self,
         partition: PartitionId,
@@ -153,7 +153,7 @@ impl ClientConnection {
                 | Request::Raise
                 | Request::AcceptTime
                 | Request::Drain { .. } => 0,
-                // It may wait for long, and holds no memory meanwhile.
+                // A waiting read may wait long, and holds no memory meanwhile.
                 Request::Read { patience, .. } if patience.until != Until::Fresh => 0,
                 Request::Read { bytes_max, .. } => (*bytes_max as usize).clamp(1, APPEND_BYTES_MAX),
                 Request::Query { patience, query, .. } if patience.until == Until::Answered => query.len(),
@@ -302,7 +302,7 @@ impl ClientConnection {
         gather.finish()
     }
 
-    /// The last send has ended.
+    /// Releases the answers of the completed send.
     pub(crate) fn sent(&mut self) {
         self.answers -= std::mem::take(&mut self.sending);
         self.answer_bytes -= std::mem::take(&mut self.sending_bytes);

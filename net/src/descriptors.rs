@@ -1,9 +1,8 @@
-//! The descriptors that a node needs for its connections, its log and its peers, compared with the limit of
-//! the process.
+//! Checks the file descriptors that a node needs for clients, WALs and peers against the limit of the process.
 //!
-//! A log that cannot open its next file stops the node. A configuration with more connections than fit beside
-//! the log is therefore refused before anything is opened. The check leaves room for other descriptors of the
-//! process, which it does not know.
+//! A WAL that cannot open its next file stops the node. A configuration with more connections than fit beside the WAL
+//! is therefore refused before anything is opened. The check leaves room for the process's other descriptors, which it
+//! does not know.
 
 use tidelog::Error;
 use tidelog::config::Config;
@@ -13,23 +12,23 @@ use tidelog_io::Limit;
 
 /// Descriptors for ring, listener, lock, snapshots and standard streams, and for the embedding program.
 const OTHERS: u64 = 96;
-/// Most segments that a log has open, without its spare ones.
+/// The most segments that a WAL keeps open, not counting spare ones.
 const SEGMENTS_MAX: u64 = 512;
 
-/// Most descriptors that the log of this configuration has open.
+/// Returns the most descriptors that one WAL keeps open with this configuration.
 fn log(config: &Config) -> u64 {
     let segments = config.wal.budget.div_ceil(config.wal.segment_size.max(1)).min(SEGMENTS_MAX);
     segments + config.wal.spare_segments as u64
 }
 
-/// Whether the configuration fits the process's limit.
+/// Checks that the configuration fits the process's limit.
 ///
 /// # Errors
 /// If it does not. The error says what to change.
 pub(crate) fn check(config: &Config, limit: Limit) -> Result<(), Error> {
     let limits = &config.limits;
     let (clients, unspoken) = (limits.client_connections as u64, limits.unspoken_connections as u64);
-    // The shards have equal parts of the clients, and each has its own log and its own peers.
+    // The shards share the clients equally, and each has its own WAL and its own peers.
     let shards = u64::from(Options::from(config).shards_of_new());
     let peers = (connections_max(config) as u64 - clients - unspoken) * shards;
     let (connections, log) = (clients + unspoken + peers, log(config) * shards);

@@ -1,9 +1,8 @@
 //! The send queue of one peer: urgent messages go in front of bulk data (R7). Both are bounded (R8).
 //!
-//! Every message without records is urgent. It takes 64 bytes, and all that are queued leave in one frame. Beats
-//! keep their place among them: a beat says what holds after the messages in front of it.
-//! Bulk frames follow, as many as fit one bounded send. Their records are sent from the buffers in which they
-//! are.
+//! Every message without records is urgent. It takes 64 bytes, and all queued ones leave in one frame. Shard heartbeats
+//! keep their place among them, because a heartbeat describes the state after the messages before it. Bulk frames
+//! follow, as many as fit one bounded send. Their records are sent without copying.
 
 use crate::wire::{
     FrameKind, HEADER_BYTES, META_BYTES_MAX, SLOT_BYTES, beat_fields, encode_beat, encode_ends,
@@ -16,10 +15,10 @@ use tidelog_connection::{Gather, SEND_BYTES_MAX, SEND_PIECES_MAX};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::memory::QUEUE_KEPT;
 
-/// Most urgent messages in one frame, though each names its replicas.
+/// The most urgent messages in one frame, allowing for a slot of replica names with each.
 const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
 
-/// A message, behind the names of its replicas if it has any.
+/// An encoded message, preceded by the names of its replicas if it has any.
 #[derive(Debug)]
 struct Slots {
     both: [[u8; SLOT_BYTES]; 2],
@@ -38,7 +37,7 @@ impl Slots {
     }
 }
 
-/// Something small that is queued.
+/// An item in the urgent lane.
 #[derive(Debug)]
 enum Urgent {
     Message(Slots),
@@ -58,12 +57,12 @@ struct BulkFrame {
 pub(crate) struct Lanes {
     control: Vec<u8>,
     urgent: VecDeque<Urgent>,
-    /// Beats among them.
+    /// The number of shard heartbeats in `urgent`.
     beats: usize,
     bulk: VecDeque<BulkFrame>,
     /// Bytes of bulk frames queued or being sent.
     bulk_bytes: usize,
-    /// Of these, being sent.
+    /// The part of `bulk_bytes` that is being sent.
     sending: usize,
     /// Counts sends. The queues give memory back when it wraps.
     sends: u8,
@@ -86,7 +85,7 @@ impl Lanes {
         }
     }
 
-    /// Where frames of the channel itself are written to; they leave before everything else.
+    /// Returns the buffer for the channel's own control frames, which are sent before everything else.
     pub(crate) fn control(&mut self) -> &mut Vec<u8> {
         &mut self.control
     }
@@ -95,7 +94,7 @@ impl Lanes {
         self.control.is_empty() && self.urgent.is_empty() && self.bulk.is_empty()
     }
 
-    /// Queues a message; false if its lane is full.
+    /// Queues a message. Returns `false` if its lane is full.
     pub(crate) fn push(&mut self, message: PeerMessage) -> bool {
         let slots = Slots::of(&message);
         let records: usize = message.records.iter().map(Bytes::len).sum();
@@ -122,13 +121,13 @@ impl Lanes {
         room
     }
 
-    /// Queues a beat behind all messages so far.
+    /// Queues a shard heartbeat behind all messages so far.
     pub(crate) fn push_beat(&mut self, beat: Beat) {
         self.beats += 1;
         self.urgent.push_back(Urgent::Beat(Box::new(beat)));
     }
 
-    /// Beats that are queued. Whoever sends bounds them.
+    /// Returns the number of queued shard heartbeats. The caller must bound it.
     pub(crate) fn beats(&self) -> usize {
         self.beats
     }
@@ -143,8 +142,8 @@ impl Lanes {
         if self.bulk.len() >= self.messages_max { 0 } else { self.bytes_max.saturating_sub(self.bulk_bytes) }
     }
 
-    /// The next send; [`Self::sent`] follows. `durable`: the epoch of this node's log,
-    /// and the last durable batch.
+    /// Returns the bytes of the next send; call [`Self::sent`] when it completes. `durable` is the epoch of this node's
+    /// WAL and its last durable batch.
     pub(crate) fn take(&mut self, established: bool, durable: [u64; 2]) -> Vec<Bytes> {
         let fields = [durable[0], durable[1], 0, 0, 0];
         let mut gather = Gather::new();
@@ -187,7 +186,7 @@ impl Lanes {
         gather.finish()
     }
 
-    /// What was taken is with the kernel.
+    /// Releases the taken bytes, which the kernel has now accepted.
     pub(crate) fn sent(&mut self) {
         self.bulk_bytes -= std::mem::take(&mut self.sending);
         self.sends = self.sends.wrapping_add(1);
@@ -258,7 +257,7 @@ mod tests {
         assert_eq!(kinds(&second), [FrameKind::Messages, FrameKind::Append], "merged, and in front");
     }
 
-    /// What a beat says holds after the messages in front of it: it must not overtake them.
+    /// A shard heartbeat describes the state after the messages before it, so it must not overtake them.
     #[test]
     fn beats_keep_their_place_among_messages() {
         let beat = |number| Beat {

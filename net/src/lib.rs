@@ -4,8 +4,8 @@
 //! on the same port. `NetTransport` implements the engine's transport trait for both, on the ring of the
 //! shard. `docs/formats/wire.md` describes the format.
 //!
-//! - **Promises.** Bytes from the network never cause a panic. Memory is bounded, for each connection and in
-//!   total. Urgent messages do not wait behind bulk data.
+//! - **Guarantees.** Bytes from the network never cause a panic. Memory is bounded, for each connection and in total.
+//!   Urgent messages do not wait behind bulk data.
 //! - **Not done here.** The transport does not repeat, order or acknowledge messages, and does not elect
 //!   leaders. The replicas do this.
 //! - **Failures.** A peer or client that violates the format loses its connection and nothing else. The
@@ -23,8 +23,8 @@ mod peers;
 mod transport;
 mod wire;
 
-/// Parts of the network that the other crates of this repository need: the simulator, the tools. Nothing in
-/// here is a promise: any of it may change or go with each version.
+/// Parts of the network that the simulator and the tools need. They are unstable, and may change or disappear in any
+/// version.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::options::{Limits, NetOptions};

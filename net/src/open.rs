@@ -9,18 +9,18 @@ use tidelog::no_machines;
 use tidelog::{Engine, Error};
 use tidelog_io::descriptor_limit;
 
-/// Small messages of one partition to one peer that may wait at once. If those of some partitions were always
-/// dropped because others came first, these partitions would never keep a leader.
+/// The urgent messages of one partition that may be queued to one peer. The queue must have room for all partitions:
+/// one whose messages were always dropped would never keep a leader.
 const MESSAGES_OF_A_PARTITION: usize = 4;
 
 /// Opens a node of the configured cluster and listens. The call does not wait for other nodes. The cluster is
-/// formed when all founding nodes are connected, and a partition accepts appends when it has a leader.
+/// bootstrapped when all initial members are connected, and a partition accepts appends when it has a leader.
 ///
 /// The data directory must exist ([`tidelog::init`]), unless `node.create` is set or the node joins a running cluster.
 ///
 /// # Errors
-/// If the directory cannot be used, the log cannot be recovered, the address is not free, or the process may
-/// not have as many descriptors as the log, the peers and the configured connections need.
+/// If the directory cannot be used, the WAL cannot be recovered, the address is not free, or the process may not have
+/// as many descriptors as the WAL, the peers and the configured connections need.
 ///
 /// # Examples
 /// ```no_run

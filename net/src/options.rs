@@ -11,7 +11,7 @@ pub struct Limits {
     pub client_connections_max: usize,
     /// Most requests in flight on one client connection, unsent answers included.
     pub requests_in_flight_max: usize,
-    /// Most bytes of these requests and answers.
+    /// Most bytes of requests and unsent answers on one client connection.
     pub request_bytes_in_flight_max: usize,
     /// Most bytes in flight of all clients together.
     pub client_bytes_max: usize,
@@ -33,21 +33,21 @@ pub struct Limits {
     pub first_frame_timeout: Duration,
     /// A client's frame must arrive whole within this time of its first byte.
     pub frame_timeout: Duration,
-    /// A client that sends nothing for this time, not even a sign of life, is closed.
+    /// A client that sends nothing for this time, not even a keepalive, is closed.
     pub idle_timeout: Duration,
     /// A client that does not read its answers for this time is closed.
     pub send_timeout: Duration,
-    /// Time between two signs of life to a client that waits for an answer.
+    /// The interval between keepalives to a client that waits for an answer.
     pub client_keepalive: Duration,
 }
 
-/// Least connections, of clients and of those that have not identified themselves, of each shard.
+/// The lower bound of each shard's limits on client connections and on unidentified connections.
 const CONNECTIONS_MIN: usize = 16;
-/// Least memory for the clients of each shard: the largest request fits.
+/// The lower bound of each shard's memory for clients. The largest request fits into it.
 const CLIENT_BYTES_MIN: usize = 16 << 20;
 
 impl Limits {
-    /// The share of one of so many shards.
+    /// Returns the limits for one of `shards` shards.
     pub(crate) fn of_shard(self, shards: u32) -> Limits {
         let share = |of: usize, least: usize| Options::share(shards, of, least.min(of));
         Limits {
@@ -93,7 +93,7 @@ pub struct NetOptions {
     pub seeds: Vec<Address>,
     /// The address on which this node listens. Port 0: any free port.
     pub listen: Address,
-    /// A channel that sent nothing for this time sends a sign of life.
+    /// The idle time after which a channel sends a keepalive.
     pub heartbeat: Duration,
     /// A channel that received nothing for this time is down. The default is ten heartbeats. If the peer's
     /// hello names a longer heartbeat, ten of those count.

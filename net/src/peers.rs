@@ -24,27 +24,26 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(3);
 /// Most doublings of the back-off.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// A shard of a node: what a connection is made to.
+/// The endpoint of a connection: a shard of a node.
 pub(crate) type At = (NodeId, ShardId);
 
 /// A shard of another node.
 #[derive(Debug)]
 pub(crate) struct Peer {
-    /// The addresses that are tried in turn, the likeliest first. Empty: it has connected to this node, and is known by
-    /// nothing else.
+    /// The addresses that are tried in turn, the likeliest first. Empty if the peer is known only because it connected
+    /// to this node.
     pub(crate) addresses: Vec<Address>,
-    /// The place of the address that is tried next.
+    /// The index of the address that is tried next.
     pub(crate) turn: usize,
     /// This process's number for the peer.
     pub(crate) process: u64,
-    /// The connection that the peer's hello came over and that stays.
+    /// The connection that is kept to the peer, over which its hello arrived.
     pub(crate) channel: Option<Key>,
     /// The connection that this node made and that the peer has not answered yet.
     pub(crate) greeting: Option<Key>,
-    /// The process to which there was a channel last, unless it is known to have ended.
+    /// The peer process of the latest channel, unless it is known to have ended.
     pub(crate) last: Option<(PeerShard, u64)>,
-    /// Connects that may still be made without a pause, to see whether that process has ended. Its channel broke a
-    /// moment ago.
+    /// The number of immediate connects left after a channel broke. They check whether the process in `last` has ended.
     pub(crate) checks: u32,
     /// Connects in flight, by their numbers.
     pub(crate) dials: BTreeMap<u64, Address>,
@@ -80,7 +79,7 @@ impl Peer {
         self.can_dial() && now >= self.dial_at
     }
 
-    /// Whether an address of it is known, and few enough connects are under way.
+    /// Whether the peer has a known address, and few enough connects are in flight.
     pub(crate) fn can_dial(&self) -> bool {
         self.greeting.is_none() && self.dials.len() < ALL_DIALS_MAX && self.next_place().is_some()
     }
@@ -93,7 +92,7 @@ impl Peer {
         })
     }
 
-    /// The peer is looked for at these addresses from now on, and at a new one soon.
+    /// Replaces the peer's addresses. A new address is tried soon.
     pub(crate) fn look_at(&mut self, addresses: Vec<Address>, now: Monotonic, random: u64) {
         if let Some(new) = addresses.iter().position(|address| !self.addresses.contains(address)) {
             self.turn = new;
@@ -105,7 +104,7 @@ impl Peer {
         self.addresses = addresses;
     }
 
-    /// Whether nothing is left of a node that is not known by its address.
+    /// Whether the peer has no address and no connection left.
     pub(crate) fn is_gone(&self) -> bool {
         self.addresses.is_empty()
             && self.channel.is_none()
@@ -113,7 +112,7 @@ impl Peer {
             && self.dials.is_empty()
     }
 
-    /// Returns the address for a connect that begins. Another one follows if it takes longer than `patience`.
+    /// Records a new connect and returns its address. Another connect follows if it takes longer than `patience`.
     pub(crate) fn dial(&mut self, attempt: u64, now: Monotonic, patience: Duration) -> Option<Address> {
         let place = self.next_place()?;
         (self.turn, self.dial_at) = (place + 1, now.after(patience));
@@ -121,26 +120,26 @@ impl Peer {
         Some(self.addresses[place].clone())
     }
 
-    /// An established channel has ended, or the peer connected and this node has to
-    /// connect as well: connect soon.
+    /// Schedules a connect soon, after an established channel has ended, or when the peer has connected and this node
+    /// must connect as well.
     pub(crate) fn dial_soon(&mut self, now: Monotonic, random: u64) {
         self.failures = 0;
         self.dial_at = now.after(self.delay(random));
     }
 
-    /// A connect failed: try again later.
+    /// Backs off after a failed connect.
     pub(crate) fn failed(&mut self, now: Monotonic, random: u64) {
         self.failures = (self.failures + 1).min(DOUBLINGS_MAX);
         self.dial_at = now.after(self.delay(random));
     }
 
-    /// The peer refuses this node: try again much later.
+    /// Applies the longest back-off after the peer has refused this node.
     pub(crate) fn refused(&mut self, now: Monotonic, random: u64) {
         self.failures = DOUBLINGS_MAX;
         self.dial_at = now.after(self.delay(random));
     }
 
-    /// The heartbeat, doubled with every failure and partly random.
+    /// Returns the back-off: the heartbeat interval, doubled with every failure, with jitter.
     fn delay(&self, random: u64) -> Duration {
         let whole = (self.heartbeat * (1 << self.failures)).min(BACK_OFF_MAX);
         jittered(whole, random) + self.handicap
@@ -150,15 +149,15 @@ impl Peer {
 /// A connection to a peer.
 #[derive(Debug)]
 pub(crate) struct Channel {
-    /// The node that this node connected to; none if the peer connected.
+    /// The node that this node connected to, or `None` if the peer connected.
     pub(crate) expected: Option<NodeId>,
-    /// The shard of it that this node connected to.
+    /// The shard that this node connected to.
     pub(crate) to_shard: ShardId,
-    /// The number that the connecting node gave it.
+    /// The number that the connecting node gave this connection.
     pub(crate) attempt: u64,
     /// The address that this node connected to.
     pub(crate) address: Option<Address>,
-    /// It was made only to find out who listens at that address.
+    /// Set if the connection only probes which node listens at `address`.
     pub(crate) search: Option<Search>,
     /// The number of this node's statement that the peer holds.
     pub(crate) holds: u64,
@@ -166,15 +165,16 @@ pub(crate) struct Channel {
     pub(crate) hello: Option<Hello>,
     /// This process's number for the peer; 0 while the peer is not known.
     pub(crate) process: u64,
-    /// This node's last hello named the peer's process.
+    /// Whether this node's last hello named the peer's process.
     pub(crate) greeted: bool,
-    /// The peer's hello named this process, so it is not a copy of an older hello.
+    /// Whether the peer's hello named this process, which proves that it is not a replay.
     pub(crate) present: bool,
-    /// This node's log was opened after its first hello on this connection. A refusal may answer that earlier hello.
+    /// Whether this node's WAL was opened after its first hello on this connection. A refusal may answer that earlier
+    /// hello.
     pub(crate) outdated: bool,
     /// The time of this node's last hello.
     pub(crate) hello_at: Monotonic,
-    /// Both nodes are formed and accept each other: messages may flow.
+    /// Whether both nodes are bootstrapped and accept each other, so that messages may flow.
     pub(crate) established: bool,
     pub(crate) lanes: Lanes,
 }
@@ -191,8 +191,8 @@ impl Channel {
         self.hello.as_ref().map(|hello| (hello.node, ShardId(hello.shard))).or_else(expected)
     }
 
-    /// Whether the peer can speak for this replica. A directory that joined later has no replica that a
-    /// partition was formed with.
+    /// Checks that the peer may send as this replica. A node that joined later cannot hold one of a partition's initial
+    /// replicas.
     pub(crate) fn speaks_as(&self, ends: Ends) -> Result<(), WireError> {
         let joined = self.hello.as_ref().is_some_and(|hello| hello.joined);
         match joined && ends.from == Position::ZERO {
@@ -207,9 +207,9 @@ impl Channel {
         self.hello.as_ref().map(peer)
     }
 
-    /// Whether this connection replaces `old`, an older one of node `own` to the same peer that has been
-    /// silent for `silent`. The rules are in `docs/formats/wire.md`. A connection of another process does not
-    /// replace a live one, except that an unformed node prefers the process at the peer's configured address.
+    /// Whether this connection replaces `old`, an older one of node `own` to the same peer that has been silent for
+    /// `silent`. The rules are in `docs/formats/wire.md`. A connection of another process does not replace a live one,
+    /// except that a node before bootstrap prefers the process at the peer's configured address.
     pub(crate) fn replaces(&self, old: &Channel, own: &Hello, silent: Duration, patience: Duration) -> bool {
         let (Some(new_hello), Some(old_hello)) = (&self.hello, &old.hello) else { return true };
         if silent >= patience {
@@ -225,18 +225,18 @@ impl Channel {
         }
     }
 
-    /// Whether this connection is the one that stays, so that no other one is missing. A node that is not
-    /// formed believes only whom it reached at the configured address. It therefore connects even to a peer
-    /// that has connected to it, if its own connection is the one that stays.
+    /// Whether this connection is kept, so that no other one is needed. Before bootstrap a node trusts only peers that
+    /// it reached at their configured addresses. It therefore connects even to a peer that has connected to it, if its
+    /// own connection would be the one kept.
     pub(crate) fn suffices(&self, own: &Hello) -> bool {
         let Some(peer) = &self.hello else { return true };
         own.formed.is_some() || self.expected.is_some() || !own_dial_stays(own, peer)
     }
 }
 
-/// If each node of a pair connected to the other: whether the connection of this node stays. If only one of
-/// them is formed, the other one needs its own connection, to adopt the cluster from it. Otherwise the node
-/// with the lower id keeps its own.
+/// Whether this node's connection is kept when two nodes have connected to each other. If only one of them is
+/// bootstrapped, the other needs its own connection, to adopt the cluster over it. Otherwise the node with the lower id
+/// keeps its own.
 fn own_dial_stays(own: &Hello, peer: &Hello) -> bool {
     match (own.formed.is_some(), peer.formed.is_some()) {
         (own_formed, peer_formed) if own_formed != peer_formed => peer_formed,
@@ -244,15 +244,15 @@ fn own_dial_stays(own: &Hello, peer: &Hello) -> bool {
     }
 }
 
-/// Complaints that were logged already. Each is logged once.
+/// The warnings that were logged already, so that each is logged once.
 #[derive(Debug, Default)]
 pub(crate) struct Told(BTreeSet<(String, String)>);
 
-/// Most complaints that are remembered.
+/// The most warnings that are remembered.
 const TOLD_MAX: usize = 256;
 
 impl Told {
-    /// Whether this is the first time.
+    /// Records a warning, and returns whether it is new.
     pub(crate) fn first(&mut self, about: String, reason: &str) -> bool {
         if self.0.len() >= TOLD_MAX {
             self.0.clear();
@@ -339,7 +339,7 @@ mod tests {
         );
     }
 
-    /// A stranger that calls itself a founder must neither keep the founder out nor be taken for it.
+    /// An impostor of an initial member must neither keep that member out nor be mistaken for it.
     #[test]
     fn an_unformed_node_wants_the_peer_at_its_configured_address() {
         let own = &hello(1, 10, false);
@@ -350,7 +350,7 @@ mod tests {
         let (stranger, founder) = (unformed(false, 66, 3), unformed(true, 30, 3));
         assert!(!stranger.suffices(own) && founder.suffices(own));
         assert!(founder.replaces(&stranger, own, NOW, ET) && !stranger.replaces(&founder, own, NOW, ET));
-        // Node 3 keeps the connection of node 1 until node 1 is formed. Then it needs its own.
+        // Node 3 keeps the connection of node 1 until node 1 is bootstrapped. Then it needs its own.
         let own = &hello(3, 30, false);
         let (by_1, by_1_formed) = (unformed(false, 10, 1), channel(false, 1, 10, 1));
         assert!(by_1.suffices(own) && !by_1_formed.suffices(own));

@@ -2,7 +2,7 @@
 //!
 //! `cargo run --release -p tidelog-net --example worker_pool -- 127.0.0.1:7101 JOB [PARTS]`
 //!
-//! The cluster must have a consistent core: it was formed with a replication of two or more.
+//! The cluster must have a consistent core, which it has if it was bootstrapped with a replication of two or more.
 
 mod worker;
 

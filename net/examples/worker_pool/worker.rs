@@ -1,9 +1,9 @@
 //! A worker: it does its share of a job, and every part of the job is done once, whichever workers fail meanwhile.
 //!
-//! The results are records in a partition. A lease alone does not keep two workers from doing the same part: one may stand still
-//! and go on later. So a worker that gets a part first appends a record under the part's fence. From then on the partition refuses
-//! every earlier holder of that part. Then it reads the log up to its own record. If the part's result is not there, it never
-//! will be, except from this worker.
+//! The results are records in a partition. A lease alone does not keep two workers from doing the same part, because
+//! one may be paused and resume later. So a worker that gets a part first appends a record under the part's fence. From
+//! then on the partition refuses every earlier holder of that part. The worker then reads the log up to its own record.
+//! If the part's result is not there, no earlier holder can still add it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) struct Job {
     pub(crate) name: String,
     pub(crate) parts: u32,
     pub(crate) partition: PartitionId,
-    /// Others take over the parts of a worker that was not heard for so long.
+    /// The silence after which other workers take over a worker's parts.
     pub(crate) patience: Duration,
 }
 
@@ -63,12 +63,13 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// None: another worker holds the part by now.
+    /// Appends a record. Returns `None` if another worker holds the part by now.
     fn append(&mut self, task: HeldTask, record: String) -> Result<Option<Index>, ClientError> {
         let options = AppendOptions::new().fence(task.fence).session(self.next);
         loop {
             match self.client.append_with(self.job.partition, options, record.clone()).wait() {
-                // The same sequence number: if the record is there already, this is its answer.
+                // Retry with the same sequence number. If the record is in the log already, the retry returns its
+                // position.
                 Err(error) if error.outcome() == Outcome::Unknown => {}
                 Err(ClientError::Refused(RequestError::TokenTooOld { .. })) => return Ok(None),
                 Err(error) => return Err(error),
@@ -104,13 +105,13 @@ pub(crate) fn work(
                         part(task.number);
                         if let Some(index) = writer.append(task, job.result(task.number))? {
                             own.push(task.number);
-                            // Whoever appends the last result sees all of them.
+                            // The worker that appends the last result sees all results.
                             done.read_to(client, job, index)?;
                         }
                     }
                 }
                 TaskEvent::AskedBack(task) => pool.give_back(task).wait()?,
-                // It stood still, and others have its parts. It joins again.
+                // This worker was paused, and others have its parts. It joins again.
                 _ => break,
             }
             if done.parts.len() == job.parts as usize {

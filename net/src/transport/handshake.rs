@@ -76,7 +76,7 @@ impl NetTransport {
             shard: own.shard,
             shard_count: own.shard_count,
             in_flight_max: u32::try_from(in_flight_max).unwrap_or(u32::MAX),
-            // Clients do not need it, and with it a stranger could say hello as a founder.
+            // Clients do not need the name before bootstrap, and with it a stranger could pose as an initial member.
             cluster_name: own.formed.as_ref().map_or_else(String::new, |_| own.cluster_name.clone()),
             nodes: self.nodes(),
         };
@@ -91,7 +91,7 @@ impl NetTransport {
         }
     }
 
-    /// Closes the client that has been idle longest, to make room for a new one. False if no client is idle.
+    /// Closes the client that has been idle longest, to make room for a new one. Returns `false` if no client is idle.
     fn make_place(&mut self, io: &mut dyn Io, events: &mut Vec<Event>) -> bool {
         let (now, idle_min) = (io.clock().now, self.options.limits.idle_min);
         let idle = self.conns.iter().filter_map(|(key, conn)| match &conn.role {
@@ -122,12 +122,12 @@ impl NetTransport {
         let (at, remote) = (channel.at(), conn.remote);
         let node = at.map(|(node, _)| node);
         let is_own = channel.expected.is_some();
-        // Other shards of a node are dialled at no lead.
+        // Shards other than shard 0 are never dialled at an unconfirmed address.
         let is_vouched =
             |(node, address)| channel.to_shard != ShardId(0) || self.book.vouches_for(node, address);
         let dialled = channel.expected.zip(channel.address.as_ref()).is_some_and(is_vouched);
-        // The peer may have heard of the newer opening over another connection, and compared the earlier hello with it.
-        // The next connection carries the present hello.
+        // The peer may have learned of the newer WAL opening over another connection, and compared the earlier hello
+        // with it. The next connection carries the current hello.
         let is_stale = channel.outdated && refusal.code == Some(RefusalCode::Older);
         if channel.search.is_some() {
             return self.end_search(
@@ -146,9 +146,9 @@ impl NetTransport {
             match refusal.code {
                 // The peer has no room at the moment.
                 Some(RefusalCode::TooMany) => peer.failed(now, random),
-                // The peer is asked again over a connection of this node's own, where nobody else can answer.
+                // Ask again over a connection that this node dials, on which no impostor can answer.
                 Some(RefusalCode::Older | RefusalCode::Replaced) if !is_own => peer.dial_soon(now, random),
-                // Somebody is about to admit it.
+                // This node is about to be admitted.
                 Some(RefusalCode::NotAdmitted) => peer.failed(now, random),
                 // The peer accepts this node once it notices that the older process's channel is dead.
                 Some(RefusalCode::Doubled) => peer.failed(now, random),
@@ -285,8 +285,7 @@ impl NetTransport {
             NetTransport::say_hello(own, &self.book, channel, now);
             self.mark(key);
         }
-        // A hello that names no process of this node may be a copy of an older one, so nothing durable
-        // follows from it.
+        // A hello that names no process of this node may be a replay, so it must not change durable state.
         if present {
             self.note_host(io, &heard.hello);
             events.push(Event::Hello { hello: heard.hello, dialled, admitted: heard.admitted });
@@ -298,7 +297,8 @@ impl NetTransport {
         }
     }
 
-    /// The first hello of a connection: makes it the only connection to the peer, or ends it.
+    /// Handles the first hello of a connection: makes it the only connection to the peer, or ends it. Returns whether
+    /// the connection is kept.
     fn register(&mut self, io: &mut dyn Io, key: Key, at: At, events: &mut Vec<Event>) -> bool {
         let node = at.0;
         if !self.make_known(io, at) {
@@ -351,7 +351,7 @@ impl NetTransport {
         true
     }
 
-    /// The hello of a present peer was judged: when it came, or again because something is new here.
+    /// Applies the verdict on a live peer's hello, on its arrival or after this node's state has changed.
     pub(super) fn judged(&mut self, key: Key, node: NodeId, verdict: &Verdict, events: &mut Vec<Event>) {
         let Some(conn) = self.conns.get_mut(key) else { return };
         let Role::Peer(channel) = &mut conn.role else { return };
@@ -359,7 +359,7 @@ impl NetTransport {
             return;
         }
         if let Some(hello) = &channel.hello
-            // Nothing is remembered of a directory that the core has not admitted: it may be a stranger's.
+            // A data directory that the core has not admitted is not remembered, because it may be a stranger's.
             && (!hello.joined || self.book.admits(node, hello.incarnation))
             && self.openings.note(((node, ShardId(hello.shard)), hello.incarnation), &hello.openings)
         {

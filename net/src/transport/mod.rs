@@ -2,10 +2,9 @@
 //!
 //! Peers and clients use the same listening socket. The first frame tells them apart.
 //!
-//! - **Promises.** Messages flow only over a channel on which both nodes accepted each other's identity.
-//!   There is one channel for each shard of another node that may hold a partition in common. Every queue is
-//!   bounded, and a full queue refuses. A peer or client that sends invalid frames loses its connection and
-//!   nothing else.
+//! - **Guarantees.** Messages flow only over a channel on which both nodes accepted each other's identity. There is one
+//!   channel for each shard of another node that may hold a partition in common. Every queue is bounded, and a full
+//!   queue refuses. A peer or client that sends invalid frames loses its connection and nothing else.
 //! - **Not done here.** The transport repeats no message: the replicas know what to send again. It does not
 //!   know the meaning of messages and requests.
 
@@ -48,21 +47,21 @@ const LINGER: Duration = Duration::from_millis(500);
 /// Attempts to listen on an address in use, and the time between two of them.
 const LISTEN_ATTEMPTS_MAX: u32 = 60;
 const LISTEN_STEP: Duration = Duration::from_millis(50);
-/// Shortest and longest time between two ticks. A client's sign of life is late by so much at most.
+/// Bounds of the tick interval. The upper one also bounds the delay of a keepalive to a client.
 const TICK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(150));
 
 #[derive(Debug)]
 enum Role {
-    /// It was accepted and has sent nothing yet.
+    /// An accepted connection that has sent nothing yet.
     Fresh,
     Peer(Box<Channel>),
     Client(Box<ClientConnection>),
-    /// It was refused or replaced. It stays open until the other end has read the reason.
+    /// A refused or replaced connection. It stays open so that the other end can read the reason.
     Parting {
         until: Monotonic,
         farewell: Option<Vec<u8>>,
     },
-    /// It waits for its last completions.
+    /// A closed connection that waits for its last completions.
     Closed,
 }
 
@@ -74,11 +73,11 @@ struct Conn {
     since: Monotonic,
     dirty: bool,
     hold: Hold,
-    /// It is in the queue of clients whose reads wait for memory.
+    /// Whether the connection is in `waiting_reads`.
     reads_wait: bool,
-    /// Its bytes as they are counted in the total of all clients.
+    /// The bytes that this connection is charged in the clients' budget.
     charged: Held,
-    /// Its number in the queue of clients whose large request is arriving.
+    /// The connection's key in `uploads`, while a large request is arriving.
     upload: Option<u64>,
 }
 
@@ -86,7 +85,7 @@ struct Conn {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Hold {
     No,
-    /// The connection has as much in flight as it may.
+    /// The connection has reached its own in-flight limit.
     Own,
     /// There is no memory for its next request, which needs this many bytes. Reads are put aside instead.
     Waits(usize),
@@ -99,9 +98,9 @@ pub struct NetTransport {
     options: NetOptions,
     hello: Option<Hello>,
     book: AddressBook,
-    /// What is remembered of the peers' logs.
+    /// The remembered openings of the peers' WALs.
     openings: PeerOpenings,
-    /// The epoch of this node's log, and the last batch that is durable in it.
+    /// The epoch of this node's WAL, and its last durable batch.
     durable: [u64; 2],
     listener: Option<ListenerId>,
     /// The port on which this shard listens.
@@ -122,8 +121,7 @@ pub struct NetTransport {
     waiting_reads: VecDeque<Key>,
     /// Clients whose other requests wait for memory, in the order in which they began to wait.
     waiting_others: VecDeque<Key>,
-    /// Clients whose large request is arriving, in the order in which they began. The first one always goes
-    /// on.
+    /// Clients whose large request is arriving, oldest first. The first one may always proceed.
     uploads: BTreeMap<u64, Key>,
     uploads_begun: u64,
     /// Refused connections in order. Those that are closed already are skipped.
@@ -132,9 +130,9 @@ pub struct NetTransport {
     pending: Vec<Event>,
     told: Told,
     keepalive: Bytes,
-    /// A turn of the shard takes the next tick after this time, ...
+    /// The time after which any turn of the shard runs the next tick.
     interval: Duration,
-    /// ... and the shard is woken for it after this one.
+    /// The time after which the shard is woken for the next tick.
     wakes_after: Duration,
     last_tick: Monotonic,
     last_excuse: Monotonic,
@@ -216,7 +214,7 @@ impl NetTransport {
         key
     }
 
-    /// Whether the connection to this peer that is to stay is there.
+    /// Whether the connection that will be kept to this peer exists.
     fn is_connected(&self, at: At) -> bool {
         let key = self.peers.get(&at).and_then(|peer| peer.channel);
         match (key.and_then(|key| self.conns.get(key)).map(|conn| &conn.role), &self.hello) {
@@ -333,8 +331,8 @@ impl NetTransport {
     }
 }
 
-/// Listens. An address in use is tried for a while: the kernel may not have let go of a node's sockets yet
-/// when it is started again right after it was killed.
+/// Listens, and retries for a while if the address is in use. When a killed node restarts at once, the kernel may not
+/// have released its sockets yet.
 fn listen_patiently(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, SocketAddr), Error> {
     let mut attempts = 0;
     loop {
@@ -365,8 +363,8 @@ fn listen_patiently(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, S
 }
 
 impl Transport for NetTransport {
-    /// Listens for a moment. The socket is not kept: who connects while the log is opened is to be refused at
-    /// once, not to wait.
+    /// Listens briefly, then closes the socket, so that connects during the opening of the WAL are refused at once
+    /// instead of waiting.
     fn check_address(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let (listener, _) = listen_patiently(io, &self.options.listen)?;
         let mut foreground = Foreground::new(io);

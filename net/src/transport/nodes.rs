@@ -24,7 +24,7 @@ pub(super) fn code_of(refused: &HelloRefused) -> RefusalCode {
     }
 }
 
-/// Judges a peer by what the cluster is, and by what this node remembers of the peer.
+/// Checks a peer's hello against the cluster's identity and against the peer's remembered WAL openings.
 pub(super) fn judge_all(
     own: &Hello,
     book: &AddressBook,
@@ -50,8 +50,7 @@ impl NetTransport {
         self.book.iter().filter_map(|(node, address)| Some((node, text(address)?))).collect()
     }
 
-    /// Judges every peer's last hello by what is known now. `says`: this node has something new to say as
-    /// well.
+    /// Checks every peer's last hello against the current state. If `says` is set, also sends this node's hello again.
     pub(super) fn judge_again(&mut self, io: &mut dyn Io, says: bool) {
         let now = io.clock().now;
         let mut events = Vec::new();
@@ -60,7 +59,7 @@ impl NetTransport {
             let Some(conn) = self.conns.get_mut(key) else { continue };
             let Role::Peer(channel) = &mut conn.role else { continue };
             if channel.search.is_some() {
-                continue; // who listens there may be a stranger
+                continue; // the other end may be a stranger
             }
             if says || !channel.established {
                 NetTransport::say_hello(own, &self.book, channel, now);
@@ -70,7 +69,7 @@ impl NetTransport {
                 match judge_all(own, &self.book, &self.openings, theirs) {
                     Ok(_) if !channel.present => {}
                     Ok(verdict) => self.judged(key, node, &verdict, &mut events),
-                    // The peer bars itself for good on this verdict, so only a new hello can lead to it.
+                    // This verdict makes the peer exclude itself permanently, so only a fresh hello may lead to it.
                     Err(HelloRefused::Older { .. }) => self.close(io, key, &mut events),
                     Err(refused) => {
                         let reason = refused.to_string();
@@ -84,7 +83,7 @@ impl NetTransport {
     }
 
     pub(super) fn follow_book(&mut self, io: &mut dyn Io, book: &AddressBook) {
-        // Peers are told of addresses that are new here: they may have no other way to them.
+        // Tell the peers of new addresses, because they may have no other way to learn them.
         let says = self.hello.as_ref().is_some_and(|own| own.shard == 0) && !self.book.iter().eq(book.iter());
         self.book = book.clone();
         // The hellos on this shard's own channels may be newer than those that the node has heard.
@@ -105,7 +104,7 @@ impl NetTransport {
         self.dial(io, now);
     }
 
-    /// Whether the node is a peer from now on: there may be too many.
+    /// Adds a peer unless it is known. Returns `false` if there are too many.
     pub(super) fn make_known(&mut self, io: &mut dyn Io, at: At) -> bool {
         if !self.peers.contains_key(&at) {
             if self.peers.len() >= PEERS_MAX {
@@ -143,7 +142,7 @@ impl NetTransport {
             .collect()
     }
 
-    /// A peer has said how many shards its node has, and where they listen.
+    /// Records the number of a peer's shards and their ports from its hello.
     pub(super) fn note_host(&mut self, io: &mut dyn Io, hello: &Hello) {
         if self.book.hears(hello) {
             let book = self.book.clone();

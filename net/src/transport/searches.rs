@@ -1,5 +1,5 @@
-//! Searches: connections that only ask who listens at an address. The question and its answer are introductions, which
-//! tell a stranger nothing with which it could pass for a node.
+//! Searches: probe connections that only ask which node listens at an address. Both ends send an introduction, a
+//! reduced hello that gives a stranger nothing with which to impersonate a node.
 
 use super::{NetTransport, Role};
 use crate::peers::Channel;
@@ -16,33 +16,33 @@ use tidelog_types::{Address, Monotonic, NodeId, ShardId};
 const ADMISSIONS_MAX: usize = 16;
 /// Most connects in flight of any other search.
 const CONNECTS_MAX: usize = 2;
-/// Time between two dial-backs of a node, and between two questions to a seed while no peer is connected.
+/// The interval between dial-backs of a node, and between probes of a seed while no peer is connected.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Time between two questions to a seed while only some peers are missing. They may be gone for good.
+/// The interval between probes of a seed while only some peers are missing. Those may be gone permanently.
 const AGAIN_CONNECTED: Duration = Duration::from_secs(10);
 
 /// The purpose of a search.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Search {
-    /// An operator wants to admit the node. `stated`: the address is the one that the node has stated; otherwise the
-    /// operator's.
+    /// An operator wants to admit the node. `stated` is set if the address is the one that the node advertises, rather
+    /// than the one that the operator gave.
     Admission { node: NodeId, stated: bool },
-    /// A connected node states an address that is new here.
+    /// A connected node advertises a new address, which must be verified.
     DialBack(NodeId),
-    /// The seed with this place in the options may name other nodes.
+    /// The seed at this index in the options may name other nodes.
     Seed(usize),
 }
 
 /// The searches that are under way, and the times of the next ones.
 #[derive(Debug, Default)]
 pub(super) struct Searches {
-    /// By the numbers of their connects.
+    /// The searches that are connecting, by attempt number.
     connecting: BTreeMap<u64, (Search, Address)>,
     not_before: BTreeMap<Search, Monotonic>,
 }
 
 impl Searches {
-    /// The search that a connect belongs to, now that the connect has ended.
+    /// Removes and returns the search that a completed connect belongs to.
     pub(super) fn connected(&mut self, attempt: u64) -> Option<(Search, Address)> {
         self.connecting.remove(&attempt)
     }
@@ -51,7 +51,7 @@ impl Searches {
         self.connecting.values().filter(|(search, _)| counts(search)).count()
     }
 
-    /// Whether a search that repeats is to begin now. It is due again after `again`.
+    /// Whether a periodic search is due now. If so, schedules the next one after `again`.
     fn is_due(&mut self, search: Search, now: Monotonic, again: Duration) -> bool {
         self.not_before.retain(|_, at| *at > now);
         let is_due = !self.not_before.contains_key(&search) && self.count(|of| *of == search) < CONNECTS_MAX;
@@ -78,7 +78,7 @@ impl NetTransport {
         self.search(io, Search::Admission { node, stated }, address);
     }
 
-    /// Asks the seeds for the other nodes, as long as one of those is missing.
+    /// Asks the seeds for the other nodes, as long as any peer is not connected.
     pub(super) fn ask_seeds(&mut self, io: &mut dyn Io) {
         if self.options.seeds.is_empty() || self.hello.as_ref().is_none_or(|own| own.shard != 0 || own.barred)
         {
@@ -105,8 +105,8 @@ impl NetTransport {
         }
     }
 
-    /// Compares the hello on a node's channel with the book. Only that hello counts, so a second process in the
-    /// node's name changes nothing while the channel lives.
+    /// Compares the hello on a node's channel with the address book. Only that hello counts, so a second process under
+    /// the node's id changes nothing while the channel is up.
     pub(super) fn check_statement(&mut self, io: &mut dyn Io, node: NodeId, events: &mut Vec<Event>) {
         let Some(channel) = self.channel_of(node) else { return };
         let own = self.hello.as_ref().and_then(|own| own.statement.as_ref());
@@ -126,7 +126,7 @@ impl NetTransport {
         }
     }
 
-    /// Reports those of the addresses that are new here.
+    /// Reports the addresses in `named` that are new to this node.
     pub(super) fn note_leads(&self, mut named: Vec<(NodeId, Address)>, events: &mut Vec<Event>) {
         named.retain(|(node, address)| self.book.is_lead(*node, address));
         if !named.is_empty() {
@@ -134,7 +134,7 @@ impl NetTransport {
         }
     }
 
-    /// A search has reached somebody, or nobody.
+    /// Handles the result of a search's connect.
     pub(super) fn reached(
         &mut self,
         io: &mut dyn Io,
@@ -158,8 +158,8 @@ impl NetTransport {
         }
     }
 
-    /// This node, for one that it asks who it is, or that asks the same. An answer names the nodes that every client
-    /// is told as well.
+    /// Builds this node's introduction, for a probe or for the answer to one. An answer also lists the known nodes,
+    /// which every client is told anyway.
     fn introduction(&self, attempt: u64, answers: bool) -> Option<PeerHello> {
         let own = self.hello.as_ref()?;
         let names = answers && own.formed.is_some();
@@ -168,14 +168,14 @@ impl NetTransport {
         Some(PeerHello { hello, attempt, to_shard, introduces: true, known, ..PeerHello::default() })
     }
 
-    /// Somebody asks who this node is, and nothing else.
+    /// Answers a probe with this node's introduction, and ends the connection.
     pub(super) fn answer_search(&mut self, io: &mut dyn Io, key: Key, events: &mut Vec<Event>) {
         let mut answer = Vec::new();
         self.introduction(0, true).into_iter().for_each(|hello| hello.put(&mut answer));
         self.leave(io, key, answer, events);
     }
 
-    /// Ends the connection of a search. `answer`: the introduction, or the reason why none came.
+    /// Ends the connection of a search. `answer` is the introduction, or the reason why none came.
     pub(super) fn end_search(
         &mut self,
         io: &mut dyn Io,
@@ -214,7 +214,7 @@ impl NetTransport {
         }
     }
 
-    /// The node that an operator wants to admit has introduced itself at `address`.
+    /// Handles the introduction that a search for a node to admit has received from `address`.
     fn found(
         &mut self,
         io: &mut dyn Io,
@@ -240,7 +240,7 @@ impl NetTransport {
         events.push(Event::Sought { node, found: found.map_err(|why| NotFound { again: false, why }) });
     }
 
-    /// A search has got no introduction.
+    /// Handles a search that received no introduction.
     pub(super) fn not_found(
         &mut self,
         search: Search,

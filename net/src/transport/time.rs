@@ -10,17 +10,17 @@ use tidelog_connection::{Key, NetOp, token};
 use tidelog_io::{Io, Op};
 use tidelog_types::{Monotonic, ShardId};
 
-/// If a tick is so many intervals late, the process itself was suspended.
+/// A tick that is this many intervals late means that the process was suspended.
 const PAUSE_TICKS: u32 = 6;
 /// Shortest time after which a second connect is tried beside one that does not end.
 const CONNECT_PATIENCE_MIN: Duration = Duration::from_secs(1);
-/// Most beats that wait for a peer which takes nothing.
+/// The most shard heartbeats that may be queued for a peer that does not read.
 const BEATS_MAX: usize = 1000;
 /// Longest heartbeat interval that a peer's hello can claim.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(60);
 
 impl NetTransport {
-    /// Looks at all connections.
+    /// Runs the periodic checks of all connections and peers.
     pub(super) fn look_around(&mut self, io: &mut dyn Io, now: Monotonic, events: &mut Vec<Event>) {
         // After a pause of its own, a node skips one round of time-outs (R7). A node that pauses all the time
         // does not skip every round.
@@ -52,7 +52,8 @@ impl NetTransport {
             }
             self.close(io, key, events);
         }
-        // Not as soon as a connection ends: another one of the same peer may be about to take its place.
+        // Peers are removed here rather than when a connection ends, because another connection may be about to replace
+        // it.
         self.peers.retain(|_, peer| !peer.is_gone());
         self.feed_waiting(io, events);
         while self
@@ -77,7 +78,8 @@ impl NetTransport {
             self.check_statement(io, node, events);
             from = Bound::Excluded((node, ShardId(u32::MAX)));
         }
-        // While nobody is to be dialled, the next tick can wait for the turn of the next beat, two intervals from now.
+        // With all peers connected, the next tick can wait for the turn of the next shard heartbeat, two intervals from
+        // now.
         let is_whole = self.peers.keys().all(|at| self.is_connected(*at));
         self.wakes_after = if is_whole { (self.interval * 5 / 2).min(TICK.1) } else { self.interval };
     }
@@ -146,8 +148,7 @@ impl NetTransport {
                         "the client does not read its answers, and the memory is needed for other clients",
                     );
                 }
-                // A client that waits for memory gets a sign of life as well. The write also shows whether it
-                // is still there.
+                // A client that waits for memory gets a keepalive too. The write also shows whether it is still there.
                 if unsent >= limits.client_keepalive
                     && (connection.unanswered() > 0 || conn.hold != Hold::No)
                     && !connection.has_answers()
@@ -174,7 +175,7 @@ impl NetTransport {
         }
     }
 
-    /// The channel of a peer broke. If its host refuses a connection now, the peer's process has ended.
+    /// Connects to a peer whose channel broke. If its host refuses the connection, the peer's process has ended.
     pub(super) fn check_process(&mut self, io: &mut dyn Io, at: At) {
         if self.is_connected(at) || self.hello.as_ref().is_none_or(|own| own.barred) {
             return;

@@ -96,7 +96,7 @@ impl NetTransport {
             Err(error) => {
                 tracing::debug!(%node, %error, "peer is not reached");
                 peer.failed(io.clock().now, io.random());
-                // Nobody listens at an old seed either, whether the process runs or not.
+                // Only the first address counts: an outdated one refuses connections whether or not the process runs.
                 if error.kind == IoErrorKind::Refused
                     && !connected
                     && address.as_ref() == peer.addresses.first()
@@ -128,7 +128,7 @@ impl NetTransport {
         }
     }
 
-    /// The other end closed, or the connection broke.
+    /// Handles a connection that the other end closed, or that broke.
     fn gone(&mut self, io: &mut dyn Io, key: Key, error: Option<&IoError>, events: &mut Vec<Event>) {
         let Some(conn) = self.conns.get(key) else { return };
         let Role::Peer(channel) = &conn.role else { return self.close(io, key, events) };
@@ -320,7 +320,7 @@ impl NetTransport {
         }
     }
 
-    /// Goes on with clients that wait for memory. Those that have waited longest are first.
+    /// Resumes the clients that wait for memory, longest-waiting first.
     pub(super) fn feed_waiting(&mut self, io: &mut dyn Io, events: &mut Vec<Event>) {
         while let Some(key) = self.waiting_others.front().copied() {
             if let Some(conn) = self.conns.get_mut(key)

@@ -1,4 +1,4 @@
-//! The frame of a beat between two shards.
+//! The frame of a shard heartbeat.
 
 use super::message::{health_code, health_of};
 use core::time::Duration;
@@ -9,12 +9,12 @@ use tidelog_types::{Generation, Index, PartitionId, WallMs};
 
 /// Bytes of the metadata in front of the leaderships that have ended.
 const FIXED_BYTES: usize = 40;
-/// Bytes of one of those.
+/// Bytes of one ended leadership.
 const ENDED_BYTES: usize = 16;
-/// Bytes of a high-water mark behind them.
+/// Bytes of one high-water mark. The marks follow the ended leaderships.
 const MARK_BYTES: usize = 24;
 
-/// The fields of the frame, behind the two that each frame between replicas has.
+/// Returns the fields of the frame. The first two are common to all frames between replicas.
 pub fn beat_fields(durable: [u64; 2], beat: &Beat) -> [u64; 5] {
     [durable[0], durable[1], beat.opening, beat.number, beat.answers]
 }
@@ -22,7 +22,7 @@ pub fn beat_fields(durable: [u64; 2], beat: &Beat) -> [u64; 5] {
 /// The metadata of the frame.
 ///
 /// # Panics
-/// If the beat names more than [`ENDED_MAX`] leaderships or [`MARKS_MAX`] marks.
+/// If the heartbeat names more than [`ENDED_MAX`] leaderships or [`MARKS_MAX`] marks.
 pub fn encode_beat(beat: &Beat) -> Vec<u8> {
     assert!(beat.ended.len() <= ENDED_MAX && beat.marks.len() <= MARKS_MAX, "whoever makes a beat bounds it");
     let bytes = FIXED_BYTES + ENDED_BYTES * beat.ended.len() + MARK_BYTES * beat.marks.len();
@@ -48,7 +48,7 @@ pub fn encode_beat(beat: &Beat) -> Vec<u8> {
 /// Reads the frame.
 ///
 /// # Errors
-/// If it is not a valid beat.
+/// If the frame is not a valid shard heartbeat.
 pub fn decode_beat(header: &FrameHeader, meta: &[u8]) -> Result<Beat, WireError> {
     let [_, _, opening, number, answers] = header.fields;
     let mut r = Reader::new(meta);

@@ -1,4 +1,4 @@
-//! The first frame between peers: identity, life and settings of a node.
+//! The first frame between peers: a node's identity, process and settings.
 
 use tidelog::config::SHARDS_MAX;
 use tidelog::internal::address_book::{KNOWN_MAX, put_statement, read_statement};
@@ -16,23 +16,22 @@ pub struct PeerHello {
     pub attempt: u64,
     /// The shard that the connection is for.
     pub to_shard: u32,
-    /// The receiving process, by the number that it told this peer; 0: it has not told one yet.
+    /// The process number that the receiver told the sender, or 0 if it has not told one yet.
     pub to_process: u64,
-    /// The consistent core has admitted the receiver's data directory.
+    /// Whether the consistent core has admitted the receiver's data directory.
     pub admitted: bool,
-    /// The sender only asks who the receiver is, or answers that: `hello` is an introduction
-    /// ([`Hello::introduction`]).
+    /// Whether this is only a probe or the answer to one. `hello` is then an introduction ([`Hello::introduction`]).
     pub introduces: bool,
-    /// The number of the receiver's statement that the sender holds; 0: none.
+    /// The number of the receiver's address statement that the sender holds, or 0 if it holds none.
     pub holds: u64,
-    /// The nodes that the sender knows, at most [`KNOWN_MAX`]. They are leads for the receiver.
+    /// The nodes that the sender knows, at most [`KNOWN_MAX`]. The receiver treats their addresses as unconfirmed.
     pub known: Vec<(NodeId, Address)>,
 }
 
-/// The feature level spoken lies in the low half of its field, the one used in the high half.
+/// The supported feature level is in the low half of its field, and the level in use in the high half.
 const LEVEL_MAX: u32 = 0xffff;
 const LEVEL_SHIFT: u32 = 16;
-/// Marks in the last field of the frame.
+/// Flags in the last field of the frame.
 const JOINED: u64 = 1;
 const ADMITTED: u64 = 2;
 const INTRODUCES: u64 = 4;

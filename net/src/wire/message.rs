@@ -1,6 +1,6 @@
 //! Messages between replicas: 64 bytes each, in *Messages* frames and as metadata of *Append* frames.
 //!
-//! 64 further bytes in front of a message name its two replicas, unless the partition was formed with both.
+//! An extra 64-byte slot before a message names its two replicas, unless both are initial replicas of the partition.
 
 use tidelog::internal::transport::{Ends, PeerBody, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
@@ -107,7 +107,7 @@ fn repair_fields(repair: &Repair) -> Fields {
     }
 }
 
-/// The 64 bytes of a message; the records of an append, and of entries given back, travel beside it.
+/// Encodes a message into its 64 bytes. The records of an append or a repair travel separately.
 pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_BYTES] {
     encode(
         partition,
@@ -132,7 +132,7 @@ fn snapshot_fields(message: &SnapshotMessage) -> Fields {
     }
 }
 
-/// The 64 bytes in front of a message that name its two replicas. None if the partition was formed with both.
+/// Encodes the slot that precedes a message and names its two replicas. Returns `None` if both are initial replicas.
 pub fn encode_ends(partition: PartitionId, ends: Ends) -> Option<[u8; SLOT_BYTES]> {
     let Ends { from, to, directory } = ends;
     let words = [from.index.0, to.index.0, to.generation.0, directory.0, 0];
@@ -171,7 +171,7 @@ pub(super) fn health_of(code: u64) -> Result<Health, WireError> {
 /// A message of a partition, and its two replicas.
 pub type Told = (PartitionId, Ends, PeerBody);
 
-/// What 64 bytes hold.
+/// The content of one 64-byte slot.
 enum Slot {
     Message(PeerBody),
     Ends(Ends),
@@ -205,7 +205,7 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
     if code == ENDS {
         let (from, to) = (Position::new(Index(a), generation), Position::new(Index(b), Generation(c)));
         let ends = Ends { from, to, directory: Incarnation(d) };
-        // A newcomer's replica was added by an entry.
+        // The replica of a joined node was added by an entry, so its position is never zero.
         if e != 0 || d != 0 && to == Position::ZERO || ends == Ends::default() {
             return Err(WireError::Field("replicas of a message"));
         }
@@ -244,7 +244,7 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, Slot), WireError> {
     Ok((partition, Slot::Message(message)))
 }
 
-/// The message, and all words that it leaves unused.
+/// Decodes a Raft message. Also returns the bitwise OR of the words that it does not use.
 fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, u64), WireError> {
     let [a, b, c, d, e] = words;
     Ok(match code {
@@ -318,7 +318,7 @@ pub fn decode_messages(meta: &[u8]) -> impl Iterator<Item = Result<Told, WireErr
             return None;
         }
         let told = decode_told(rest);
-        // Nothing behind an invalid one is looked at.
+        // Decoding stops at the first invalid message.
         rest = told.as_ref().ok().and_then(|(_, bytes)| rest.get(*bytes..)).unwrap_or_default();
         Some(told.map(|(told, _)| told))
     })

@@ -79,8 +79,8 @@ fn unformed_nodes_say_hello_and_nothing_else_until_both_are_formed() {
     assert!(cluster.nodes.values().all(|n| n.downs == 0), "the connections stayed");
 }
 
-/// A hello that came before this node was formed was looked at again when it was, but its openings were
-/// forgotten: an older state of that peer's directory was let in.
+/// Regression: a hello received before bootstrap was checked again afterwards, but its WAL openings were not
+/// remembered. An older state of that peer's directory was then accepted.
 #[test]
 fn openings_told_before_formation_are_remembered() {
     for seed in 0..10 {
@@ -91,7 +91,7 @@ fn openings_told_before_formation_are_remembered() {
         cluster.run(SECOND);
         let opening = |name| vec![Opening { epoch: 1, name, taken: 0 }];
         for node in 1..=3 {
-            // It opens its log as soon as it is formed.
+            // A node opens its WAL as soon as it is bootstrapped.
             cluster.node(node).own.openings = opening(node);
             cluster.form(node, &formed(&[1, 2, 3]));
             cluster.run(SECOND / 10);
@@ -208,7 +208,7 @@ fn a_second_process_on_one_directory_is_not_heard_while_the_first_one_is_alive()
         }
     }
     assert_eq!(cluster.nodes[&1].ups, ups, "the first one's does not flap");
-    // The first one ends: the second is heard now.
+    // The first process ends, so the second one is accepted.
     cluster.kill(2);
     for _ in 0..5000 {
         let (mut completions, mut events) = (Vec::new(), Vec::new());
@@ -225,8 +225,8 @@ fn a_second_process_on_one_directory_is_not_heard_while_the_first_one_is_alive()
     assert!(heard > 0 && cluster.nodes[&1].up.contains(&2) && cluster.nodes[&3].up.contains(&2));
 }
 
-/// A machine that lost power cannot close its connections: its next process is heard when the old channel was
-/// silent for an election time-out, and not later than a moment after.
+/// A machine that lost power cannot close its connections. Its next process is accepted soon after the old channel has
+/// been silent for an election time-out.
 #[test]
 fn a_machine_that_lost_power_is_let_in_again_soon() {
     for seed in 0..10 {
@@ -262,7 +262,7 @@ fn only_a_host_that_refuses_connections_shows_that_a_process_has_ended() {
     for seed in 0..10 {
         let mut cluster = Cluster::of_three(seed);
         assert!(cluster.run_until(2 * SECOND, Cluster::all_up));
-        // A cut: the host does not answer.
+        // A network partition: the host does not answer.
         cluster.world.partition(1, 3);
         assert!(cluster.run_until(5 * SECOND, |c| !c.nodes[&1].up.contains(&3)));
         cluster.run(2 * SECOND);
@@ -272,7 +272,7 @@ fn only_a_host_that_refuses_connections_shows_that_a_process_has_ended() {
         cluster.kill(3);
         let told = |c: &Cluster| [1, 2].iter().all(|node| c.nodes[node].ended == [3]);
         assert!(cluster.run_until(20 * MS, told), "seed {seed}: long before a time-out");
-        // The next process is a new one, and its own end is told as well.
+        // The next process is a new one, and its end is reported as well.
         cluster.start(hello(3));
         assert!(cluster.run_until(10 * SECOND, Cluster::all_up));
         assert!(told(&cluster), "seed {seed}: each process ends once");

@@ -51,7 +51,7 @@ fn the_leader_is_found_by_redirect_and_remembered() {
     assert_eq!((core.nodes().len(), core.in_flight()), (3, 0));
 }
 
-/// A tail had stayed at one node while all nodes that it knew were replaced. It did not find the new ones.
+/// Regression: a tail stayed at one node while all nodes that it knew were replaced, and did not find the new ones.
 #[test]
 fn a_client_that_is_never_redirected_learns_of_new_nodes() {
     let mut cluster = cluster(1, 1);
@@ -79,7 +79,7 @@ fn pipelined_requests_keep_their_order_and_share_sends() {
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 
-/// Appends that came after the first redirect overtook those that the follower had yet to send back.
+/// Regression: appends submitted after the first redirect overtook those that the follower had yet to refuse.
 #[test]
 fn appends_keep_their_order_across_a_redirect() {
     for seed in 0..20 {
@@ -115,7 +115,7 @@ fn no_leader_is_waited_for_and_its_election_noticed() {
     }
 }
 
-/// Two nodes that have no replica of the partition any more: each takes the other one for a member.
+/// Two nodes no longer have a replica of the partition, and each believes that the other is a member.
 #[test]
 fn nodes_that_name_each_other_do_not_hide_the_leader() {
     for leader in 1..=3 {
@@ -160,7 +160,7 @@ fn busy_is_retried_and_a_session_keeps_its_order_by_it() {
     }
 }
 
-/// A node that is busy to the end says why, and the client says it as a type.
+/// If a node stays busy until the time-out, the client returns the node's reason as a typed error.
 #[test]
 fn busy_to_the_end_is_told_with_its_reason() {
     let mut cluster = cluster(4, 1);
@@ -227,8 +227,8 @@ fn a_leader_that_steps_down_says_unknown() {
     assert_eq!(cluster.nodes[&2].log.len(), 1);
 }
 
-/// The first try got no answer and may be in the log of a leader that comes back; what a later try is told is
-/// not about it.
+/// The first attempt got no answer and may be in the log of a leader that comes back. The answer to a later attempt
+/// says nothing about it.
 #[test]
 fn an_append_with_an_unanswered_try_stays_unknown_whatever_a_later_try_is_told() {
     let mut cluster = cluster(5, 1);
@@ -245,8 +245,8 @@ fn an_append_with_an_unanswered_try_stays_unknown_whatever_a_later_try_is_told()
     assert!(why.contains("sequence gap"), "it says what it was told: {why}");
 }
 
-/// Whatever a later try is refused with: the first one may be in the log. Only that its sequence has another
-/// payload there, or that its token has passed, is about the first try too.
+/// The first attempt may be in the log, however a later one is refused. Only a reused sequence or an outdated fencing
+/// token also settles the first attempt.
 #[test]
 fn a_refusal_says_nothing_of_an_earlier_try_without_an_answer() {
     let refusals = [
@@ -301,7 +301,7 @@ fn what_was_sent_and_never_answered_is_unknown_and_what_was_not_sent_is_not() {
     cluster.run(500 * MS);
     assert_eq!(cluster.done(CLIENT).len(), 2);
 
-    // Nobody is there to send to.
+    // No node is left to send to.
     for node in 1..=3 {
         cluster.kill(node);
     }
@@ -352,7 +352,7 @@ fn named_nodes_answer_for_themselves() {
     cluster.ask(CLIENT, 2, ClientRequest::status(Target::Node(NodeId(2))));
     let address = cluster.address(3);
     cluster.ask(CLIENT, 3, ClientRequest::status(Target::Address(address.into())));
-    // Long before its time is up, and the same once the nodes are known.
+    // The unknown node is refused long before the time-out, and with the same error once the nodes are known.
     let nobody = || ClientRequest::status(Target::Node(NodeId(17))).within(Duration::from_secs(60));
     cluster.ask(CLIENT, 4, nobody());
     cluster.ask(CLIENT, 5, ClientRequest::status(Target::Leader));
@@ -419,7 +419,8 @@ fn another_cluster_s_node_is_refused() {
     assert_eq!(cluster.nodes[&1].asked, 0);
 }
 
-/// A node of a test cluster got an address that clients of another cluster still had in their list, and took their records.
+/// Regression: a node of a test cluster got an address that clients of another cluster still listed, and took their
+/// records.
 #[test]
 fn addresses_of_two_clusters_are_refused_unless_the_client_names_one() {
     for (other_name, named, is_served) in
@@ -512,7 +513,7 @@ fn every_request_ends_exactly_once_whatever_breaks() {
         let mut tags: Vec<u64> = cluster.done(CLIENT).iter().map(|d| d.tag).collect();
         tags.sort_unstable();
         assert!(tags.into_iter().eq(1..=next), "seed {seed}");
-        // What was acknowledged was appended once; what was refused or not sent, never.
+        // Each acknowledged record was appended once, and no refused or unsent record was appended.
         let mut log: Vec<Bytes> =
             cluster.nodes.values().flat_map(|n| n.log.iter().map(|(_, p)| p.clone())).collect();
         let total = log.len();
@@ -530,7 +531,8 @@ fn every_request_ends_exactly_once_whatever_breaks() {
     }
 }
 
-/// The client connected while the new node waited for its formation, and took that connection for one to its own cluster.
+/// Regression: the client connected while the new node waited for bootstrap, and mistook that connection for one to its
+/// own cluster.
 #[test]
 fn a_client_sends_nothing_to_another_cluster_that_is_formed_at_its_addresses() {
     for is_other in [true, false] {

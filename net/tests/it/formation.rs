@@ -1,4 +1,4 @@
-//! The formation of a cluster over loopback, and the nodes that take part in it.
+//! The bootstrap of a cluster over loopback, and the nodes that take part in it.
 
 use crate::loopback;
 use std::io::{Read, Write};
@@ -39,15 +39,15 @@ fn hear(conn: &mut TcpStream) -> PeerHello {
     }
 }
 
-/// A stranger used to take the place of a founder that was not up yet: the cluster was formed with it, and
-/// the founder refused for ever.
+/// Regression: a stranger took the place of an initial member that was not up yet. The cluster was bootstrapped with
+/// the stranger, and refused the real member for ever.
 #[test]
 fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
     let addresses = [(); 3].map(|()| loopback::free_address());
     let dirs: Vec<_> = (0..3).map(|_| TempDir::new().unwrap()).collect();
     let first = open(1, &dirs[0], &addresses);
 
-    // It knows all that is fixed of the cluster: what node 1 says to whoever listens at node 2's address.
+    // The stranger learns the cluster's fixed settings from the hello that node 1 sends to node 2's address.
     let known = {
         let listener = TcpListener::bind(addresses[1]).unwrap();
         hear(&mut listener.accept().unwrap().0).hello

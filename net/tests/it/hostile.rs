@@ -12,7 +12,7 @@ use tidelog_protocol::Request;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{Index, NodeId, PartitionId};
 
-/// Ends within `within`, having been told `code`, or nothing.
+/// Asserts that connection `n` ends within `within`, with the refusal `code` or without a refusal.
 fn is_ended(cluster: &mut Cluster, n: u64, within: Duration, code: Option<RefusalCode>) {
     let ns = within.as_nanos() as u64;
     assert!(cluster.run_until(ns, |c| c.ended(STRANGER, n)), "closed within {within:?}");
@@ -51,7 +51,7 @@ fn garbage_is_told_so_and_closed() {
     later[8] = 2;
     cluster.stranger_mut(STRANGER).say(2, &later);
     is_ended(&mut cluster, 2, Duration::from_secs(1), Some(RefusalCode::Protocol));
-    // Once a client, still held to the format.
+    // The format is still enforced after the client's hello.
     cluster.stranger_mut(STRANGER).say(3, &client_hello());
     cluster.run(100 * MS);
     cluster.stranger_mut(STRANGER).say(3, &[0x5a; 64]);
@@ -141,7 +141,7 @@ fn a_flood_of_silent_connections_does_not_keep_others_out() {
             cluster.stranger_mut(STRANGER).dial(address);
         }
         assert!(cluster.run_until(SECOND, |c| c.strangers[&STRANGER].conns.len() as u64 == 30 * round));
-        // Those that were refused are kept for a moment, so that they learn it.
+        // Refused connections linger for a moment, so that the refusal arrives.
         cluster.run(600 * MS);
         assert!(cluster.nodes[&1].net.connections() <= 3 + 20, "{}", cluster.nodes[&1].net.connections());
         let id = 20 + round;
@@ -155,7 +155,7 @@ fn a_flood_of_silent_connections_does_not_keep_others_out() {
     works(&mut cluster);
 }
 
-/// Silent connections and clients have used up their places, and a node that was away dials this one.
+/// Silent connections and clients have used up their limits, and a node that was down dials this one.
 #[test]
 fn peers_have_places_that_neither_clients_nor_silent_connections_take() {
     let limits = tidelog_net::internal::Limits {
@@ -173,7 +173,7 @@ fn peers_have_places_that_neither_clients_nor_silent_connections_take() {
         cluster.stranger_mut(STRANGER).dial(address);
     }
     assert!(cluster.run_until(SECOND, |c| c.strangers[&STRANGER].conns.len() == 5));
-    // It listens where nobody looks for it, so it has a channel only if it is let in.
+    // Node 3 listens on a port that no peer knows, so it gets a channel only if its own connection is accepted.
     let nodes = (1..=3).map(|n| (NodeId(n), cluster.address(n))).collect();
     let mut options = tidelog_net::internal::NetOptions::new(NodeId(3), nodes, HEARTBEAT);
     options.listen = cluster.world.address(3, PORT + 1).into();
@@ -296,7 +296,7 @@ fn a_client_that_goes_away_while_its_reads_wait_is_noticed_at_once() {
     assert!(cluster.nodes[&1].unanswered.len() < 8, "some reads wait for memory");
     let before = cluster.nodes[&1].net.connections();
     (1..=8).for_each(|n| cluster.stranger_mut(STRANGER).hang_up(n));
-    // Sooner than a sign of life to a waiting client would find it out.
+    // The node notices sooner than a keepalive to the waiting client would reveal it.
     assert!(cluster.run_until(100 * MS, |c| c.nodes[&1].net.connections() == before - 8));
     assert!(cluster.nodes[&1].unanswered.is_empty(), "the shard is told of those that it knows");
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
@@ -312,7 +312,7 @@ fn a_client_that_goes_away_while_its_upload_waits_is_noticed_at_once() {
     let mut cluster = cluster_with(20, limits);
     let announced = forged(FrameKind::AppendRequest, 0, PAYLOAD_BYTES_MAX as u32);
     for n in 1..=20 {
-        // The half of it, and the rest does not come.
+        // Half of the payload is sent, and the rest never is.
         let half = vec![1; PAYLOAD_BYTES_MAX / 2];
         cluster.stranger_mut(STRANGER).say(n, &[client_hello(), announced.clone(), half].concat());
     }
@@ -368,7 +368,7 @@ fn clients_that_do_not_read_hold_up_the_others_for_seconds_at_most() {
     cluster.run(SECOND);
     works(&mut cluster);
     assert!(cluster.nodes[&1].net.client_bytes() <= limits.client_bytes_max);
-    // One that reads gets its turn.
+    // A client that reads its answers gets its turn.
     let patience = Duration::from_secs(30);
     let wanted = ClientRequest::read(partition, from.., Default::default()).within(patience);
     let before = cluster.done(CLIENT).len();
@@ -379,9 +379,8 @@ fn clients_that_do_not_read_hold_up_the_others_for_seconds_at_most() {
     works(&mut cluster);
 }
 
-/// Reads that wait for memory, which others' reads on a disk that hangs have taken, or their own
-/// connection's: what is asked behind them on the same connection is nevertheless done, and each of them is
-/// answered in the end.
+/// Reads wait for memory that is held by reads on a hanging disk, from other connections or their own. Later requests
+/// on the same connection are still served, and each read is answered in the end.
 #[test]
 fn reads_that_wait_hold_up_nothing_behind_them() {
     let limits = tidelog_net::internal::Limits {
@@ -478,7 +477,7 @@ fn a_client_that_asks_and_does_not_read_costs_flat_memory() {
     }
     assert!(cluster.nodes[&1].asked < 50, "{} requests were read", cluster.nodes[&1].asked);
     works(&mut cluster);
-    // In the end it is given up.
+    // In the end the node closes the connection.
     cluster.run(70 * SECOND);
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
     assert_eq!(cluster.nodes[&1].net.connections(), 3);

@@ -1,5 +1,5 @@
-//! Strangers that speak for a node: what they say reaches no replica, and they are told no name that a node
-//! proves itself with.
+//! Strangers that pose as a node. Their messages reach no replica, and they learn no identifier with which a node
+//! proves its identity.
 
 use crate::common::strangers::*;
 use crate::common::*;
@@ -17,7 +17,7 @@ use tidelog_types::{ClusterId, Incarnation, NodeId, PartitionId};
 #[test]
 fn messages_before_the_channel_is_up_reach_nobody() {
     let mut cluster = cluster_with(1, tidelog_net::internal::Limits::default());
-    // A stranger that knows how to say hello, as a node that is not formed.
+    // A stranger sends a valid hello, as a node that is not bootstrapped.
     let unformed = Hello { formed: None, process: 5, ..hello(3) };
     cluster.kill(3);
     assert!(cluster.run_until(2 * SECOND, |c| c.nodes[&1].up == [2]));
@@ -35,8 +35,7 @@ fn messages_before_the_channel_is_up_reach_nobody() {
     assert!(cluster.nodes[&1].heard.is_empty() && cluster.nodes[&1].up == [2]);
 }
 
-/// What was recorded of an earlier life of a peer, said again after this node was
-/// restarted, used to be a channel.
+/// Regression: replaying the handshake of a peer's earlier process after this node had restarted established a channel.
 #[test]
 fn a_handshake_of_an_earlier_life_makes_no_channel() {
     let mut cluster = cluster_with(2, tidelog_net::internal::Limits::default());
@@ -48,7 +47,7 @@ fn a_handshake_of_an_earlier_life_makes_no_channel() {
         let said = &cluster.strangers[&STRANGER].conns[&n].1;
         assert!(said.windows(12).any(|bytes| bytes == b"earlier proc"), "connection {n}: {said:?}");
     };
-    // The first hello of a dialler, and then the one that named node 1's process of then.
+    // Replay a dialler's first hello, and then the one that named node 1's earlier process.
     cluster.stranger_mut(STRANGER).say(1, &said(0));
     cluster.run(100 * MS);
     assert!(!cluster.ended(STRANGER, 1));
@@ -93,8 +92,8 @@ fn a_member_that_sends_an_impossible_message_is_told_so_and_loses_its_channel() 
     assert_eq!(cluster.nodes[&1].up, [2], "the shard is told that the channel is down");
 }
 
-/// Neither a refusal nor the greeting of a client says the cluster's id or a directory's name. The tag in the
-/// greeting does not pass for the id.
+/// Neither a refusal nor the hello to a client reveals the cluster's id or a directory's name. The tag in that hello is
+/// not accepted as the id.
 #[test]
 fn a_stranger_is_told_nothing_that_would_let_it_pass_for_a_node() {
     let mut cluster = cluster_with(5, tidelog_net::internal::Limits::default());
@@ -124,7 +123,7 @@ fn a_stranger_is_told_nothing_that_would_let_it_pass_for_a_node() {
     }
 }
 
-/// The status said the cluster's id in hex. It says the tag now, as each record does.
+/// Regression: the status revealed the cluster's id in hex. It now has only the tag, as each record does.
 #[test]
 fn a_status_tells_neither_the_id_of_the_cluster_nor_the_name_of_the_directory() {
     let data = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Nodes that join later: how a leader finds one, whom the others hear, and what a stranger comes to know.
+//! Nodes that join later: how a leader finds one, which ones the others accept, and what a stranger can learn.
 
 use crate::common::*;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ fn waiting() -> Hello {
     Hello { joined: true, formed: None, ..hello(4) }
 }
 
-/// Three founders, and node 4, which waits to be admitted.
+/// Three initial members, and node 4, which waits to be admitted.
 fn cluster_with_waiting_node() -> Cluster {
     let mut cluster = Cluster::of_three(1);
     let nodes: Vec<_> = (1..=4).map(|n| (NodeId(n), cluster.address(n))).collect();
@@ -37,7 +37,7 @@ fn statement(cluster: &Cluster, machine: u64, number: u64) -> Statement {
     Statement { number, address: cluster.address(machine).into(), zone: String::new() }
 }
 
-/// A node says this in its hellos from now on.
+/// Makes a node send this statement in its hellos from now on.
 fn state(cluster: &mut Cluster, id: u64, statement: Statement) {
     let node = cluster.node(id);
     node.own.statement = Some(statement);
@@ -67,7 +67,7 @@ fn a_statement_is_adopted_after_a_dial_back_and_never_against_a_live_channel() {
         assert_eq!(adopted(&mut cluster), None, "{name}");
     }
 
-    // A second process of node 2 answers where it says, while the first one has its channel.
+    // A second process of node 2 listens at the address that it advertises, while the first one has its channel.
     let nodes = vec![(NodeId(1), cluster.address(1)), (NodeId(2), cluster.address(STRANGER))];
     let (mut io, mut net) =
         (cluster.world.node(STRANGER), NetTransport::new(NetOptions::new(NodeId(2), nodes, HEARTBEAT)));
@@ -108,7 +108,7 @@ fn admit(cluster: &mut Cluster, directories: &[Incarnation]) {
     }
 }
 
-/// What node 1 finds at an address where it looks for a node.
+/// Returns the result of node 1's search for `node` at `address`.
 fn found(cluster: &mut Cluster, node: u64, address: SocketAddr) -> Result<Option<Incarnation>, String> {
     let first = cluster.node(1);
     first.sought.clear();
@@ -140,7 +140,7 @@ fn a_node_that_waits_is_found_admitted_and_replaced() {
     cluster.form(4, &formed(&[1, 2, 3]));
     assert!(cluster.run_until(5 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3)));
 
-    // It speaks for replicas that an entry has added, and for no founder's.
+    // The joined node may send as a replica that an entry has added, but not as an initial replica.
     let added = Position::new(Index(1), Generation(1));
     let ends = Ends { from: added, ..Ends::default() };
     cluster.send(4, 1, PeerMessage { ends, ..heartbeat(7) });
@@ -157,7 +157,7 @@ fn a_node_that_waits_is_found_admitted_and_replaced() {
     assert!(cluster.nodes[&4].up.is_empty() && (1..=3).all(|n| cluster.nodes[&n].up.len() == 2));
 }
 
-/// It waits for the formation of a new cluster, and would do so for ever.
+/// Such a node would wait for ever for the bootstrap of a new cluster.
 #[test]
 fn a_node_that_was_started_without_join_is_not_waited_for() {
     let mut cluster = Cluster::of_three(1);
@@ -169,7 +169,7 @@ fn a_node_that_was_started_without_join_is_not_waited_for() {
     assert!(why.contains("node 4 was started without --join") && why.contains("serve --join"), "{why}");
 }
 
-/// A stranger says that it was admitted, or asks who somebody is.
+/// A stranger claims that it was admitted, or probes for a node's identity.
 #[test]
 fn strangers_are_no_newcomers() {
     let mut cluster = cluster_with_waiting_node();
@@ -223,7 +223,7 @@ fn strangers_are_no_newcomers() {
     assert!((1..=3).all(|n| cluster.nodes[&n].up.len() == 2 && cluster.nodes[&n].downs == 0));
 }
 
-/// A client can have a leader look for nodes anywhere, and as often as it likes.
+/// A client can make a leader search for nodes at any address, and any number of times.
 #[test]
 fn searches_are_bounded() {
     let mut cluster = cluster_with_waiting_node();
@@ -253,9 +253,9 @@ fn told(cluster: &Cluster, n: u64) -> Vec<PeerHello> {
     hellos
 }
 
-/// A node that was suspended connects again before its old connection is known to be dead. Of a node that no
-/// configuration named yet, everything was forgotten with the old connection, and the answer named no process:
-/// "node id, incarnation or process out of bounds".
+/// A node that was suspended reconnects before its old connection is known to be dead. Regression: if no configuration
+/// named the node yet, its state was dropped with the old connection, and the answer named no process: "node id,
+/// incarnation or process out of bounds".
 #[test]
 fn a_node_that_is_known_by_its_connection_alone_may_replace_it() {
     let mut cluster = Cluster::of_three(1);
@@ -283,8 +283,8 @@ fn a_node_that_is_known_by_its_connection_alone_may_replace_it() {
     assert!(processes.len() == 2 && processes[0] == processes[1], "{processes:?}");
 }
 
-/// A node that looks for another one at an address tells whoever listens there no more than its introduction, also when
-/// it has news for its peers meanwhile.
+/// A search reveals only the node's introduction to the listener, even if the node sends new hellos to its peers
+/// meanwhile.
 #[test]
 fn a_search_tells_a_stranger_nothing() {
     let mut cluster = cluster_with_waiting_node();
@@ -301,8 +301,8 @@ fn a_search_tells_a_stranger_nothing() {
     assert!(told.len() == 1 && told[0].introduces && told[0].hello.formed.is_none(), "{told:?}");
 }
 
-/// A node that had just joined was refused as an older state of itself: its hello from before it opened its log arrived
-/// behind a newer one.
+/// Regression: a node that had just joined was refused as an older state of itself, because its hello from before it
+/// opened its WAL arrived after a newer one.
 #[test]
 fn a_refusal_of_an_earlier_hello_bars_nobody() {
     let mut cluster = Cluster::new(1);
@@ -325,7 +325,7 @@ fn a_refusal_of_an_earlier_hello_bars_nobody() {
     refuse(&mut cluster, 1, first);
     assert_eq!(cluster.nodes[&2].verdicts, []);
 
-    // The same answer to the present hello counts.
+    // The same refusal of the current hello does count.
     cluster.strangers.insert(3, Stranger::on(&cluster.world, 3));
     let n = cluster.stranger_mut(3).listen(other);
     assert!(cluster.run_until(10 * SECOND, |c| c.strangers[&3].conns.contains_key(&n)));

@@ -25,7 +25,7 @@ fn every_replica_reflects_what_was_acknowledged_before() {
             assert!(applied >= at.index, "node {id}: {applied}");
         }
     }
-    // Whoever asks for the leader still finds it.
+    // A read that targets the leader still finds it.
     let read = client.read(P, Index(1).., Level::Linearizable, Target::Leader).wait().unwrap();
     assert_eq!(read.records[0].payload, "record 0");
     nodes.close();
@@ -39,10 +39,10 @@ fn a_follower_asks_the_next_leader_when_one_is_gone() {
     let leader = nodes.leader();
     let follower = leader % 3 + 1;
     nodes.stop(leader);
-    // Asked while there is no leader, or while it changes.
+    // This read arrives while there is no leader, or while it changes.
     let read = nodes.partition(follower).read(at.index.., Own::Linearizable).wait().unwrap();
     assert_eq!(read.records[0].payload, "before");
-    // Two of three are gone: nobody can say how fresh the log is, and the read ends with its time.
+    // With two of three nodes gone, the log's freshness cannot be confirmed, and the read times out.
     nodes.stop(6 - leader - follower);
     let read = ClientRequest::read(P, at.index.., Level::Linearizable).at(Target::Node(NodeId(follower)));
     let late = client.request(read.within(Duration::from_millis(500))).wait().unwrap_err();
@@ -82,7 +82,7 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
             );
         }
     }
-    // One of a record that is not there: the error says how far the log is.
+    // For a token beyond the end of the log, the error says how far the log reaches.
     let at = client.append(P, "last").wait().unwrap();
     let ahead = Position::new(Index(at.index.0 + 1000), at.generation);
     let token = client.token(P, ahead).unwrap();
@@ -105,7 +105,7 @@ fn a_bound_on_the_staleness_is_kept() {
     for round in 0..40 {
         let at = client.append(P, format!("{round}")).wait().unwrap();
         for id in 1..=3 {
-            // Acknowledged longer ago than nothing: the node has to ask.
+            // With a staleness bound of zero, the node has to ask the leader.
             let strict = client.read(P, at.index.., Level::Stale(Duration::ZERO), Target::Node(NodeId(id)));
             assert_eq!(strict.wait().unwrap().records[0].index, at.index, "node {id}");
             let most = Duration::from_secs(5);
@@ -116,7 +116,7 @@ fn a_bound_on_the_staleness_is_kept() {
     nodes.close();
 }
 
-/// What a tail of a node gives until `last` has come.
+/// Collects the records of a tail, up to the one with the payload `last`.
 fn follow(
     tail: impl Iterator<Item = Result<Tailed, impl std::fmt::Debug>>,
     last: &str,
@@ -230,7 +230,7 @@ fn a_thousand_tails_wait_for_one_record() {
     for tail in &mut tails {
         assert!(matches!(tail.next(), Some(Ok(Tailed::CaughtUp { high_water })) if high_water == at.index));
     }
-    // Each asks for its next record, and waits.
+    // Each tail asks for its next record, and waits.
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
     let mut tails: Vec<_> = (0..1000).map(|_| partition.tail(From::Index(at.index.next()))).collect();
     wait_for("all of them to wait", || {
@@ -274,7 +274,8 @@ fn a_tail_begins_at_a_time() {
     nodes.close();
 }
 
-/// The read spent all its time at the first node, and then said that an acknowledged record was not committed.
+/// Regression: the read spent all its time at the first node, and then said that an acknowledged record was not
+/// committed.
 #[test]
 fn a_read_by_token_leaves_a_node_that_is_cut_off() {
     let mut nodes = Nodes::start(3);

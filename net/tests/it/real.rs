@@ -26,7 +26,7 @@ struct Server {
 }
 
 impl Server {
-    /// A node of one that appends to nowhere.
+    /// Starts a single node that acknowledges appends without storing them.
     fn start(back_end: BackEnd) -> Server {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();

@@ -15,7 +15,7 @@ use tidelog_types::{Index, PartitionId, Sequence, SessionKey, SessionRef};
 
 const P: PartitionId = PartitionId(0);
 
-/// A node with so many partitions, and a client of it.
+/// Starts a node with `partitions` partitions, and a client of it.
 fn served(data: &Path, partitions: u64, machines: MachineFactory) -> (Engine, Client) {
     let mut config = Config::single(data);
     config.apply_profile("tiny").unwrap();
@@ -25,7 +25,7 @@ fn served(data: &Path, partitions: u64, machines: MachineFactory) -> (Engine, Cl
     (node, Client::connect(ClientOptions::new(vec![address]).cluster("dev")).unwrap())
 }
 
-/// Returns the payload before this one.
+/// A state machine that returns the previous payload.
 struct Previous(Vec<u8>);
 
 impl StateMachine for Previous {
@@ -67,7 +67,7 @@ fn a_client_gets_the_results_of_a_state_machine() {
     node.close().unwrap();
 }
 
-/// A program that had dropped its tail stood still until the tail's last request had timed out.
+/// Regression: a program that had dropped its tail blocked until the tail's last request timed out.
 #[test]
 fn a_client_that_is_dropped_waits_for_appends_and_not_for_news() {
     let data = tempfile::tempdir().unwrap();

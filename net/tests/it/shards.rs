@@ -19,7 +19,7 @@ fn addresses(shards: u32) -> Vec<SocketAddr> {
     (0..shards).map(|_| loopback::free_address()).collect()
 }
 
-/// A node answers without the shards that are late.
+/// Repeats `ask` until the status covers all shards. A node answers without the shards that are late.
 fn of_all_shards(ask: impl Fn() -> NodeStatus) -> NodeStatus {
     wait_for("the status of all shards", || Some(ask()).filter(NodeStatus::has_all_shards))
 }
@@ -97,8 +97,8 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
         assert!(status.partitions.iter().take(12).all(|partition| partition.high_water >= 5));
     }
 
-    // What concerns a whole node is asked of all of its shards.
-    // The nodes have yet to connect to one that was just started: until then it is refused.
+    // A request for a whole node goes to all of its shards. It is refused until the other nodes have connected to the
+    // restarted one.
     let raise = || client.request(ClientRequest::raise(NodeId(3))).wait();
     let raised = wait_for("the feature level", || raise().ok());
     assert!(matches!(raised, Reply::Raised { .. }), "{raised:?}");
@@ -135,7 +135,8 @@ fn any_shard_answers_clients_for_its_node() {
     node.close().unwrap();
 }
 
-/// Tails that waited at the wrong shard took all places for hops. Appends and the status of the node were refused as busy.
+/// Regression: tails that waited at the wrong shard used up all slots for forwarding between shards. Appends and status
+/// requests were refused as busy.
 #[test]
 fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
     const READS: usize = 4400;

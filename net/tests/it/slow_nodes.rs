@@ -1,5 +1,5 @@
-//! Clients against nodes that hang: they take their share of a request's time and no more, and nothing is
-//! appended twice for it.
+//! Clients against nodes that hang. Such a node costs only its share of a request's time, and causes no duplicate
+//! append.
 
 use crate::common::*;
 use bytes::Bytes;
@@ -44,7 +44,7 @@ fn of(cluster: &Cluster, tag: u64) -> Option<Result<Reply, ClientError>> {
     cluster.done(CLIENT).iter().find(|d| d.tag == tag).map(|d| d.result.clone())
 }
 
-/// Which requests ended how, without records.
+/// Returns the outcome of each request, without records.
 fn ends(cluster: &Cluster) -> Vec<(u64, String)> {
     let end = |result: &Result<Reply, ClientError>| match result {
         Ok(_) => "ok".to_owned(),
@@ -61,7 +61,7 @@ fn hang(cluster: &mut Cluster, node: u64, black_hole: bool) {
     }
 }
 
-/// Misunderstood: the first address had three seconds to greet, whatever time the request had.
+/// Regression: the first address had three seconds to send its hello, whatever the request's time-out.
 #[test]
 fn a_first_address_that_hangs_takes_a_share_of_a_short_time() {
     for (seed, black_hole) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
@@ -76,7 +76,7 @@ fn a_first_address_that_hangs_takes_a_share_of_a_short_time() {
     }
 }
 
-/// The same with two of three: the last one still has its share.
+/// With two of three addresses hanging, the last one still gets its share.
 #[test]
 fn two_addresses_that_hang_leave_a_share_for_the_third() {
     for seed in 0..20 {
@@ -89,8 +89,7 @@ fn two_addresses_that_hang_leave_a_share_for_the_third() {
     }
 }
 
-/// Misunderstood: the old leader's silence held up all that came behind for the three seconds after which a
-/// connection is given up.
+/// Regression: the old leader's silence blocked all later requests for the three seconds of the connection time-out.
 #[test]
 fn the_next_leader_is_learned_long_before_the_silent_one_is_given_up() {
     for (seed, black_hole) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
@@ -102,7 +101,7 @@ fn the_next_leader_is_learned_long_before_the_silent_one_is_given_up() {
         cluster.ask(CLIENT, 2, once(2));
         cluster.ask(CLIENT, 3, ClientRequest::read(P, Index(1).., Level::Linearizable));
         cluster.run(400 * MS);
-        // What the others copied from it.
+        // The new leader has replicated the old leader's log.
         let copied = cluster.nodes[&1].log.clone();
         cluster.node(2).log = copied;
         cluster.node(2).mood = Mood::Leads;
@@ -111,8 +110,7 @@ fn the_next_leader_is_learned_long_before_the_silent_one_is_given_up() {
         cluster.ask(CLIENT, 4, plain(101));
         let all = |c: &Cluster| (2..=4).all(|tag| of(c, tag).is_some_and(|r| r.is_ok()));
         assert!(cluster.run_until(600 * MS, all), "seed {seed}: {:?}", ends(&cluster));
-        // It may be in the log, so no other node was asked for it; and there is no
-        // point in waiting any longer.
+        // The plain append may be in the log, so it was not sent to another node. Waiting longer is pointless.
         assert!(matches!(of(&cluster, 1), Some(Err(ClientError::Unknown { .. }))), "{:?}", ends(&cluster));
         let log = &cluster.nodes[&2].log;
         assert!(!log.iter().any(|(_, p)| *p == payload(100)), "a plain append was sent again");
@@ -120,8 +118,8 @@ fn the_next_leader_is_learned_long_before_the_silent_one_is_given_up() {
     }
 }
 
-/// Misunderstood: with every record on its way, there was nothing left to ask another node with. The client
-/// asks by itself who leads.
+/// Regression: with every record in flight, no request was left to send to another node. The client now probes for the
+/// leader itself.
 #[test]
 fn plain_appends_that_a_deposed_leader_took_are_unknown_when_the_next_one_leads() {
     let orders = [[1, 2, 3], [1, 3, 2]];
@@ -156,8 +154,8 @@ fn plain_appends_that_a_deposed_leader_took_are_unknown_when_the_next_one_leads(
     }
 }
 
-/// It was asked elsewhere meanwhile, and led all the time: what it says is the answer,
-/// and nothing is there twice.
+/// The client tried other nodes meanwhile, but the slow node led all along. Its answers count, and nothing is appended
+/// twice.
 #[test]
 fn a_leader_that_was_only_slow_is_believed() {
     for seed in 0..20 {
@@ -180,8 +178,8 @@ fn a_leader_that_was_only_slow_is_believed() {
     }
 }
 
-/// Misunderstood: the silence before a request was counted as silence about it. A node that paused for a
-/// moment was given up when a request came after a long time without one.
+/// Regression: idle time before a request counted as silence. A node that paused briefly was given up if the request
+/// came after a long idle period.
 #[test]
 fn an_idle_connection_is_not_a_silent_node() {
     for pause in [260, 400, 700, 2000] {
@@ -209,7 +207,7 @@ fn a_named_node_is_found_though_the_first_address_hangs() {
     }
 }
 
-/// Addresses that swallow every connect do not use up what others are dialled with.
+/// Addresses that never answer a connect do not use up the connects for other addresses.
 #[test]
 fn connects_that_never_end_are_bounded_and_leave_room_for_others() {
     let mut cluster = cluster(5, 2, [1, 2, 3]);
@@ -230,7 +228,7 @@ fn connects_that_never_end_are_bounded_and_leave_room_for_others() {
     );
 }
 
-/// The outcome says what each node did, in words for people.
+/// The error message says what each node did.
 #[test]
 fn a_request_that_failed_says_what_each_node_did() {
     let mut cluster = cluster(6, 1, [1, 2, 3]);

@@ -111,7 +111,7 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
     let sums = |nodes: &BTreeMap<u64, Node>| nodes.values().map(Node::sum).collect::<Vec<_>>();
     let mut looks = 0;
     wait_for("the state machines to be the same", || {
-        // Followers learn with the next beat what is committed.
+        // Followers learn the commit index with the next shard heartbeat.
         if looks % 8 == 0 {
             append().unwrap();
         }
@@ -125,7 +125,7 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
         "its log begins behind a snapshot that it had not taken: {status:?}"
     );
 
-    // What it got is as good as what it had: it starts again from it, and leads with one other node.
+    // The fetched snapshot works like a local one: the node restarts from it, and forms a majority with one other node.
     nodes.remove(&behind).unwrap().engine.close().unwrap();
     nodes.insert(behind, start(dir.path(), &addresses, behind));
     nodes.remove(&leader).unwrap().engine.close().unwrap();

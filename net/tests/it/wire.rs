@@ -152,7 +152,7 @@ fn message() -> impl Strategy<Value = PeerBody> {
     )
 }
 
-/// Mostly of replicas that the partition was formed with.
+/// Generates the replica names of a message, often those of initial replicas.
 fn ends() -> impl Strategy<Value = Ends> {
     prop_oneof![
         Just(Ends::default()),
@@ -301,7 +301,7 @@ proptest! {
         said.put(&mut out);
         let (mut header, meta) = frame(&out);
         prop_assert_eq!(PeerHello::decode(&header, meta), Ok(said));
-        header.fields[4] ^= 1; // a directory without that mark, or the mark without a directory
+        header.fields[4] ^= 1; // a directory without the joined flag, or the flag without a directory
         prop_assert!(PeerHello::decode(&header, meta).is_err());
     }
 

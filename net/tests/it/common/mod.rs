@@ -1,5 +1,4 @@
-//! Nodes with the real transport and a shard that only answers, clients with the real
-//! core, in a simulated world.
+//! A simulated cluster: nodes with the real transport and a stub shard, and clients with the real core.
 #![allow(dead_code)] // each test file uses its own part of it
 
 pub(crate) mod strangers;
@@ -37,24 +36,24 @@ pub(crate) const PORT: u16 = 7101;
 /// How a node's stand-in for a shard answers appends.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Mood {
-    /// As the leader.
+    /// Answers as the leader.
     Leads,
-    /// By naming another node, or nobody.
+    /// Redirects to another node, or to none.
     Follows(Option<u64>),
-    /// Never.
+    /// Never answers.
     Silent,
-    /// Every n-th request is turned away for a time.
+    /// Refuses every n-th request as busy.
     BusyEvery(u64),
-    /// By saying that it does not know.
+    /// Answers that the outcome is unknown.
     Unknown,
-    /// With this.
+    /// Refuses with this error.
     Refuses(RequestError),
 }
 
 pub(crate) struct Node {
     pub(crate) io: SimIo,
     pub(crate) net: NetTransport,
-    /// What it says of itself.
+    /// The node's own hello.
     pub(crate) own: Hello,
     pub(crate) mood: Mood,
     pub(crate) up: Vec<u64>,
@@ -63,25 +62,25 @@ pub(crate) struct Node {
     pub(crate) downs: usize,
     pub(crate) hellos: Vec<Hello>,
     pub(crate) sought: Vec<(u64, Result<Option<Incarnation>, NotFound>)>,
-    /// Whether it was formed from its start.
+    /// Whether the node was already bootstrapped at its start.
     formed: bool,
     pub(crate) heard: Vec<(u64, PeerMessage)>,
-    /// What was appended, in order, with its session.
+    /// The appended payloads in order, with their sessions.
     pub(crate) log: Vec<(Option<SessionRef>, Bytes)>,
     pub(crate) asked: u64,
     pub(crate) unanswered: Vec<ClientRef>,
-    /// Reads wait for a disk that hangs.
+    /// Whether reads hang, as on a stalled disk.
     pub(crate) reads_hang: bool,
-    /// Its answer to questions for routes.
+    /// The node's answer to requests for routes.
     pub(crate) routes: Option<tidelog_protocol::Routes>,
     pub(crate) gone: usize,
-    /// What is to be kept of the others' openings.
+    /// The peers' WAL openings that the transport asked to persist.
     pub(crate) remembered: PeerOpenings,
-    /// Peers whose processes have ended, as it has seen.
+    /// Peers whose processes the node has seen end.
     pub(crate) ended: Vec<u64>,
-    /// News for its address book, which nobody keeps here.
+    /// Updates for the address book, which this stub does not keep.
     pub(crate) learned: Vec<tidelog::internal::transport::Learned>,
-    /// Refusals that would bar its data directory.
+    /// Refusals that would exclude the node's data directory.
     pub(crate) verdicts: Vec<tidelog::internal::transport::Expelled>,
     address: SocketAddr,
 }
@@ -92,18 +91,18 @@ pub(crate) struct Asker {
     pub(crate) done: Vec<Done>,
 }
 
-/// Someone who speaks bytes, over any number of connections.
+/// An endpoint that sends and receives raw bytes, over any number of connections.
 pub(crate) struct Stranger {
     pub(crate) io: SimIo,
     /// Connections by the order in which they were dialled: what they received, and whether they have ended.
     pub(crate) conns: BTreeMap<u64, (ConnId, Vec<u8>, bool)>,
-    /// Whether it reads.
+    /// Whether the stranger reads from its connections.
     pub(crate) reads: bool,
     dialled: u64,
 }
 
 impl Stranger {
-    /// On the machine `id`, without connections.
+    /// Creates a stranger without connections on the machine `id`.
     pub(crate) fn on(world: &World, id: u64) -> Stranger {
         Stranger { io: world.node(id), conns: BTreeMap::new(), reads: true, dialled: 0 }
     }
@@ -158,7 +157,7 @@ impl Stranger {
         }
     }
 
-    /// Says something. What is said before is taken care of: one send at a time is the caller's business.
+    /// Sends bytes. The caller must keep to one send at a time.
     pub(crate) fn say(&mut self, n: u64, bytes: &[u8]) {
         let conn = self.conns[&n].0;
         self.io.submit(Token::net(3 << 32 | n), Op::Send { conn, data: vec![Bytes::copy_from_slice(bytes)] });
@@ -175,7 +174,7 @@ pub(crate) struct Cluster {
     processes: u64,
 }
 
-/// Its two halves differ, so that its tag is another number than the id.
+/// The two halves of this id differ, so that the cluster's tag differs from the id.
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5eed_0000_0000_004d);
 
 /// The name of a node's data directory.
@@ -239,7 +238,7 @@ impl Cluster {
         }
     }
 
-    /// Three formed nodes.
+    /// Starts three bootstrapped nodes.
     pub(crate) fn of_three(seed: u64) -> Cluster {
         let mut cluster = Cluster::new(seed);
         for node in 1..=3 {
@@ -299,7 +298,7 @@ impl Cluster {
         self.nodes.insert(id, node);
     }
 
-    /// The process dies.
+    /// Kills a node's process.
     pub(crate) fn kill(&mut self, id: u64) {
         self.world.kill(id);
         self.nodes.remove(&id);
@@ -316,7 +315,7 @@ impl Cluster {
         self.client(id, options);
     }
 
-    /// A stranger with so many connections to the first node, already made.
+    /// Adds a stranger with `connections` established connections to the first node.
     pub(crate) fn stranger(&mut self, id: u64, connections: u64) {
         self.strangers.insert(id, Stranger::on(&self.world, id));
         let address = self.address(1);
@@ -359,7 +358,7 @@ impl Cluster {
         taken
     }
 
-    /// Says a node's new identity.
+    /// Bootstraps a node, and announces its new identity to its peers.
     pub(crate) fn form(&mut self, id: u64, formed: &Formed) {
         let node = self.node(id);
         node.own.formed = Some(formed.clone());
@@ -412,7 +411,7 @@ impl Cluster {
     }
 }
 
-/// A read as large as reads are by default.
+/// A read of the default size.
 pub(crate) const READ: Request = Request::Read {
     partition: PartitionId(0),
     from: Index(1),
@@ -445,7 +444,7 @@ impl Node {
                         self.up.retain(|n| *n != node.node.0);
                         self.downs += 1;
                     } else {
-                        // Before both are formed there is only a hello, and the connection that it came over.
+                        // Before both nodes are bootstrapped, a connection can go down without having been up.
                         let mut hellos = self.hellos.iter().filter(|hello| hello.node == node.node);
                         assert!(
                             hellos.any(|hello| hello.formed.is_none()) || !self.formed,
@@ -475,7 +474,7 @@ impl Node {
         self.net.flush(&mut self.io);
     }
 
-    /// The disk under the reads goes on.
+    /// Ends the simulated disk stall, and answers the waiting reads.
     pub(crate) fn answer_reads(&mut self) {
         self.reads_hang = false;
         for client in std::mem::take(&mut self.unanswered) {
@@ -548,7 +547,7 @@ impl Node {
         self.io.node()
     }
 
-    /// As a leader's log would: dense sequences, at most once.
+    /// Appends like a leader: sequences are dense, and each is appended at most once.
     fn append(&mut self, request: &Request) -> Response {
         let at = |i: usize| Position::new(Index(i as u64 + 1), Generation(1));
         match request {
@@ -572,7 +571,7 @@ impl Node {
         }
     }
 
-    /// Answers what was left.
+    /// Answers all unanswered requests.
     pub(crate) fn answer_all(&mut self) {
         for client in std::mem::take(&mut self.unanswered) {
             let position = Position::new(Index(1), Generation(1));

@@ -21,7 +21,7 @@ pub(crate) fn cluster_with(stranger_connections: u64, limits: tidelog_net::inter
     cluster
 }
 
-/// The client is answered and the channels stand.
+/// Checks that the client is served and all channels are up.
 pub(crate) fn works(cluster: &mut Cluster) {
     let before = cluster.done(CLIENT).len();
     cluster.ask(CLIENT, 1, ClientRequest::append(PartitionId(0), Bytes::from_static(b"fine")));
@@ -34,7 +34,7 @@ pub(crate) fn client_hello() -> Vec<u8> {
     FrameHeader::new(FrameKind::ClientHello, [0; 5]).encode().to_vec()
 }
 
-/// The hello of a peer that has heard of this process of the other one; 0: of none.
+/// Encodes a hello addressed to the process `to_process`; 0 names no process.
 pub(crate) fn said_to(to_process: u64, hello: Hello) -> Vec<u8> {
     let mut bytes = Vec::new();
     PeerHello {
@@ -60,7 +60,7 @@ pub(crate) fn forged(kind: FrameKind, meta_len: u32, payload_len: u32) -> Vec<u8
     header.to_vec()
 }
 
-/// What a connection was told last, if that was a refusal.
+/// Returns the last frame that a connection received, if that was a refusal.
 pub(crate) fn refusal(cluster: &Cluster, n: u64) -> Option<Refusal> {
     let mut rest = &cluster.strangers[&STRANGER].conns[&n].1[..];
     let mut last = None;

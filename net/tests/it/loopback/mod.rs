@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// An address that no other node and no outgoing connection uses: each test process has a loopback address of its own.
-/// A port that the kernel chose and that was given back may be chosen again.
+/// Returns an address that no other node and no outgoing connection uses: each test process has its own loopback
+/// address. A port chosen by the kernel would not do, because it may be chosen again after its release.
 pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(7301);
     let [_, high, middle, low] = std::process::id().to_be_bytes();

@@ -17,13 +17,13 @@ pub(crate) struct Nodes {
     nodes: BTreeMap<u64, Engine>,
 }
 
-/// So many nodes at addresses that are free now.
+/// Returns `count` initial members at free addresses.
 fn founders(count: u64) -> Vec<Founder> {
     (1..=count).map(|id| Founder::new(NodeId(id), vec![free_address()])).collect()
 }
 
 impl Nodes {
-    /// So many nodes, with a leader that all of them know.
+    /// Starts `count` nodes, and waits until all of them know a leader.
     pub(crate) fn start(count: u64) -> Nodes {
         let founders = founders(count);
         let mut nodes = Nodes { dir: tempfile::tempdir().unwrap(), founders, nodes: BTreeMap::new() };
@@ -55,8 +55,8 @@ impl Nodes {
         self.nodes.remove(&id).unwrap().close().unwrap();
     }
 
-    /// Starts a node again at another address, with wrong ones for the others and no memory of the right ones: no channel comes up. Returns a client
-    /// that asks this node first.
+    /// Restarts a node at another address and with only wrong addresses for the others, so that no channel comes up.
+    /// Returns a client that asks this node first.
     pub(crate) fn open_cut_off(&mut self, id: u64) -> Client {
         let elsewhere = founders(self.founders.len() as u64);
         let first = elsewhere[id as usize - 1].addresses[0].clone();

@@ -1,11 +1,11 @@
-//! Waiting, always with an end.
+//! Bounded waiting for tests.
 
 use std::time::Duration;
 
-/// After this, a test that waits for something has failed. Long: the machine may be busy with other things.
+/// The time-out of a test's wait. It is long because the machine may be busy.
 pub(crate) const LONG: Duration = Duration::from_secs(120);
 
-/// Looks again and again until there is something to see.
+/// Polls `seen` until it returns a value.
 pub(crate) fn wait_for<T>(what: &str, mut seen: impl FnMut() -> Option<T>) -> T {
     let step = Duration::from_millis(50);
     for _ in 0..LONG.as_millis() / step.as_millis() {
