@@ -1,19 +1,19 @@
-//! Lines on stdout of a program that must not depend on it.
+//! Non-blocking output to stdout.
 //!
-//! A node announces on stdout that it waits or serves. Stdout may be a file on a full disk, a pipe that
-//! nobody reads, or closed. So a thread of its own writes the lines, and nobody waits for it.
+//! A node announces on stdout that it waits or serves. Stdout may be a file on a full disk, a pipe that nobody reads,
+//! or closed. So a separate thread writes the lines, and the node never waits for it.
 
 use serde::Serialize;
 use std::io::Write;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
-/// Lines that wait to be written. Further ones are dropped.
+/// The most lines that may be queued. Further ones are dropped.
 const LINES_MAX: usize = 64;
 /// Longest wait for the last lines when the program ends.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// The handle of the thread that writes to stdout.
 pub(crate) struct Announcer {
     lines: SyncSender<Vec<u8>>,
     ended: Receiver<()>,
@@ -38,14 +38,14 @@ impl Announcer {
         Announcer { lines, ended }
     }
 
-    /// An object on a line of its own.
+    /// Queues an object as one line of JSON.
     pub(crate) fn say(&self, object: &impl Serialize) {
         let mut line = serde_json::to_vec(object).expect("numbers and text are valid JSON");
         line.push(b'\n');
         let _ = self.lines.try_send(line);
     }
 
-    /// Gives the last lines a moment.
+    /// Waits briefly for the last lines to be written.
     pub(crate) fn end(self) {
         drop(self.lines);
         let _ = self.ended.recv_timeout(PATIENCE);

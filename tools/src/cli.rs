@@ -51,35 +51,34 @@ pub(crate) enum Command {
     /// Let nodes join and leave the cluster; list and change the members of a partition
     #[command(subcommand, after_help = member::EXAMPLES)]
     Member(member::Command),
-    /// Show where partitions are and where they move; change all members of one at once
+    /// Show the placement and moves of partitions; change all members of a partition at once
     #[command(subcommand, after_help = member::partitions::EXAMPLES)]
     Partition(member::partitions::Command),
-    /// Small values that the programs of a cluster agree on: get, set, delete, list and watch keys
+    /// Get, set, delete, list and watch keys in the cluster's consistent key-value store
     #[command(subcommand, after_help = keys::EXAMPLES)]
     Core(keys::Command),
-    /// Hold a resource, for as long as a program is there: grant, keep, revoke and list leases
+    /// Grant, renew, revoke and list leases on resources
     #[command(subcommand, after_help = leases::LEASE_EXAMPLES)]
     Lease(leases::LeaseCommand),
-    /// Spread work over the programs that are there
+    /// Distribute tasks over a group of running programs
     #[command(subcommand, after_help = leases::TASK_EXAMPLES)]
     Task(leases::TaskCommand),
     /// Raise the feature level of a cluster, or confirm a step of its clocks
     #[command(subcommand, after_help = cluster::EXAMPLES)]
     Cluster(cluster::Command),
-    /// Have partitions go on whose majority is lost for good
+    /// Recover partitions that have permanently lost their quorum
     #[command(subcommand, after_help = member::recover::EXAMPLES)]
     Recover(member::recover::Command),
-    /// Hand the leadership of partitions over to another node
+    /// Transfer the leadership of partitions to another node
     #[command(subcommand, after_help = leader::EXAMPLES)]
     Leader(leader::Command),
     /// Take snapshots of state machines
     #[command(subcommand, after_help = snapshot::EXAMPLES)]
     Snapshot(snapshot::Command),
-    /// Inspect, verify, compare and repair the log in a data directory
+    /// Inspect, verify, compare and repair the WAL in a data directory
     #[command(subcommand, after_help = wal::EXAMPLES)]
     Wal(wal::Command),
-    /// Move everything off a node (drain, undrain), name its zone, or let it start on a data directory that was moved
-    /// (adopt)
+    /// Drain or undrain a node, set its zone, or let it adopt a data directory that was moved
     #[command(subcommand, after_help = node::EXAMPLES)]
     Node(node::Command),
     /// Check, show and explain the configuration of a node
@@ -98,12 +97,12 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// What is logged unless `TIDELOG_LOG` says otherwise: a node tells of its life,
-    /// a command only of trouble.
+    /// Returns the default log level, which `TIDELOG_LOG` overrides. A node logs its normal events, and other commands
+    /// only problems.
     pub(crate) fn log_level(&self) -> &'static str {
         match self {
             Command::Serve(_) => "info",
-            // Simulated nodes fail by the hundred; what matters of it is in the report.
+            // Simulated nodes fail by the hundred, and the report has the relevant failures.
             Command::Sim(_) => "off",
             _ => "warn",
         }

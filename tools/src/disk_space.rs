@@ -10,25 +10,25 @@ use tidelog_io::{IoError, Space};
 /// The findings, as they are shown and reported.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DiskSpace {
-    /// The directory that was asked about: that of the data, or the nearest one above it that is there.
+    /// The directory that was measured: the data directory, or its nearest existing ancestor.
     directory: PathBuf,
     disk_free_bytes: u64,
     disk_total_bytes: u64,
-    /// What the data directory has taken already.
+    /// The bytes that the data directory uses already.
     disk_taken_bytes: u64,
     disk_needed_bytes: u64,
     disk_least_bytes: u64,
-    /// What is wrong, in words; null: nothing.
+    /// A description of the shortage, or null if there is none.
     pub(crate) trouble: Option<String>,
     #[serde(skip)]
     text: String,
 }
 
 impl DiskSpace {
-    /// What `config` needs, beside what its data directory's file system has.
+    /// Compares the space that `config` needs with the file system of its data directory.
     ///
     /// # Errors
-    /// If the file system does not tell.
+    /// If the file system does not report its space.
     pub(crate) fn of(config: &Config) -> Result<DiskSpace, IoError> {
         let dir = &config.node.data_dir;
         let directory = nearest(dir);
@@ -47,20 +47,20 @@ impl DiskSpace {
         })
     }
 
-    /// For people.
+    /// Returns the human-readable line.
     pub(crate) fn line(&self) -> String {
         format!("{} on the file system of {}", self.text, self.directory.display())
     }
 }
 
-/// The directory, or the nearest one above it that is there.
+/// Returns `dir` if it exists, or else its nearest existing ancestor.
 pub(crate) fn nearest(dir: &Path) -> &Path {
     let here = Path::new(".");
     let mut named = dir.ancestors().map(|path| if path.as_os_str().is_empty() { here } else { path });
     named.find(|path| path.exists()).unwrap_or(here)
 }
 
-/// Bytes of the files of a data directory's logs.
+/// Returns the total size of the WAL files in a data directory.
 fn taken(dir: &Path) -> u64 {
     let names = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
     let logs = names(dir).filter(|entry| entry.file_name().to_string_lossy().starts_with("shard-"));

@@ -1,4 +1,4 @@
-//! The ends of a command: exit codes, error messages, and advice.
+//! The results of a command: exit codes, error messages, and advice.
 
 use crate::logging;
 use std::fmt;
@@ -7,11 +7,11 @@ use std::process::ExitCode;
 /// How a command ended, for scripts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Exit {
-    /// It did what it was asked.
+    /// The command succeeded.
     Done,
-    /// It ran, and what it was asked failed or was found wrong.
+    /// The command ran and failed, or found a fault.
     Failed,
-    /// It was asked the wrong thing: flags or configuration are to be changed.
+    /// The flags or the configuration are wrong.
     Usage,
 }
 
@@ -33,14 +33,14 @@ impl Exit {
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
-    /// What happened; none if nobody is there to be told.
+    /// The error message, or `None` if the reader of stdout is gone.
     message: Option<String>,
-    /// What to do next.
+    /// The suggested next step.
     advice: Option<String>,
 }
 
 impl Failure {
-    /// It failed while doing it: exit code 1.
+    /// A failure at run time: exit code 1.
     pub(crate) fn failed(message: impl fmt::Display) -> Failure {
         Failure { exit: Exit::Failed, message: Some(message.to_string()), advice: None }
     }
@@ -57,8 +57,7 @@ impl Failure {
         self
     }
 
-    /// Tells the person on stderr, behind what was logged before; if that is gone
-    /// too, nobody is left to tell.
+    /// Prints the failure on stderr, after the lines logged so far. It is lost if stderr is closed.
     pub(crate) fn report(&self) {
         if let Some(message) = &self.message {
             logging::say(&format!("error: {message}"));
@@ -79,7 +78,7 @@ impl From<tidelog::config::ConfigError> for Failure {
     }
 }
 
-/// The end of a command whose reader may leave early: `| head` has seen enough, and nothing has failed.
+/// Turns a broken stdout pipe into success, for commands whose reader may leave early (`| head`).
 pub(crate) fn unless_left(ended: Result<Exit, Failure>) -> Result<Exit, Failure> {
     match ended {
         Err(failure) if failure.message.is_none() => Ok(Exit::Done),
@@ -87,7 +86,7 @@ pub(crate) fn unless_left(ended: Result<Exit, Failure>) -> Result<Exit, Failure>
     }
 }
 
-/// Of stdout: a reader that has gone away (`| head`) is told nothing.
+/// Converts an error of stdout. A broken pipe (`| head`) gets no message.
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Failure {
         if error.kind() == std::io::ErrorKind::BrokenPipe {

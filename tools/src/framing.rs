@@ -12,7 +12,7 @@ pub(crate) enum InputError {
     #[error(
         "record {record} has {bytes} bytes, over the limit of {PAYLOAD_BYTES_MAX}; split it into several records"
     )]
-    // It is passed over: the next record can be read.
+    // The record is skipped, so the next one can be read.
     TooLarge { record: u64, bytes: u64 },
     #[error("the input ends within record {record}: {have} of {need} bytes")]
     Cut { record: u64, have: u64, need: u64 },
@@ -30,7 +30,7 @@ impl<R: BufRead> Records<R> {
         Records { input, framing, count: 0 }
     }
 
-    /// The next record; none at the end.
+    /// Returns the next record, or `None` at the end of the input.
     pub(crate) fn next(&mut self) -> Result<Option<Vec<u8>>, InputError> {
         let record = match self.framing {
             Framing::Lines => self.line(),
@@ -55,7 +55,7 @@ impl<R: BufRead> Records<R> {
         Ok(Some(line))
     }
 
-    /// Passes over the rest of a line; returns its length without its end.
+    /// Skips the rest of a line. Returns the skipped length without the newline.
     fn rest_of_line(&mut self) -> Result<u64, InputError> {
         let mut bytes = 0;
         loop {
@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(all(b"a\r\n", Framing::Lines).unwrap(), [b"a\r"]);
         let long = vec![b'x'; PAYLOAD_BYTES_MAX + 1];
         assert!(matches!(all(&long, Framing::Lines), Err(InputError::TooLarge { record: 1, .. })));
-        // It is passed over, whole.
+        // The whole oversized line is skipped.
         let stream = [b"a\n", long.as_slice(), b"yy\nb\n"].concat();
         let mut records = Records::new(&stream[..], Framing::Lines);
         assert_eq!(records.next().unwrap().unwrap(), b"a");

@@ -1,4 +1,4 @@
-//! The end of a command that is interrupted (SIGINT, SIGTERM, SIGHUP): it removes what it made for itself.
+//! Handling of SIGINT, SIGTERM and SIGHUP: an interrupted command removes its temporary files.
 
 use crate::failure::{Exit, Failure};
 use crate::logging;
@@ -19,7 +19,7 @@ pub(crate) fn begin_end() -> MutexGuard<'static, ()> {
     ENDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// When the process is interrupted, calls `leave` and ends the process as that says.
+/// On an interruption, calls `leave` and exits with the code that it returns.
 pub(crate) fn on_interruption(leave: impl Fn() -> Exit + Send + 'static) -> Result<(), Failure> {
     tidelog_io::signals::on_termination(move |_| {
         let _ending = begin_end();
@@ -30,12 +30,12 @@ pub(crate) fn on_interruption(leave: impl Fn() -> Exit + Send + 'static) -> Resu
     .map_err(Failure::failed)
 }
 
-/// When the reader of stdout has ended, calls `leave` and ends the process as that says. A command that prints seldom needs
-/// this: without it, the command would notice only at its next line.
+/// When the reader of stdout is gone, calls `leave` and exits with the code that it returns. Without this, a command
+/// that seldom prints would notice only at its next line.
 pub(crate) fn on_reader_gone(leave: impl FnOnce() -> Exit + Send + 'static) -> Result<(), Failure> {
     let watch = move || {
         let stdout = std::io::stdout();
-        // Nothing is asked for: what comes is that the other end of a pipe was closed.
+        // No events are requested, so the poll reports only that the other end of the pipe was closed.
         let mut ends = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
         while matches!(poll(&mut ends, PollTimeout::NONE), Ok(_) | Err(Errno::EINTR)) {
             if ends[0].revents().is_some_and(|came| came.intersects(PollFlags::POLLERR | PollFlags::POLLHUP))
@@ -50,12 +50,12 @@ pub(crate) fn on_reader_gone(leave: impl FnOnce() -> Exit + Send + 'static) -> R
     std::thread::Builder::new().name("reader".into()).spawn(watch).map(drop).map_err(Failure::failed)
 }
 
-/// How often it is tried to remove something, and after what time each: a thread or a process that was killed
-/// may still finish what it was doing with a file.
+/// The number of retries of a removal, and the pause before each. A killed thread or process may still finish an
+/// operation on a file.
 const STEPS: u32 = 50;
 const STEP: Duration = Duration::from_millis(20);
 
-/// Removes a file, or a directory with all that is in it. One that is not there is removed.
+/// Removes a file, or a directory with all its content. Succeeds if the path does not exist.
 pub(crate) fn remove(path: &Path) -> Result<(), Error> {
     let once = || {
         let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
@@ -72,13 +72,11 @@ pub(crate) fn remove(path: &Path) -> Result<(), Error> {
     removed
 }
 
-/// When the process is interrupted, removes the files in `dir` that are named after it, and
-/// ends it with exit code 1.
+/// On an interruption, removes the files in `dir` that are named after this process, and exits with code 1.
 pub(crate) fn leave_nothing_in(dir: PathBuf) -> Result<(), Failure> {
     on_interruption(move || {
         logging::say("error: interrupted before the end");
-        // The measurement goes on until the process ends, and may just be making a file:
-        // so there is a second look.
+        // The measurement runs until the process ends and may be creating a file right now, so scan twice.
         for look in 0..2 {
             if look > 0 {
                 std::thread::park_timeout(STEP);

@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 /// How long a node may take to say that it is ready, recovery included.
 const READY_MAX: Duration = Duration::from_secs(120);
 
-/// What the cluster is to be.
+/// The settings of a local cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
     pub(crate) name: String,
@@ -24,7 +24,7 @@ pub(crate) struct Shape {
     pub(crate) shards: u32,
     pub(crate) partitions: u64,
     pub(crate) profiles: Vec<String>,
-    /// More lines of configuration, put behind the generated ones.
+    /// More lines of configuration, appended to the generated ones.
     pub(crate) extra: String,
 }
 
@@ -33,24 +33,24 @@ pub(crate) struct Shape {
 pub(crate) struct LocalCluster {
     dir: PathBuf,
     program: PathBuf,
-    /// Of shard 0 of each node.
+    /// The address of shard 0 of each node.
     addresses: Vec<SocketAddr>,
     running: Vec<Option<Child>>,
     nodes: Nodes,
     shape: Shape,
-    /// Nodes that the cluster was not formed with, or whose first data directory is lost.
+    /// Nodes that are not initial members, or that have lost their first data directory.
     joined: BTreeSet<u64>,
 }
 
-/// The processes that run, for whoever has to end them without asking the cluster's owner.
+/// The running node processes, shared so that another thread can kill them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Nodes(Arc<Mutex<Registered>>);
 
 #[derive(Debug, Default)]
 struct Registered {
-    /// Not waited for yet, so that their numbers are nobody else's.
+    /// The ids of the processes that are not reaped yet, and so cannot have been reused.
     processes: BTreeSet<u32>,
-    /// None is started any more.
+    /// Whether new processes are refused.
     closed: bool,
 }
 
@@ -59,7 +59,7 @@ impl Nodes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a process, unless all were ended.
+    /// Starts a process, unless `kill_all` was called.
     fn start(&self, command: &mut Command) -> std::io::Result<Child> {
         let mut registered = self.lock();
         if registered.closed {
@@ -70,17 +70,17 @@ impl Nodes {
         Ok(child)
     }
 
-    /// It is about to be waited for.
+    /// Unregisters a process that is about to be reaped.
     fn forget(&self, child: &Child) {
         self.lock().processes.remove(&child.id());
     }
 
-    /// SIGKILL to all, and to none that could be started later.
+    /// Sends SIGKILL to all processes, and refuses to start any more.
     pub(crate) fn kill_all(&self) {
         let mut registered = self.lock();
         registered.closed = true;
         for process in &registered.processes {
-            // One that has just ended by itself is not waited for yet: the signal reaches nobody else.
+            // A process that has just exited is not reaped yet, so the signal cannot hit another one.
             let _ = kill(Pid::from_raw(*process as i32), Signal::SIGKILL);
         }
     }
@@ -130,8 +130,7 @@ impl LocalCluster {
             std::fs::write(&path, cluster.config(node)).map_err(io_error(path.display().to_string()))?;
         }
         let mut cluster = cluster;
-        // All founders must be up before the first one can be ready, so all are spawned
-        // before any is waited for.
+        // All initial members must be up before any can be ready, so all are spawned before the first wait.
         let waiting: Vec<_> = cluster
             .nodes()
             .map(|node| cluster.spawn(node).map(|ready| (node, ready)))
@@ -163,7 +162,7 @@ impl LocalCluster {
         self.dir.join(format!("n{node}.toml"))
     }
 
-    /// Starts a node that does not run, without waiting: [`Self::is_ready`] tells.
+    /// Starts a stopped node without waiting. Poll it with [`Self::is_ready`].
     pub(crate) fn begin_restart(&mut self, node: u64) -> Result<Readiness, ClusterError> {
         self.spawn(node)
     }
@@ -205,7 +204,7 @@ impl LocalCluster {
         self.spawn(node).map(drop)
     }
 
-    /// SIGKILL, and the process is gone when this returns.
+    /// Sends SIGKILL to a node, and waits until its process is gone.
     pub(crate) fn kill(&mut self, node: u64) -> Result<(), ClusterError> {
         if let Some(mut child) = self.slot(node).take() {
             self.nodes.forget(&child);
@@ -215,7 +214,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// SIGTERM to every running node, and waits: each must end with exit code 0.
+    /// Sends SIGTERM to every running node and waits. Each must exit with code 0.
     pub(crate) fn stop(&mut self) -> Result<(), ClusterError> {
         for child in self.running.iter().flatten() {
             // A process that has just ended by itself is noticed below, by its exit code.
@@ -276,7 +275,7 @@ impl LocalCluster {
             .arg("serve")
             .arg("--config")
             .arg(self.config_path(node))
-            // Held as long as the child is: whatever ends this process, its nodes stop.
+            // This process holds the child's stdin open, so the nodes stop however this process ends.
             .arg("--until-stdin-closes");
         // Settings for another node, such as its data directory, must not reach these.
         for variable in tidelog::config::Environment::of_process().names() {
@@ -341,7 +340,7 @@ impl Drop for LocalCluster {
 /// Attempts to find free ports that follow each other.
 const ATTEMPTS_MAX: u32 = 1000;
 
-/// Loopback addresses that were free a moment ago, as were the ports behind them for further shards.
+/// Returns loopback addresses that were free a moment ago, as were the following ports for further shards.
 fn free_addresses(nodes: u64, shards: u32) -> std::io::Result<Vec<SocketAddr>> {
     let (mut held, mut addresses, mut attempts) = (Vec::new(), Vec::new(), 0);
     while (addresses.len() as u64) < nodes {
@@ -368,7 +367,7 @@ fn says(line: &str, event: &str) -> bool {
     line.contains(&format!("\"event\":\"{event}\""))
 }
 
-/// The next line but for those that say why the node waits.
+/// Returns the next line that is not a `waiting` event.
 fn next_but_waiting(lines: &Readiness, patience: Duration) -> Result<String, mpsc::RecvTimeoutError> {
     loop {
         match lines.recv_timeout(patience)? {
@@ -382,7 +381,7 @@ fn next_but_waiting(lines: &Readiness, patience: Duration) -> Result<String, mps
 mod tests {
     use super::*;
 
-    /// The demo once ended because a node that was started again said why it waits before it was ready.
+    /// Regression: the demo failed because a restarted node printed a `waiting` event before it was ready.
     #[test]
     fn a_node_that_says_why_it_waits_is_not_ready_yet_and_has_not_failed() {
         let (node, lines) = mpsc::channel();

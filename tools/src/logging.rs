@@ -29,11 +29,11 @@ static QUEUE: OnceLock<Queue> = OnceLock::new();
 
 enum Message {
     Line(Vec<u8>),
-    /// Everything before it was tried; whoever asked is told by dropping this.
+    /// A flush request. The writer drops the sender once it has tried all earlier lines.
     Flush(Sender<()>),
 }
 
-/// The log is open while this lives.
+/// A guard that flushes the log when it is dropped.
 pub(crate) struct Logging(());
 
 impl Logging {
@@ -44,8 +44,7 @@ impl Logging {
             .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(default));
         let stderr = std::io::stderr();
         let terminal = std::io::IsTerminal::is_terminal(&stderr);
-        // A descriptor of its own: the lock of std's stderr must stay free for a
-        // panic while a write is stuck.
+        // Duplicate the descriptor, because the lock of std's stderr must stay free for a panic while a write is stuck.
         let stderr = stderr.as_fd().try_clone_to_owned().map(File::from).ok();
         let (queue, drain) = Queue::new(LINES_MAX);
         let thread = std::thread::Builder::new().name("log".to_owned());
@@ -90,7 +89,7 @@ pub(crate) fn flush() {
     }
 }
 
-/// What `tracing` writes one event to.
+/// The writer that `tracing` uses for one event.
 struct Line;
 
 impl Write for Line {
@@ -106,7 +105,7 @@ impl Write for Line {
     }
 }
 
-/// Where lines wait; nobody waits for them.
+/// The sending side of the queue of lines. Adding a line never blocks.
 struct Queue {
     sender: Sender<Message>,
     /// Lines that found no room and were not reported yet.
@@ -133,7 +132,7 @@ impl Queue {
     fn flush(&self) {
         let (done, waiting) = bounded(0);
         if self.sender.send_timeout(Message::Flush(done), FLUSH_MAX).is_ok() {
-            // It ends when the writer drops its half.
+            // The wait ends when the writer drops its half.
             let _ = waiting.recv_timeout(FLUSH_MAX);
         }
     }
@@ -193,7 +192,7 @@ mod tests {
         }
     }
 
-    /// What stderr has after these lines were put into a queue of `room` lines, and then drained.
+    /// Returns the output on stderr after these lines were put into a queue of `room` lines, and then drained.
     fn drained(lines: &[&str], room: usize, refusals: usize) -> String {
         let (queue, drain) = Queue::new(room);
         lines.iter().for_each(|line| queue.put(line.as_bytes().to_vec()));
@@ -214,7 +213,7 @@ mod tests {
 
     #[test]
     fn lines_that_stderr_refuses_are_counted_and_said_when_it_takes_lines_again() {
-        // The first line, its notice, the second line; the second notice gets through.
+        // The first line, its notice and the second line are refused. The second notice gets through.
         assert_eq!(
             drained(&["a\n", "b\n", "c\n"], 9, 3),
             "log: 2 lines are missing here, stderr did not take them\nc\n"

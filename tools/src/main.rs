@@ -1,7 +1,7 @@
 //! The program `tidelog`: it runs a node, talks to a cluster, reads data directories, measures and simulates.
 //!
-//! - **Promises.** Results go to stdout and nothing else does. Logs and errors go to stderr. The exit code is
-//!   0 for success, 1 for a failure, and 2 for wrong usage or configuration.
+//! - **Guarantees.** Results go to stdout and nothing else does. Logs and errors go to stderr. The exit code is 0 for
+//!   success, 1 for a failure, and 2 for wrong usage or configuration.
 //! - **Not done here.** The work itself: each command calls the crate that does it.
 
 mod announcer;
@@ -24,7 +24,7 @@ fn main() -> ExitCode {
     let cli = cli::Cli::parse();
     let _logging = logging::Logging::begin(cli.command.log_level());
     let result = cli.command.run();
-    // Kept until the process has ended, which an interruption would otherwise do in the middle of the report.
+    // Hold the lock until the process exits, so that an interruption cannot end it in the middle of the report.
     std::mem::forget(interrupted::begin_end());
     match result {
         Ok(exit) => exit.code(),

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use std::io::{BufWriter, StdoutLock, Write};
 
-/// For whom the answer is.
+/// The format of the output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Output {
     /// Readable lines.
@@ -13,7 +13,7 @@ pub(crate) enum Output {
     Json,
 }
 
-/// The flag of the commands that answer either way.
+/// The `--output` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct OutputArgs {
     /// Format of the output
@@ -21,7 +21,7 @@ pub(crate) struct OutputArgs {
     pub(crate) output: Output,
 }
 
-/// Stdout, buffered; [`Printer::flush`] after what someone waits for.
+/// Buffered stdout. Call [`Printer::flush`] after output that a reader waits for.
 pub(crate) struct Printer {
     stdout: BufWriter<StdoutLock<'static>>,
 }
@@ -31,12 +31,12 @@ impl Printer {
         Printer { stdout: BufWriter::new(std::io::stdout().lock()) }
     }
 
-    /// A line for people.
+    /// Writes a line of text.
     pub(crate) fn line(&mut self, line: impl std::fmt::Display) -> std::io::Result<()> {
         writeln!(self.stdout, "{line}")
     }
 
-    /// An object for programs.
+    /// Writes an object as one line of JSON.
     pub(crate) fn object(&mut self, object: &impl Serialize) -> std::io::Result<()> {
         serde_json::to_writer(&mut self.stdout, object)?;
         self.stdout.write_all(b"\n")
@@ -52,12 +52,12 @@ impl Printer {
     }
 }
 
-/// A reader of stdout that has gone away (`| head`) has seen enough: that ends the output and is no failure.
+/// Ignores a broken pipe, because a reader that has left (`| head`) is no failure.
 pub(crate) fn unless_gone(written: std::io::Result<()>) -> std::io::Result<()> {
     written.or_else(|error| if error.kind() == std::io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }
 
-/// So many of something: `1 record`, `2 records`.
+/// Formats a number with its noun: `1 record`, `2 records`.
 pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
@@ -68,7 +68,7 @@ pub(crate) fn about(bytes: u64) -> String {
     let Some((unit, shift)) = units.into_iter().find(|(_, shift)| bytes >> shift > 0) else {
         return format!("{bytes}B");
     };
-    // Rounded down: a tenth less than the next unit stays in its own.
+    // Round down, so that a size just below the next unit stays in its own.
     let tenths = (u128::from(bytes) * 10) >> shift;
     match tenths % 10 {
         0 => format!("{}{unit}", tenths / 10),

@@ -10,9 +10,9 @@ use tidelog_io::{
     BackEndError, Capabilities, IoError, IoOptions, Latency, Limit, SyncMode, TaskWork, measure_sync, probe,
 };
 
-/// Bytes of a measured write: what the smallest batch takes.
+/// The size of a measured write, which is that of the smallest batch.
 const WRITE_BYTES: usize = 4096;
-/// Measured writes of each way.
+/// The number of measured writes for each sync method.
 const WRITES: usize = 200;
 
 /// The findings, as they are shown and reported.
@@ -32,7 +32,7 @@ struct Ring {
     usable: bool,
     features: Vec<&'static str>,
     registered_bytes: usize,
-    /// What is not there, and why; for an unusable ring, what to change.
+    /// The missing features, with reasons. For an unusable ring, the setting to change.
     without: Vec<String>,
 }
 
@@ -44,7 +44,7 @@ struct FileSystem {
     alignment_bytes: Option<u32>,
 }
 
-/// A limit; null: none.
+/// A soft and a hard resource limit. Null means unlimited.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Bound {
     now: Option<u64>,
@@ -96,7 +96,7 @@ impl Preflight {
         })
     }
 
-    /// For people.
+    /// Returns the human-readable lines.
     pub(crate) fn lines(&self) -> Vec<String> {
         let row = |name: &str, text: String| format!("{name:<15} {text}");
         let mut lines = vec![row("kernel", self.kernel.clone())];

@@ -35,7 +35,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 Exit code 0 if every record was acknowledged. The outcome of a record is unknown if no answer came in time: it may or may \
 not be in the log. With --session, send the same records again under the same sequence numbers: each is in the log once.";
 
-/// Largest sequence that records may begin with: no input is so long that those behind it reach the end.
+/// The largest first sequence. No input is long enough to overflow from there.
 const SEQUENCE_MAX: u64 = 1 << 63;
 
 #[derive(Debug, clap::Args)]
@@ -47,7 +47,7 @@ pub(crate) struct Args {
     /// File with the records. Default: standard input
     #[arg(long, value_name = "FILE")]
     pub(crate) input: Option<PathBuf>,
-    /// Records sent before the first of them is answered, at most
+    /// Maximum number of records in flight
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) in_flight: u32,
     /// Append in the session of this name: each sequence number enters the log at most once. A session that
@@ -58,16 +58,16 @@ pub(crate) struct Args {
     /// Sequence number of the first record in the session; the others follow it
     #[arg(long, value_name = "N", requires = "session", value_parser = clap::value_parser!(u64).range(1..=SEQUENCE_MAX))]
     pub(crate) first_sequence: Option<u64>,
-    /// Append only if the log ends at this index, or at this index and generation. Further records follow the first
-    /// one directly, and none is sent once one was not appended.
-    /// The entry that opens a new --session may lie in between
+    /// Append only if the log ends at this index, or at this index and generation. Each further record must directly
+    /// follow the previous one, and the first failure stops the rest. The entry that opens a new --session may lie in
+    /// between
     #[arg(long, value_name = "INDEX[@GENERATION]", value_parser = expected)]
     pub(crate) expect: Option<Expect>,
-    /// Append only if the log has no higher token of this resource: the name of one that `tidelog lease grant` gave, or a
-    /// number of your own
+    /// Append only if the log has no higher fencing token for this resource. The resource is a name from
+    /// `tidelog lease grant`, or a number of your own
     #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence)]
     pub(crate) fence: Option<Fenced>,
-    /// Time for one record, retries included. Its outcome is unknown after that
+    /// Time-out for one record, including retries. After it the record's outcome is unknown
     #[arg(long, value_name = "D", default_value = "5s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
@@ -102,7 +102,7 @@ fn fence(text: &str) -> Result<Fenced, String> {
 }
 
 impl Fenced {
-    /// With the number of the resource, which the consistent core knows.
+    /// Builds the fence, and looks up a named resource's number in the consistent core.
     fn numbered(&self, client: &Client) -> Result<Fence, Failure> {
         let Fenced { resource, token } = self;
         let number = match resource.parse().ok().and_then(ResourceId::new) {
@@ -121,10 +121,10 @@ impl Fenced {
     }
 }
 
-/// Most records read ahead of those on their way.
+/// The most records that are read ahead of those in flight.
 const AHEAD: usize = 16;
 
-/// The line of one record.
+/// The output line for one record.
 #[derive(Serialize)]
 struct Line {
     sequence: u64,
@@ -137,18 +137,17 @@ struct Line {
     /// For reads that are to include the record: `tidelog read --token`.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    /// What the partition's state machine returned for the record, in base64; absent if that is not known, or
-    /// if there is none.
+    /// The state machine's result for the record, in base64. Absent if it is unknown, or if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     result: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
-    /// Refused because of --expect: the last entry of the log.
+    /// The last entry of the log, if the record was refused because of --expect.
     #[serde(skip_serializing_if = "Option::is_none")]
     end_index: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     end_generation: Option<u64>,
-    /// Refused because of --fence: the highest token in the log.
+    /// The highest fencing token in the log, if the record was refused because of --fence.
     #[serde(skip_serializing_if = "Option::is_none")]
     newest_token: Option<u64>,
 }
@@ -158,14 +157,14 @@ impl Line {
         Line { error: Some(error), ..Line::of(sequence, partition) }
     }
 
-    /// Of a record that has to follow the record `before`, which was refused.
+    /// Returns the line for a record that had to follow the refused record `before`.
     fn behind(sequence: u64, partition: u64, before: u64) -> Line {
         let error =
             format!("the record was not appended, because record {before} was not appended before it");
         Line::refused(sequence, partition, error)
     }
 
-    /// Of a record that is not in the log, as long as nothing else is known.
+    /// Returns the default line, which says that the record was refused.
     fn of(sequence: u64, partition: u64) -> Line {
         Line {
             sequence,
@@ -198,7 +197,7 @@ impl Line {
             Err(e @ ClientError::Unknown { .. }) => {
                 Line { outcome: "unknown", error: Some(e.to_string()), ..line }
             }
-            // It was appended by an earlier run of this session. Its place is not remembered.
+            // An earlier run of this session appended the record. Its position is no longer known.
             Err(ClientError::Refused(RequestError::SequenceTooOld)) => Line { outcome: "acked", ..line },
             Err(e) => {
                 let mut line = Line { error: Some(e.to_string()), ..line };
@@ -222,13 +221,13 @@ fn base64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-/// A session's key from its name: 128 bits, so that two names do not meet.
+/// Derives a session's key from its name. The key has 128 bits, so that names do not collide.
 pub(crate) fn session_key(name: &str) -> SessionKey {
     let half = |tag: u8| u128::from(tidelog_cluster::key_hash(&[&[tag], name.as_bytes()].concat()));
     SessionKey(half(1) << 64 | half(2))
 }
 
-/// Opens the session named `name` within this time, or finds it: its id, and the entry that opened it.
+/// Opens or finds the session named `name`, within `time`. Returns its id and the entry that opened it.
 pub(crate) fn open_session(
     client: &Client,
     partition: PartitionId,
@@ -245,7 +244,7 @@ pub(crate) fn open_session(
     }
 }
 
-/// Whether the entry that opened a session follows the end that the first record is to follow.
+/// Whether the entry that opened a session directly follows the expected end.
 fn follows(
     client: &Client,
     partition: PartitionId,
@@ -262,7 +261,7 @@ fn follows(
             let before = header.map(|header| Position::new(header.index.prev(), header.prev_generation));
             Ok(before.is_some_and(|before| expected.is(before)))
         }
-        // The log has grown since. Records that are in it already are found whatever they expect.
+        // The log has grown since. Records that it already has are recognised regardless of their expected end.
         Ok(_) | Err(ClientError::Refused(RequestError::Truncated { .. })) => Ok(false),
         Err(error) => Err(Failure::failed(error)),
     }
@@ -277,7 +276,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         None => Box::new(std::io::stdin()),
     };
     let partition = PartitionId(args.records.partition);
-    // One more for the question of `Silence`.
+    // One extra slot is for the probe of `Silence`.
     let options = args.cluster.options().timeout(args.timeout).in_flight_max(args.in_flight as usize + 1);
     let client = Client::connect(options).map_err(Failure::failed)?;
     let session = match &args.session {
@@ -305,11 +304,10 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     {
         options.expected = Some(opened.into()); // the log ended there when this command opened the session
     }
-    // The record after which none is sent: those behind it would not follow it.
+    // The failed record after which no more are sent, because they could not follow it.
     let mut stopped = None;
     let in_flight = if args.expect.is_some() { 1 } else { args.in_flight as usize };
-    // Read on a thread of its own: an input that comes slowly holds up neither what was
-    // read before nor its outcomes.
+    // A separate thread reads the input, so that slow input delays neither earlier records nor their outcomes.
     let mut records = Some(read_ahead(input, args.records.framing));
     while records.is_some() || queue.in_flight() > 0 {
         silence.ask(&mut queue, records.is_some() && stopped.is_none());
@@ -335,7 +333,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                 }
                 next += 1;
             }
-            // It is refused by itself: those behind it go on.
+            // Only this record is refused. Later ones are still sent, unless --expect is given.
             Next::Record(Err(error @ InputError::TooLarge { .. })) => {
                 stopped = stopped.or(args.expect.map(|_| next));
                 report.done(next, Line::refused(next, args.records.partition, error.to_string()))?;
@@ -385,23 +383,22 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
 }
 
-/// The tag of a [`Silence`]'s question; records' begin at 1.
+/// The tag of a [`Silence`]'s probe. The tags of records begin at 1.
 const QUESTION: u64 = 0;
-/// How long a question may take; the next one follows it.
+/// The time-out of a probe, after which the next one is sent.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// For how long records are held while the cluster does not answer.
 const HOLD: Duration = Duration::from_secs(5);
 
-/// A cluster that does not answer. When a record has had its whole time, and nothing was heard since it was
-/// sent, those behind it are held: each would take as long. Meanwhile the leader is asked for something that
-/// changes nothing, again and again, and when it answers, records are sent again. An election takes less than
-/// [`HOLD`]; after that the records are refused unsent.
+/// Detects a cluster that does not answer. If a record times out and nothing was heard since it was sent, later records
+/// are held, because each would take as long. Meanwhile the leader is probed with reads, and sending resumes when it
+/// answers. An election takes less than [`HOLD`]; after that time the records are refused unsent.
 struct Silence {
     partition: PartitionId,
     timeout: Duration,
-    /// When the oldest record was sent since something was heard last.
+    /// The start of the current wait for an answer.
     waits: Option<clock::Moment>,
-    /// The record that found it out, while it lasts, and when it did.
+    /// The record that revealed the current silence, and the time at which it did.
     since: Option<u64>,
     found_at: Option<clock::Moment>,
     asking: bool,
@@ -414,16 +411,16 @@ impl Silence {
 
     /// Appends whose results have not been taken.
     fn appends_in(&self, queue: &RequestQueue) -> usize {
-        // Of results that were taken together, the question's may not have been looked at yet.
+        // The probe's result may have been taken with a batch, but not handled yet.
         queue.in_flight().saturating_sub(usize::from(self.asking))
     }
 
-    /// A record is sent.
+    /// Notes that a record is being sent.
     fn sends(&mut self) {
         self.waits.get_or_insert_with(clock::now);
     }
 
-    /// Asks for one record, where it is of use: as long as there is more to append.
+    /// Sends a probe during a silence, as long as there is `more` to append.
     fn ask(&mut self, queue: &mut RequestQueue, more: bool) {
         if more && self.since.is_some() && !self.asking {
             let read = ClientRequest::read(self.partition, ..=Index(1), Level::Linearizable);
@@ -431,7 +428,7 @@ impl Silence {
         }
     }
 
-    /// A request ended. `more`: others are on their way.
+    /// Handles the result of a request. `more` says whether other appends are in flight.
     fn heard(&mut self, tag: u64, result: &Result<Reply, ClientError>, more: bool) {
         if tag == QUESTION {
             self.asking = false;
@@ -452,7 +449,7 @@ impl Silence {
         self.since.is_some() && self.found_at.is_some_and(|at| clock::now().since(at) < HOLD)
     }
 
-    /// Why a record is not sent.
+    /// Returns the message for a record that is not sent.
     fn words(&self) -> String {
         let (tag, within) = (self.since.unwrap_or(QUESTION), self.timeout.as_millis());
         format!(
@@ -486,8 +483,8 @@ fn next_of(
     next.expect("a wait without a bound ends with a value")
 }
 
-/// Reads records on a thread of its own, at most [`AHEAD`] ahead, and wakes this thread for each. The channel
-/// ends behind the last record, or behind an error that no record can be read after.
+/// Reads records on a separate thread, at most [`AHEAD`] ahead, and wakes this thread for each. The channel closes
+/// after the last record, or after an error that ends the input.
 fn read_ahead(input: Box<dyn Read + Send>, framing: Framing) -> Receiver<Result<Vec<u8>, InputError>> {
     let (sender, records) = bounded(AHEAD);
     let waker = tidelog_io::on_this_thread(|cx| cx.waker().clone());
@@ -506,10 +503,10 @@ fn read_ahead(input: Box<dyn Read + Send>, framing: Framing) -> Receiver<Result<
     records
 }
 
-/// The outcomes known so far, for whoever interrupts the command.
+/// The outcomes known so far, which are printed if the command is interrupted.
 #[derive(Debug, Default)]
 struct Known {
-    /// The record behind the last one whose outcome is known, with those of all before it.
+    /// The first record whose outcome has not been reported.
     next: AtomicU64,
     acked: AtomicU64,
     unknown: AtomicU64,
@@ -593,7 +590,7 @@ impl Report {
             }
             printed = true;
         }
-        // Whoever follows the lines sees an outcome when it is known; a bulk load is not slowed by it.
+        // Flush when caught up, so that a reader sees each outcome at once and a bulk load is not slowed.
         if printed && self.waiting.is_empty() { self.out.flush() } else { Ok(()) }
     }
 

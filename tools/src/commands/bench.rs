@@ -121,7 +121,7 @@ fn tails(args: TailsArgs) -> Result<Exit, Failure> {
 pub(crate) enum ReadLevel {
     /// Everything that was acknowledged before the read
     Linearizable,
-    /// The same, on the strength of the leader's lease
+    /// Like linearizable, but relying on the leader's lease
     Lease,
     /// Everything that was acknowledged longer ago than --max-staleness
     Stale,
@@ -181,7 +181,7 @@ fn read(args: ReadArgs) -> Result<Exit, Failure> {
     }
 }
 
-/// What else writes the same batches.
+/// The baselines: other ways to write the same batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum BaselineName {
     /// io_uring without any log: the lower bound for every engine
@@ -211,8 +211,7 @@ pub(crate) struct AppendArgs {
     /// directory on the disk of the nodes, if they run on this host, to measure the bare disk as well
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// Run the node on the thread of the load generator, to measure the engine without the
-    /// hand-over between threads
+    /// Run the node on the thread of the load generator, to measure the engine without the hand-off between threads
     #[arg(long, conflicts_with_all = ["cluster", "baseline"])]
     pub(crate) inline: bool,
     /// With --closed: each writer is a thread of its own. Default: all writers are futures on one thread
@@ -261,8 +260,8 @@ pub(crate) struct AppendArgs {
     /// Configuration profiles of the node in this process; later ones override earlier ones
     #[arg(long, value_name = "A,B", value_delimiter = ',', conflicts_with = "cluster")]
     pub(crate) profile: Vec<String>,
-    /// Size of a log segment. If the whole run fits into one, the preparation of new segments does not
-    /// disturb the figures
+    /// Size of a WAL segment. If the whole run fits into one, the preparation of new segments does not disturb the
+    /// figures
     #[arg(long, value_name = "BYTES", value_parser = flag::bytes, conflicts_with = "cluster")]
     pub(crate) segment_size: Option<u64>,
     /// Use blocking system calls instead of io_uring

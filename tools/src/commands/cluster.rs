@@ -24,7 +24,7 @@ const RAISE_EXAMPLES: &str = "Examples:
 Nodes are updated one after the other. When all of them run the new version, this command lets them use its new features. \
 After that a node with an earlier version is refused.";
 
-/// Time between two looks.
+/// The interval between two polls.
 const LOOK: Duration = Duration::from_millis(100);
 
 #[derive(clap::Subcommand, Debug)]
@@ -54,9 +54,9 @@ pub(crate) struct RaiseArgs {
 #[derive(Serialize)]
 struct Raised {
     node: u64,
-    /// The level that it uses.
+    /// The feature level that the node uses.
     level: u32,
-    /// The highest one that its program speaks.
+    /// The highest level that the node's binary supports.
     spoken: u32,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             ))
             .advise("update it first"));
         }
-        // A node that waits to be admitted takes the cluster's level then.
+        // A node that waits to be admitted adopts the cluster's level on admission.
         let nodes: Vec<NodeStatus> = nodes.into_iter().filter(|node| !node.cluster.is_empty()).collect();
         let behind: Vec<&NodeStatus> = nodes.iter().filter(|node| node.feature_level < level).collect();
         if behind.is_empty() || args.dry_run {

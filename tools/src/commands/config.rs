@@ -100,12 +100,12 @@ struct Checked<'c> {
     outcome: &'static str,
     errors: Vec<Finding<'c>>,
     warnings: Vec<Finding<'c>>,
-    /// Null if the configuration is not sound, or the file system does not tell.
+    /// Null if the configuration is invalid, or the file system does not report its space.
     space: Option<DiskSpace>,
 }
 
-/// The configuration, if a node may start with it and with the data directory that it names. Nothing on the
-/// disk changes, and the node may be running.
+/// Loads the configuration, and checks that a node may start with it and with its data directory. Nothing on the disk
+/// changes, and the node may be running.
 fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
     let mut config = Config::load(file)?;
     let complain = |problem| Complaint {
@@ -200,7 +200,7 @@ fn check(args: &FileArgs) -> Result<Exit, Failure> {
 #[derive(Serialize)]
 struct Explained {
     key: &'static str,
-    /// As TOML; null if it is not set.
+    /// The value as TOML, or null if it is not set.
     value: Option<String>,
     origin: String,
     unit: &'static str,

@@ -31,7 +31,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 Exit code 1 if an acknowledged record is missing, changed, doubled or out of order on any node, or if less than 90 % \
 of the records offered outside the fail-over were acknowledged.";
 
-/// Records offered per second unless told otherwise.
+/// The default number of records offered per second.
 const RATE: u64 = 2000;
 /// Partitions of the cluster under load, unless the nodes have more shards.
 const PARTITIONS: u64 = 3;
@@ -44,7 +44,7 @@ pub(crate) struct Args {
     /// Shards of each node
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16))]
     pub(crate) shards: u32,
-    /// Duration of the load, in seconds; 110 with --tour, whose steps take some more
+    /// Duration of the load, in seconds. Default with --tour: 110, plus the time of its steps
     #[arg(default_value_if("tour", "true", "110"))]
     #[arg(long, value_name = "S", default_value_t = 20, value_parser = clap::value_parser!(u64).range(4..=86_400))]
     pub(crate) seconds: u64,
@@ -67,15 +67,15 @@ pub(crate) struct Args {
     /// Do not kill the leader half-way
     #[arg(long)]
     pub(crate) no_kill: bool,
-    /// A tour of two minutes: a leader is killed, a node joins, one is drained, and one loses its disk and is replaced. All of it
-    /// under load, with the commands that an operator would give
+    /// Run a two-minute tour under load, using an operator's commands: a leader is killed, a node joins, one is
+    /// drained, and one loses its disk and is replaced
     #[arg(long, conflicts_with_all = ["input", "no_kill", "nodes", "shards"])]
     pub(crate) tour: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
 
-/// Lines for people while it runs; nothing of them if the answer is for programs.
+/// Prints human-readable progress, unless the output is JSON.
 pub(crate) struct Talk {
     quiet: bool,
 }
@@ -95,7 +95,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if args.payload > tidelog_types::limits::PAYLOAD_BYTES_MAX as u64 {
         return Err(Failure::usage(format!("--payload {} is over the limit of 2 MiB", args.payload)));
     }
-    // Read before anything is started: a file that is not there starts nothing.
+    // Read the input first, so that a missing file starts no nodes.
     let source = args.input.as_deref().map(lines::Source::read).transpose()?;
     let talk = Talk { quiet: args.output.output == Output::Json };
     let base = std::env::temp_dir().join(format!("tidelog-demo-{}", std::process::id()));
@@ -156,8 +156,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     Ok(if outcome.is_good() { Exit::Done } else { Exit::Failed })
 }
 
-/// What is asked to end half-way ends its nodes and removes what it made itself: the temporary directory. A
-/// directory named by --dir or --report stays.
+/// Installs an interruption handler that kills the nodes and removes the temporary directory. A directory named by
+/// --dir or --report stays.
 fn leave_nothing_when_interrupted(nodes: &Nodes, base: PathBuf) -> Result<(), Failure> {
     let nodes = nodes.clone();
     interrupted::on_interruption(move || {
@@ -171,7 +171,7 @@ fn leave_nothing_when_interrupted(nodes: &Nodes, base: PathBuf) -> Result<(), Fa
     })
 }
 
-/// Waits. Nothing here has anything else to do meanwhile.
+/// Blocks this thread, which has nothing else to do meanwhile.
 pub(crate) fn pause(time: Duration) {
     std::thread::park_timeout(time);
 }

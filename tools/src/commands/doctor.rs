@@ -14,7 +14,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Directory on the disk for the log. A small file is written there and removed again
+    /// Directory on the disk for the WAL. A small file is written there and removed again
     #[arg(long, value_name = "DIR", default_value = ".", conflicts_with = "config")]
     dir: PathBuf,
     /// Configuration file: check its data directory, and the limits that this node needs. Default: the needs

@@ -54,10 +54,10 @@ pub(crate) enum Command {
     /// Delete a key
     #[command(after_help = DELETE_EXAMPLES)]
     Delete(DeleteArgs),
-    /// List the keys that begin with some text, and their values
+    /// List the keys with a given prefix, and their values
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
-    /// Print the changes of the keys that begin with some text, and each new one when it is made
+    /// Follow the keys with a given prefix, and print each change when it is made
     #[command(after_help = WATCH_EXAMPLES)]
     Watch(WatchArgs),
 }
@@ -77,10 +77,10 @@ pub(crate) struct KeyArgs {
 pub(crate) struct PutArgs {
     #[command(flatten)]
     at: KeyArgs,
-    /// Its value; `-`: standard input
+    /// The value, or `-` to read it from standard input
     #[arg(value_name = "VALUE")]
     value: String,
-    /// Set it only if it has this version; 0: if it is not there
+    /// Set the key only if it has this version; 0 means that it must not exist
     #[arg(long, value_name = "V")]
     if_version: Option<u64>,
     /// Delete the key when this lease ends
@@ -92,7 +92,7 @@ pub(crate) struct PutArgs {
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     at: KeyArgs,
-    /// Delete it only if it has this version
+    /// Delete the key only if it has this version
     #[arg(long, value_name = "V")]
     if_version: Option<u64>,
 }
@@ -117,7 +117,7 @@ pub(crate) struct WatchArgs {
     from: Option<u64>,
 }
 
-/// A key for programs. Bytes that are no text are in base64.
+/// The JSON line for a key. Bytes that are not UTF-8 are in base64.
 #[derive(Serialize)]
 struct Line<'a> {
     #[serde(flatten)]
@@ -172,11 +172,11 @@ struct Absent<'a> {
     version: u64,
 }
 
-/// What came of a change.
+/// The outcome of a change, as JSON.
 #[derive(Serialize)]
 struct Changed {
     outcome: &'static str,
-    /// Of the key, as far as it is known.
+    /// The key's version, if it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -189,7 +189,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Put(args) => {
             let value = match &*args.value {
                 "-" => {
-                    // One byte more than a value may have: the core says what is wrong.
+                    // Read one byte more than the limit, so that the core reports an oversized value.
                     let mut value = Vec::new();
                     std::io::stdin().lock().take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value)?;
                     value

@@ -29,12 +29,12 @@ Exit code 1 if a leadership is not where it was asked to be; the message says wh
 const AT_ONCE: usize = 64;
 /// Time before leaders that have refused are asked again.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// A repeated request has this long, however little of `--timeout` is left.
+/// The minimum time-out of a retry, however little of `--timeout` is left.
 const LAST_TRY: Duration = Duration::from_secs(1);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Hand the leadership of a partition, or of all, over to another of its voters
+    /// Transfer the leadership of one partition, or of all, to another voter
     #[command(after_help = TRANSFER_EXAMPLES)]
     Transfer(Args),
 }
@@ -52,7 +52,7 @@ pub(crate) struct Args {
     /// The node that is to lead
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
-    /// Only say who leads, and what would be done
+    /// Show the leaders and the planned transfers, and change nothing
     #[arg(long)]
     dry_run: bool,
     /// How long to try for each partition
@@ -65,7 +65,7 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct Line {
     partition: u64,
-    /// Whether the leadership is where it was asked to be; none: nothing was done.
+    /// Whether the transfer succeeded. `None` in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
     transferred: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,7 +81,7 @@ struct Line {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Transfer(args) = command;
     let client = Client::connect(args.cluster.options()).map_err(Failure::failed)?;
-    // Each with whether a node may know its leader.
+    // Each partition comes with whether it may have a known leader.
     let mut partitions = match args.partition {
         Some(partition) if !args.dry_run => vec![(partition, true)],
         _ => {
@@ -97,7 +97,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let (mut begun, mut done) = (BTreeMap::new(), Vec::new());
     let mut out = Printer::new();
     let mut all = true;
-    // Thousands of partitions do not each wait for a target that is down, or for a leader.
+    // Cleared after the first time-out, so that thousands of partitions do not each wait for a dead target or a leader.
     let mut patient = true;
     let (mut refused, mut again_at) = (Vec::new(), clock::now());
     loop {
@@ -147,7 +147,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     Ok(if all { Exit::Done } else { Exit::Failed })
 }
 
-/// Whether another try may succeed. One that was late has held writers up, and is not repeated.
+/// Whether a retry may succeed. A transfer that timed out has blocked writers, and is not retried.
 fn may_pass(outcome: &Result<Reply, ClientError>, args: &Args) -> bool {
     let Err(ClientError::Refused(RequestError::NotTransferred { reason, .. })) = outcome else {
         return false;
@@ -166,7 +166,7 @@ fn submit(queue: &mut RequestQueue, partition: u64, to: Option<u64>, time: Durat
         .map_err(|_| Failure::failed("more partitions are to move than a client asks for at a time"))
 }
 
-/// The partitions that are meant, each with its leader as far as the nodes know it.
+/// Returns the selected partitions, each with its leader as far as the nodes know it.
 fn leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, Failure> {
     let lines = status::ask_all(client, &args.cluster.cluster)?;
     let mut leaders: BTreeMap<u64, (u64, Option<u64>)> = BTreeMap::new();
@@ -185,7 +185,7 @@ fn leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, F
     Ok(leaders.into_iter().map(|(partition, (_, leader))| (partition, leader)).collect())
 }
 
-/// Says what would be done.
+/// Prints the transfers of a dry run.
 fn plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for (&partition, &leader) in leaders {
@@ -236,7 +236,7 @@ impl Line {
         }
     }
 
-    /// For people.
+    /// Returns the human-readable line.
     fn text(&self) -> String {
         let (partition, took) = (PartitionId(self.partition), self.took_ms.unwrap_or(0));
         match (self.leader, self.generation) {

@@ -1,4 +1,4 @@
-//! `tidelog lease` and `tidelog task`: resources and tasks that programs hold for as long as they are there.
+//! `tidelog lease` and `tidelog task`: resources and tasks that programs hold for as long as they stay alive.
 
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, unless_left};
@@ -50,10 +50,10 @@ const TASKS_EXAMPLES: &str = "Example:
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum LeaseCommand {
-    /// Get a lease of a resource
+    /// Acquire a lease on a resource
     #[command(after_help = GRANT_EXAMPLES)]
     Grant(GrantArgs),
-    /// Give leases their whole time again
+    /// Renew leases for their full time
     #[command(after_help = KEEP_EXAMPLES)]
     Keep(KeepArgs),
     /// End a lease
@@ -66,7 +66,7 @@ pub(crate) enum LeaseCommand {
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum TaskCommand {
-    /// Take part in the tasks of a group
+    /// Join a group, and hold a share of its tasks
     #[command(after_help = JOIN_EXAMPLES)]
     Join(JoinArgs),
     /// List the tasks of a group, with the leases that hold them
@@ -79,10 +79,10 @@ pub(crate) struct GrantArgs {
     /// The name of the resource
     #[arg(value_name = "RESOURCE", value_parser = name)]
     resource: String,
-    /// Time after which the lease ends if it was not kept: 1 second to 1 hour
+    /// Time after which the lease expires unless it is renewed: 1 second to 1 hour
     #[arg(long, value_name = "D", value_parser = ttl)]
     ttl: Duration,
-    /// A name that no other program uses: whoever asks again under it gets the same lease. Default: a random one
+    /// A name unique to this program; another request under the same name gets the same lease. Default: a random name
     #[arg(long, value_name = "NAME", value_parser = name)]
     holder: Option<String>,
     /// Wait until the resource is free
@@ -127,10 +127,10 @@ pub(crate) struct JoinArgs {
     /// The name of the group
     #[arg(value_name = "GROUP", value_parser = name)]
     group: String,
-    /// Number of its tasks; needed by the first program that joins
+    /// Number of tasks in the group; required for the first program that joins
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     tasks: Option<u32>,
-    /// Time after which others get the tasks if this program was not heard
+    /// Time without a renewal after which this program's tasks are reassigned
     #[arg(long, value_name = "D", default_value = "10s", value_parser = ttl)]
     ttl: Duration,
     #[command(flatten)]
@@ -157,13 +157,13 @@ struct Granted {
     token: u64,
     /// For `tidelog append --fence`.
     fence: String,
-    /// The number of the resource in fences: a text, because many programs read numbers with 53 bits.
+    /// The resource's number in fences. It is a string, because many JSON readers keep only 53 bits of a number.
     resource: String,
     /// Time that is left, counted from the request.
     expires_in_ms: u64,
 }
 
-/// A lease that was not granted, or of which that is not known.
+/// The line for a lease that was not granted, or whose outcome is unknown.
 #[derive(Serialize)]
 struct NotGranted {
     outcome: &'static str,
@@ -203,7 +203,7 @@ struct Event {
 #[derive(Serialize)]
 struct TaskLine {
     task: u32,
-    /// Null: nobody holds it.
+    /// The lease that holds the task, or null if none does.
     lease: Option<u64>,
     fence: String,
     asked_back: bool,
@@ -231,19 +231,19 @@ pub(crate) fn run_task(command: TaskCommand) -> Result<Exit, Failure> {
     }
 }
 
-/// The time of a lease.
+/// Parses the time of a lease.
 fn ttl(text: &str) -> Result<Duration, String> {
     let time = flag::duration(text)?;
     let good = u32::try_from(time.as_millis()).is_ok_and(|ms| LEASE_TIME_MS.contains(&ms));
     if good { Ok(time) } else { Err("a lease has a time from 1 second to 1 hour".into()) }
 }
 
-/// The name of a resource, a group or a holder.
+/// Parses the name of a resource, a group or a holder.
 fn name(text: &str) -> Result<String, String> {
     check_name(text).map(|()| text.to_owned())
 }
 
-/// A command that got no answer may have been carried out.
+/// Converts an error. A command that got no answer may have been carried out.
 fn failed(error: ClientError) -> Failure {
     match error.outcome() {
         Outcome::Unknown => Failure::failed(
@@ -282,7 +282,7 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
             }
         }
     };
-    // The core may have granted it as soon as it was asked.
+    // The lease's time may have started as soon as the request was sent.
     let left = args.ttl.saturating_sub(clock::now().since(sent));
     if left.is_zero() {
         return Err(Failure::failed(format!(
@@ -293,14 +293,14 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
     }
     let told = tell(args, fence, left);
     if told.is_err() {
-        // Nobody knows the lease, so nobody could keep it or end it.
+        // The lease could not be printed, so no program could renew or revoke it.
         core.revoke(fence.token).wait().map_err(failed)?;
     }
     told?;
     Ok(Exit::Done)
 }
 
-/// Programs hear in which way a lease was not granted.
+/// Prints the reason why a lease was not granted, as JSON.
 fn tell_refusal(granted: &Result<Result<Fence, Held>, ClientError>) -> std::io::Result<()> {
     let refusal = match granted {
         Ok(Ok(_)) => return Ok(()),

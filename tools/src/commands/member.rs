@@ -51,16 +51,16 @@ Every node refuses the lost directory, should it come back.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// The members of each partition, and the id of its configuration
+    /// List the members of each partition, and the id of its configuration
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
-    /// Let a node join the cluster
+    /// Add a node to the cluster
     #[command(after_help = ADD_EXAMPLES)]
     Add(orders::AdmitArgs),
-    /// Let a node leave the cluster
+    /// Remove a node from the cluster
     #[command(after_help = REMOVE_EXAMPLES)]
     Remove(orders::RemoveArgs),
-    /// Let a node with a new data directory take the place of the one that it lost
+    /// Replace a node's lost data directory with a new one
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace(orders::AdmitArgs),
 }
@@ -80,10 +80,10 @@ pub(crate) struct ListArgs {
 struct HowArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Say what would be asked for, and change nothing
+    /// Show the planned changes, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// How long to wait until the members are the ones wanted
+    /// How long to wait for the change to finish
     #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
@@ -100,7 +100,7 @@ struct Members {
 }
 
 impl Members {
-    /// The members after the next step from these to `wanted`, as the core's orders take it.
+    /// Returns the members after the next step towards `wanted`. The core's moves take the same steps.
     fn step_towards(&self, wanted: &Members) -> Members {
         let ids = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect();
         let of = |it: &Members| tidelog_metadata::Members::new(ids(&it.voters), ids(&it.learners), |_| 0);
@@ -120,20 +120,20 @@ impl Members {
     }
 }
 
-/// The members of a partition as its leader says them.
+/// The members of a partition, as reported by its leader.
 #[derive(Clone, Debug, Serialize)]
 struct View {
     partition: u64,
     configuration: u64,
     leader: u64,
     voters: Nodes,
-    /// While the voters change: those that there were.
+    /// The old voters during a joint configuration.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     outgoing: Nodes,
     learners: Nodes,
 }
 
-/// What a dry run says.
+/// The output of a dry run.
 #[derive(Serialize)]
 struct Plan<'a> {
     #[serde(flatten)]
@@ -199,11 +199,11 @@ fn names(nodes: &Nodes) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// The cluster, and what its leaders said of their members last.
+/// A client of the cluster, with a cache of the partitions' leaders.
 pub(crate) struct Cluster<'a> {
     pub(crate) client: Client,
     args: &'a ClusterArgs,
-    /// Nodes that led a partition when they were asked last.
+    /// The last known leader of each partition.
     leaders: RefCell<BTreeMap<u64, u64>>,
 }
 
@@ -213,13 +213,13 @@ impl Cluster<'_> {
         Ok(Cluster { client, args, leaders: RefCell::default() })
     }
 
-    /// Every partition of the cluster, also those that nobody leads now. The consistent core is the last one.
+    /// Returns every partition of the cluster, including those without a leader. The consistent core comes last.
     fn partitions(&self) -> Result<std::vec::IntoIter<u64>, Failure> {
         let count = self.nodes()?.iter().map(|node| node.cluster_partitions).max().unwrap_or(0);
         Ok((0..count).chain([PartitionId::CORE.get()]).collect::<Vec<_>>().into_iter())
     }
 
-    /// What the nodes that answer say of themselves.
+    /// Returns the status of each node that answers.
     pub(crate) fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
         let nodes = nodes_of(&self.client, &self.args.cluster)?;
         if nodes.is_empty() {
@@ -237,7 +237,7 @@ impl Cluster<'_> {
     /// The nodes of the cluster, as members of the consistent core.
     fn members(&self) -> Result<Nodes, Failure> {
         let core = PartitionId::CORE.get();
-        // The leadership may be on its way to another node.
+        // A leadership transfer may be in progress.
         let until = clock::now().after(ELECTION);
         let view = loop {
             match self.look(core)? {
@@ -252,7 +252,7 @@ impl Cluster<'_> {
         Ok(&(&view.voters | &view.outgoing) | &view.learners)
     }
 
-    /// An error if a node is no member of the cluster.
+    /// Fails if `node` is not a member of the cluster.
     pub(crate) fn expect_member(&self, node: u64) -> Result<(), Failure> {
         match self.members()?.contains(&node) {
             true => Ok(()),
@@ -260,8 +260,8 @@ impl Cluster<'_> {
         }
     }
 
-    /// The members of one partition. Asks only the node that led it last, if that still does: nodes that do
-    /// not answer cost a second.
+    /// Returns the members of one partition. Asks the last known leader first, because asking all nodes takes a second
+    /// if one does not answer.
     fn look(&self, partition: u64) -> Result<Option<View>, Failure> {
         let before = self.leaders.borrow().get(&partition).copied();
         if let Some(leader) = before {
@@ -289,7 +289,7 @@ impl Cluster<'_> {
             for p in replicas.filter(|p| p.role == "leader") {
                 let view = (p.generation, View::of(p, node.node));
                 match led.iter_mut().find(|(_, there)| there.partition == p.partition) {
-                    // One that was deposed and does not know it yet.
+                    // The earlier entry is from a deposed leader that does not know it yet.
                     Some(there) if there.0 < p.generation => *there = view,
                     Some(_) => {}
                     None => led.push(view),
@@ -313,7 +313,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     let wanted = args.partition.map_or_else(|| cluster.partitions(), |one| Ok(vec![one].into_iter()))?;
-    // A leadership may be on its way to another node.
+    // A leadership transfer may be in progress.
     let until = clock::now().after(ELECTION);
     let mut views = cluster.views(args.partition)?;
     while !without(wanted.clone(), &views).is_empty() && clock::now() < until {
@@ -335,16 +335,16 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Time between two looks at a change that is under way.
+/// The interval between two polls of a change in progress.
 pub(crate) const LOOK: Duration = Duration::from_millis(100);
 /// Time that a leader has to answer before all nodes are asked.
 const LEADER: Duration = Duration::from_millis(500);
-/// Time for which a command waits for a leader that it only asks.
+/// The time for which a read-only query waits for a leader.
 const ELECTION: Duration = Duration::from_secs(3);
 /// Time that a single request may take; then the leader is looked for again.
 const REQUEST: Duration = Duration::from_secs(5);
 
-/// Fails if there is no such partition. Without an answer that says so there may be one.
+/// Fails if the cluster says that there is no such partition. Any other answer, or none, passes.
 fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
     let read = ClientRequest::read(PartitionId(partition), Index(1).., Level::Linearizable).within(REQUEST);
     match client.request(read).wait() {
@@ -353,8 +353,8 @@ fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
     }
 }
 
-/// Asks for one step after the other until each partition has the members wanted. These rest on the configuration `expect`,
-/// so it stops when somebody else changes the members.
+/// Changes the members step by step until each partition has the wanted ones. The change is based on the configuration
+/// `expect`, so it stops if another party changes the members.
 fn reach(
     cluster: &Cluster<'_>,
     how: &HowArgs,
@@ -396,7 +396,7 @@ fn reach(
                     }
                 }
             }
-            // The leader finishes a joint configuration by itself. Within: none if nothing is left to do.
+            // The leader finishes a joint configuration by itself. The inner option is `None` if nothing is left to do.
             let step = view.as_ref().filter(|view| view.outgoing.is_empty()).map(|view| {
                 let now = Members { voters: view.voters.clone(), learners: view.learners.clone() };
                 Some(now.step_towards(&wanted(view))).filter(|next| *next != now)
@@ -415,7 +415,7 @@ fn reach(
                     break;
                 }
                 (Some(view), Some(Some(next))) => {
-                    own.push(next.clone()); // also if no answer says so
+                    own.push(next.clone()); // even if the request gets no answer
                     match ask(&cluster.client, &view, &next, force) {
                         Ok(_) => continue,
                         Err(Refused::Later(reason)) => why = reason,
@@ -473,12 +473,12 @@ fn ask(client: &Client, view: &View, next: &Members, force: bool) -> Result<Posi
     asked(client.request(request.within(REQUEST)).wait(), Some(expect))
 }
 
-/// What came of a request to change the configuration `expect`: the entry of the new one.
+/// Interprets the answer to a change of the configuration `expect`. Returns the position of the new configuration.
 fn asked(answer: Result<Reply, ClientError>, expect: Option<Index>) -> Result<Position, Refused> {
     match answer {
         Ok(Reply::Reconfigured { position }) => Ok(position),
         Ok(_) => Err(Refused::mismatched()),
-        // Somebody else, or an earlier try, has changed it meanwhile: look again.
+        // Another party, or an earlier attempt, has changed the configuration meanwhile. Poll again.
         Err(ClientError::Refused(RequestError::MembersUnchanged { current, why, .. }))
             if expect.is_some_and(|expect| current != expect) =>
         {

@@ -50,7 +50,7 @@ fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
     Ok(Client::connect(args.options()).map_err(Failure::failed)?.consistent_core())
 }
 
-/// The log that records go to or come from, and how they lie in a stream of bytes.
+/// The partition of the records, and their framing in a byte stream.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct RecordArgs {
     /// Number of the partition
@@ -61,12 +61,12 @@ pub(crate) struct RecordArgs {
     pub(crate) framing: Framing,
 }
 
-/// How records lie in a stream of bytes.
+/// The framing of records in a byte stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Framing {
     /// One record on each line; the line end does not belong to it
     #[default]
     Lines,
-    /// Each record behind its length, a 32-bit little-endian number
+    /// Each record is preceded by its length, a 32-bit little-endian number
     Length,
 }

@@ -1,4 +1,4 @@
-//! `tidelog node`: whether a running node leads, and changes to the data directory of a stopped one.
+//! `tidelog node`: drains a running node, or adopts the data directory of a stopped one.
 
 use super::ClusterArgs;
 use super::member::forecast::{self, DryRunArgs};
@@ -50,7 +50,7 @@ The node gets leaderships back when no partition has changed its leader for `rep
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Move everything off a node: leaderships at once, replicas as far as others can hold them
+    /// Move everything off a node: leaderships at once, replicas as far as other nodes can take them
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain(DrainArgs),
     /// Let a drained node lead and hold partitions again
@@ -65,7 +65,7 @@ pub(crate) enum Command {
 pub(crate) struct DrainArgs {
     #[command(flatten)]
     node: UndrainArgs,
-    /// The node only stops leading, until it is restarted
+    /// Keep the replicas: the node only stops leading, until it is restarted
     #[arg(long, conflicts_with = "dry_run")]
     keep_replicas: bool,
 }
@@ -90,12 +90,12 @@ pub(crate) struct UndrainArgs {
 struct Drained {
     node: u64,
     drained: bool,
-    /// How many partitions it leads.
+    /// The number of partitions that the node leads.
     leads: u64,
-    /// How many it holds that other nodes can take. None if the cluster has no replication, or it keeps its replicas.
+    /// The number of its replicas that other nodes can take. `None` without replication, or with `--keep-replicas`.
     #[serde(skip_serializing_if = "Option::is_none")]
     holds: Option<u64>,
-    /// How many it holds that no other node can take.
+    /// The number of its replicas that no other node can take.
     #[serde(skip_serializing_if = "Option::is_none")]
     keeps: Option<u64>,
 }
@@ -105,8 +105,8 @@ pub(crate) struct AdoptArgs {
     /// The data directory, as `data_dir` in section [node] of the configuration names it
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Also let a barred node vote and confirm again. Use it only if the directory has every record
-    /// that the node ever confirmed
+    /// Also let an excluded (barred) node vote and confirm again. Use it only if the directory has every record that
+    /// the node ever confirmed
     #[arg(long)]
     lift_bar: bool,
     /// Show what would be done, and change nothing
@@ -121,15 +121,15 @@ struct Line {
     directory: String,
     node: u64,
     cluster_name: String,
-    /// Whether it is where it was written, so that there is nothing to adopt.
+    /// Whether the directory is where it was written, so that there is nothing to adopt.
     in_place: bool,
     adopted: bool,
-    /// Whether a barred directory, or an older log, takes part again.
+    /// Whether an excluded directory, or an older WAL, takes part again.
     lifted: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     written_at: Option<String>,
     found_at: String,
-    /// What the node lost, if it takes no part any more.
+    /// The reason why the node is excluded, if it is.
     #[serde(skip_serializing_if = "Option::is_none")]
     barred: Option<String>,
 }
@@ -141,7 +141,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Undrain(args) => return drain(&args, false, false),
     };
     let dir = args.dir.as_path();
-    // Looking alone must not make the directory, and taking its lock would.
+    // Check this first, because taking the lock would create the directory.
     if !dir.join("identity").exists() {
         return Err(Failure::failed(format!(
             "{} has no file `identity`, so it is not the data directory of a node. Use the path in [node] data_dir",
@@ -169,8 +169,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Drains a node and waits until it leads and holds nothing that others can, or ends that. A node that was restarted
-/// meanwhile is drained anew.
+/// Drains a node and waits until it leads and holds nothing that others can take, or undrains it. A node that restarts
+/// meanwhile is drained again.
 fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit, Failure> {
     let cluster = Cluster::connect(&args.cluster)?;
     if args.plan.dry_run {

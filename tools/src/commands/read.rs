@@ -26,13 +26,13 @@ const PIECE_BYTES: u32 = 2 << 20;
 pub(crate) enum Level {
     /// Includes every record that was acknowledged before the read began
     Linearizable,
-    /// The same, answered by the leader alone while it has a lease (see replication.lease_reads)
+    /// Like linearizable, but answered by the leader alone while it has a lease (see replication.lease_reads)
     Lease,
     /// Includes the record of --token, and everything before it
     Session,
-    /// What the node knows to be committed; may lag behind the leader, by --max-staleness at most
+    /// Includes what the node knows to be committed; may lag behind the leader by at most --max-staleness
     Stale,
-    /// The same as stale, without a bound
+    /// Like stale, but without a bound
     Local,
 }
 
@@ -91,14 +91,14 @@ impl Line {
 struct End {
     event: &'static str,
     high_water: u64,
-    /// Everything that was acknowledged longer ago is included; absent if the node does not know.
+    /// The read includes all records acknowledged longer ago than this. Absent if the node does not know.
     staleness_ms: Option<u64>,
 }
 
-/// What to read, and from whom.
+/// The parameters of a read.
 pub(crate) struct Reading {
     pub(crate) partition: PartitionId,
-    /// The first that is kept without it.
+    /// The first index, or `None` for the first one that is kept.
     pub(crate) from: Option<Index>,
     pub(crate) to: Option<Index>,
     pub(crate) level: EngineLevel,
@@ -200,7 +200,7 @@ pub(crate) fn level_of(args: &Args) -> Result<EngineLevel, Failure> {
     }
 }
 
-/// Whole milliseconds, rounded up: a staleness is not told shorter than it is.
+/// Converts to whole milliseconds, rounding up so that a staleness is never understated.
 pub(crate) fn milliseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

@@ -95,7 +95,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if args.until_stdin_closes {
         let asked = stop.clone();
         std::thread::spawn(move || {
-            // An error is an end as well: nobody is there any more.
+            // A read error also means that the parent is gone.
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
             asked.asked(1);
         });
@@ -130,11 +130,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Time between two looks whether the node still serves its log.
+/// The interval between checks that the node is still serving.
 const WATCH: Duration = Duration::from_secs(1);
 
-/// Until the node ends: says why it does not serve its log any more, and when it does again. Peers may refuse a
-/// node after it was ready.
+/// Reports when the node stops serving, with the reason, and when it serves again. Returns when the node ends. Peers
+/// may refuse a node after it was ready.
 fn watch(engine: &Engine, say: impl Fn(Option<&str>)) {
     let mut told: Option<String> = None;
     while engine.ended().wait_timeout(WATCH).is_none() {
@@ -147,8 +147,8 @@ fn watch(engine: &Engine, say: impl Fn(Option<&str>)) {
     }
 }
 
-/// Closes the connections of a node that ends without having done so. The kernel keeps a process whose write
-/// hangs, together with its sockets, until the disk moves: its port would accept clients whom nobody answers.
+/// Shuts down the sockets of a node that exits without closing them. The kernel keeps a process with a hanging write,
+/// and its sockets, until the disk responds. Its port would accept clients and never answer them.
 fn hang_up() {
     let Ok(descriptors) = std::fs::read_dir("/proc/self/fd") else { return };
     for entry in descriptors.flatten() {
@@ -162,30 +162,29 @@ fn hang_up() {
     }
 }
 
-/// What happens when the process is asked to stop: it ends at once while the node is being opened, and
-/// cleanly afterwards.
+/// The handler of stop requests. It exits at once while the node is being opened, and stops the node cleanly
+/// afterwards.
 #[derive(Clone, Default)]
 struct Stop(Arc<Mutex<Option<Engine>>>);
 
 impl Stop {
-    /// The node is there: from now on it is stopped rather than left.
+    /// Registers the opened node, so that later stop requests stop it cleanly.
     fn opened(&self, engine: &Engine) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(engine.clone());
     }
 
     fn asked(&self, times: u64) {
-        // Held to the end: either the node is not there and never will be, or it is told.
+        // The lock is held to the end, so the node is either told to stop or never registered.
         let engine = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match &*engine {
             Some(engine) if times == 1 => engine.stop(),
             None if times == 1 => {
-                // An opening can be broken off at any point, as a crash does; nothing was
-                // acknowledged in this life.
+                // An opening can be aborted at any point, as by a crash. This process has acknowledged nothing.
                 tracing::info!("stopped while the log was being opened. The next start repeats the recovery");
                 logging::flush();
                 std::process::exit(0);
             }
-            // Asked twice: what is acknowledged is durable, so ending now loses nothing.
+            // This is a second request. Acknowledged records are durable, so exiting now loses nothing.
             _ => {
                 hang_up();
                 logging::flush();

@@ -1,4 +1,4 @@
-//! `tidelog recover skip-entry`: gets the consistent core past an entry that no node can apply.
+//! `tidelog recover skip-entry`: makes the consistent core skip an entry that no node can apply.
 
 use super::ClusterArgs;
 use super::status::nodes_of;

@@ -58,9 +58,9 @@ struct Line {
     error: Option<String>,
 }
 
-/// How long a node has to say how it is.
+/// The time-out of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often it is said what is waited for: on a terminal, and in a file.
+/// The interval between progress lines: on a terminal, and elsewhere.
 const TOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
@@ -103,8 +103,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     Ok(if all { Exit::Done } else { Exit::Failed })
 }
 
-/// Asks the nodes that are waited for, for the next line of [`Progress`]. The tags are
-/// behind those of the snapshots.
+/// Requests the status of the unfinished nodes, for the next line of [`Progress`]. The tags follow those of the
+/// snapshot requests.
 fn ask_how_they_are(queue: &mut RequestQueue, asked: &[Asked]) -> Result<(), Failure> {
     for (tag, node) in (asked.len() as u64..).zip(asked).filter(|(_, node)| node.line.is_none()) {
         submit(queue, tag, ClientRequest::status(node.target()).within(STATUS_TIMEOUT))?;
@@ -121,9 +121,9 @@ fn submit(queue: &mut RequestQueue, tag: u64, request: ClientRequest) -> Result<
 /// A node that was asked.
 struct Asked {
     address: Address,
-    /// What came of it, once that is known.
+    /// The result of the snapshot request, once it is known.
     line: Option<Line>,
-    /// What it said last when it was asked how it is.
+    /// The result of the latest status request.
     seen: Option<Result<Reply, ClientError>>,
 }
 
@@ -136,7 +136,7 @@ impl Asked {
         Target::Address(self.address.clone())
     }
 
-    /// What is waited for, in words.
+    /// Describes why this node's snapshot is still pending.
     fn waits_for(&self) -> String {
         let address = &self.address;
         match &self.seen {
@@ -153,8 +153,7 @@ impl Asked {
     }
 }
 
-/// Says on stderr what is waited for: one line that changes on a terminal, a line
-/// every few seconds elsewhere.
+/// Reports progress on stderr: one updating line on a terminal, or a new line every few seconds elsewhere.
 struct Progress {
     terminal: bool,
     begun: clock::Moment,
@@ -191,7 +190,7 @@ impl Progress {
         };
     }
 
-    /// Makes room for a result.
+    /// Erases the progress line before a result is printed.
     fn clear(&self) {
         if self.terminal {
             let _ = write!(std::io::stderr(), "\r\x1b[K");
@@ -233,7 +232,7 @@ impl Line {
         }
     }
 
-    /// For people.
+    /// Returns the human-readable line.
     fn text(&self) -> String {
         let address = &self.address;
         match (self.index, self.bytes) {

@@ -28,11 +28,11 @@ or if a node that was given up in a recovery leads a partition again.";
 
 /// How long a node has to answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node that has answered has for each further piece: it is there, and busy if that takes long.
+/// The time-out for each further piece. It is longer, because a node that has answered is up and only busy.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most waits of one kind that the text shows for a node.
 const WAITS_SHOWN: usize = 10;
-/// How often nodes that were named meanwhile are looked for.
+/// The interval between checks for newly reported nodes.
 const LOOK: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
@@ -46,7 +46,7 @@ pub(crate) struct Args {
     pub(crate) output: OutputArgs,
 }
 
-/// A node, and what it said so far.
+/// A node that is being asked, with its answers so far.
 struct Asked {
     address: Address,
     sent: clock::Moment,
@@ -63,7 +63,7 @@ pub(super) struct Line {
     /// How far the node's wall clock is ahead of this machine's.
     #[serde(skip_serializing_if = "Option::is_none")]
     clock_skew_ms: Option<i64>,
-    /// By how much that may be wrong: half the time that the answer took.
+    /// The error bound of the skew: half the round-trip time.
     #[serde(skip_serializing_if = "Option::is_none")]
     clock_skew_error_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -94,7 +94,7 @@ impl Asked {
             .map_err(|_| Failure::failed("the cluster has more nodes than a client can ask at the same time"))
     }
 
-    /// Takes a piece of its answer; which partition is to be asked for next.
+    /// Handles a piece of the node's answer. Returns the partition to ask for next.
     fn answered(&mut self, result: Result<Reply, ClientError>) -> Option<u64> {
         self.done = true;
         let status = match result {
@@ -165,13 +165,13 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     Ok(if lines.iter().all(|line| line.error.is_none()) { Exit::Done } else { Exit::Failed })
 }
 
-/// What the nodes that answer say of themselves: those given, and those that the cluster names.
+/// Returns the status of each node that answers, among those given and those that the cluster names.
 pub(super) fn nodes_of(client: &Client, given: &[Address]) -> Result<Vec<NodeStatus>, Failure> {
     let lines = ask_all(client, given)?;
     Ok(lines.into_iter().filter(|line| line.reachable).map(|line| line.status).collect())
 }
 
-/// The lines of the nodes given, in that order, and behind them of those that the cluster names.
+/// Returns the lines of the given nodes in that order, followed by those of the nodes that the cluster names.
 pub(super) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<Line>, Failure> {
     let mut bulk = client.request_queue();
     let mut asked: Vec<Asked> = Vec::new();
@@ -217,7 +217,7 @@ pub(super) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<Line>, F
     Ok(lines)
 }
 
-/// Founders that have left the cluster are named by the configurations of the others for ever. Nobody expects them to answer.
+/// Drops unreachable nodes that have left the cluster. The other nodes' configurations name initial members for ever.
 fn forget_who_left(lines: &mut Vec<Line>, given: &[Address]) {
     let leads = |line: &Line| {
         let core = line.status.core_partition?;
@@ -232,7 +232,7 @@ fn forget_who_left(lines: &mut Vec<Line>, given: &[Address]) {
     });
 }
 
-/// How far each replica's high-water mark is behind the highest one seen.
+/// Sets each replica's lag: the distance of its high-water mark from the highest one seen.
 fn add_lag(lines: &mut [Line]) {
     let mut highest: BTreeMap<u64, u64> = BTreeMap::new();
     for p in lines.iter().flat_map(|line| &line.status.partitions) {
@@ -244,8 +244,8 @@ fn add_lag(lines: &mut [Line]) {
     }
 }
 
-/// A partition with a leader from before a recovery and one from after it, in this order. Leaders that are closer are those of one
-/// log, and the earlier one is about to learn it.
+/// Finds a partition with one leader from before a recovery and one from after it, and returns them in that order. Two
+/// leaders with closer generations share one log, and the older one is about to step down.
 fn two_logs(lines: &[Line]) -> Option<(u64, [u64; 2])> {
     let mut leaders = BTreeMap::new();
     for line in lines {
@@ -261,7 +261,7 @@ fn two_logs(lines: &[Line]) -> Option<(u64, [u64; 2])> {
     None
 }
 
-/// A warning if two nodes' clocks are surely further apart than replicated time forgives without a word.
+/// Returns a warning if the clocks of two nodes are certainly further apart than replicated time tolerates silently.
 fn clocks_apart(lines: &[Line]) -> Option<String> {
     const APART: i64 = 1000;
     let clocks = lines.iter().filter_map(|line| {
@@ -409,7 +409,7 @@ fn wait_text(wait: &WaitStatus) -> String {
     format!("WAIT: {subject} has waited {seconds:.0} s for {waits_for}. Way out: `{command}`")
 }
 
-/// How far a follower is behind its leader.
+/// Describes how far a follower is behind its leader.
 fn behind(follower: &FollowerStatus) -> String {
     let FollowerStatus { node, confirmed, entries_behind, bytes_behind, behind_ms, .. } = follower;
     let time = behind_ms.map_or(String::new(), |ms| format!(", {:.1} s", ms as f64 / 1000.0));
@@ -422,7 +422,7 @@ fn behind(follower: &FollowerStatus) -> String {
     }
 }
 
-/// What an operator has to know of a partition, beside its numbers.
+/// Returns the notes for an operator that go with a partition's numbers.
 fn notes(p: &PartitionStatus) -> Vec<String> {
     let mut notes = Vec::new();
     if p.role == "leader" {

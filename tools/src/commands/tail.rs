@@ -42,7 +42,7 @@ pub(crate) struct Args {
     pub(crate) output: OutputArgs,
 }
 
-/// Where a tail begins, from its words.
+/// Parses the value of `--from`.
 fn start(text: &str) -> Result<From, String> {
     match text {
         "first" => return Ok(From::First),
@@ -95,10 +95,11 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
     interrupted::on_reader_gone(|| Exit::Done)?;
     let mut out = Printer::new();
     let json = args.output.output == Output::Json;
-    // The tail has had an answer; since when its node has been without a replica, and when it said so last.
+    // `has_begun` is set after the first answer. `lacking` has the first and the latest time at which the node had no
+    // replica.
     let (mut has_begun, mut lacking) = (false, None);
     loop {
-        // Whoever follows the output sees a record when it is there; a long log is not slowed by that.
+        // Flush only before a wait, so that a reader sees each record at once and a long log is not slowed.
         let ready = tidelog_io::on_this_thread(|cx| tail.poll_next(cx));
         let next = match ready {
             Poll::Ready(next) => next,

@@ -1,5 +1,5 @@
-//! `tidelog wal`: examines the logs in a data directory, of a stopped or a running node. Only
-//! `repair --apply` changes anything.
+//! `tidelog wal`: examines the WALs in the data directory of a stopped or a running node. Only `repair --apply` changes
+//! anything.
 
 mod backup;
 mod diff;
@@ -27,7 +27,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Print each batch and record, in the order of the log
+    /// Print each batch and record, in the order of the WAL
     #[command(after_help = "Examples:
   tidelog wal dump data/n1
   tidelog wal dump data/n1 --partition 3 --from 100 --to 120 --payload hex
@@ -37,7 +37,7 @@ The node may run. Records are shown as they were written, including entries that
 filter, only the segments and batches with a matching record are shown. --from and --to select entries in this range of \
 indexes, and the control records that concern it.")]
     Dump(DumpArgs),
-    /// Check every byte of the log, and report damage with file, offset, partition and index
+    /// Check every byte of the WAL, and report damage with file, offset, partition and index
     #[command(after_help = "Examples:
   tidelog wal verify data/n1
   tidelog wal verify data/n1 data/n2 data/n3 --output json
@@ -135,8 +135,7 @@ fn open_io() -> Result<Box<dyn Io>, Failure> {
     open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)
 }
 
-/// The logs in the directories named: those of a data directory's shards, or of one shard if
-/// its own directory is named.
+/// Returns the WAL directories below `dirs`. Each of `dirs` is a data directory or the directory of one shard.
 fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     let mut logs = Vec::new();
     for dir in dirs {
@@ -169,8 +168,8 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     Ok(logs)
 }
 
-/// The epoch that the log in a shard's directory began when the node was started last, as the shard's identity
-/// file says; 0 if it says nothing.
+/// Returns the epoch that a shard's WAL began at the node's last start, from the shard's identity file, or 0 if that is
+/// unknown.
 fn last_epoch(io: &mut dyn Io, log: &Path, identity: Option<&Identity>) -> u64 {
     let shard = log.file_name().and_then(|name| name.to_str()?.strip_prefix("shard-")?.parse().ok());
     let node = identity.map_or(0, |identity| identity.log_epoch);
@@ -180,7 +179,7 @@ fn last_epoch(io: &mut dyn Io, log: &Path, identity: Option<&Identity>) -> u64 {
     own.ok().flatten().map_or(0, |own| own.found.identity.log_epoch.into())
 }
 
-/// As whom a log is looked at whose data directory has this identity.
+/// Returns the settings for inspecting a WAL whose data directory has this identity.
 fn eyes(io: &mut dyn Io, log: &Path, found: Option<&Found>) -> Eyes {
     let identity = found.map(|found| &found.identity);
     Eyes {
@@ -192,7 +191,7 @@ fn eyes(io: &mut dyn Io, log: &Path, found: Option<&Found>) -> Eyes {
     }
 }
 
-/// Nothing can be said about a log whose files cannot be read.
+/// Returns the failure for a WAL whose files cannot be read, and whose state is therefore unknown.
 fn cannot_read(error: impl Display) -> Failure {
     Failure::failed(format!("the log cannot be read, so its state is unknown: {error}"))
         .advise("run this command as the user of the node, or as root")
@@ -208,11 +207,10 @@ fn list(io: &mut dyn Io, dir: &Path) -> Result<Vec<String>, Failure> {
     }
 }
 
-/// What the identity file of a data directory says; none if it has none. An inner error says what is wrong with
-/// the file.
+/// Reads the identity file of a data directory. Returns `None` if there is none, and an inner error if it is damaged.
 ///
 /// # Errors
-/// If the file cannot be read for a reason that says nothing about it, such as its permissions.
+/// If the file cannot be read for a reason other than damage, such as its permissions.
 fn identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<Found, String>>, Failure> {
     let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
     match Identity::load(&mut Foreground::new(io), data_dir) {
@@ -222,15 +220,15 @@ fn identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<Found, Str
     }
 }
 
-/// What is wrong with a data directory that has none: a node refuses to start with it.
+/// The message for a data directory without an identity file.
 const NO_IDENTITY: &str = "there is no identity file in the data directory: a node refuses to start, since nobody can know whose log this is. Restore the file";
 
-/// Whether a log was found below a data directory, which has an identity, or was named itself.
+/// Whether a WAL was found below a data directory, which must have an identity, rather than named directly.
 fn is_below(dirs: &[PathBuf], log: &Path) -> bool {
     !dirs.iter().any(|dir| dir == log)
 }
 
-/// Which copy of an identity is damaged; none if none is.
+/// Describes the damaged copy of an identity, if there is one.
 fn damaged_copy(found: &Found) -> Option<String> {
     found.flaw.as_ref().map(Flaw::to_string)
 }

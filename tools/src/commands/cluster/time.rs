@@ -31,7 +31,7 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct Step {
     node: u64,
-    /// Negative: the node's time goes back. Timestamps do not.
+    /// The step in milliseconds. If it is negative, the node's time goes back, but timestamps do not.
     step_ms: i64,
     accepted: bool,
 }

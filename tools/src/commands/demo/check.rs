@@ -17,7 +17,7 @@ use tidelog_wal::inspect::{self, Item};
 /// How long replicas may take to catch up, or partitions to find a leader.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
 
-/// The state of a node, or nothing if it does not answer.
+/// Returns the status of a node, or `None` if it does not answer.
 pub(super) fn status(client: &Client, cluster: &LocalCluster, node: u64) -> Option<NodeStatus> {
     let address = *cluster.addresses().get(node as usize - 1)?;
     client.status(Target::Address(address.into())).wait().ok()
@@ -76,8 +76,8 @@ pub(super) fn from_node(
     read_all(client, &reading, each).map(drop)
 }
 
-/// What a stopped node's files hold: for each partition its data records by index, each as `keep` made it of
-/// the payload.
+/// Reads the files of a stopped node. Returns each partition's data records by index, with each payload mapped by
+/// `keep`.
 pub(super) fn from_files<T>(
     cluster: &LocalCluster,
     node: u64,
@@ -93,7 +93,7 @@ pub(super) fn from_files<T>(
     Ok(logs)
 }
 
-/// Adds what the log of one shard holds.
+/// Adds the data records in one shard's WAL to `logs`.
 fn from_log<T>(
     io: &mut dyn Io,
     dir: &Path,

@@ -14,14 +14,14 @@ use tidelog_bench::latency::Latencies;
 use tidelog_net::{Client, ClientError, ClientOptions, RequestQueue};
 use tidelog_types::PartitionId;
 
-/// Most requests in flight: beyond it the load is not offered at all and counts as refused.
+/// The most requests in flight. Records beyond that are not sent, and count as refused.
 const IN_FLIGHT_MAX: usize = 1 << 16;
 /// Time for one request, retries included; then its outcome is unknown or refused.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the killed node stays down.
 const DOWN: Duration = Duration::from_secs(2);
 
-/// The load: what is in flight, and what came of the rest.
+/// The load generator, with its records in flight and the outcomes so far.
 pub(super) struct Load {
     begun: Moment,
     interval: Duration,
@@ -36,7 +36,7 @@ pub(super) struct Load {
     second: Second,
 }
 
-/// The line of one second.
+/// The counts for one second's progress line.
 #[derive(Default)]
 struct Second {
     number: u64,
@@ -118,7 +118,7 @@ pub(super) fn run(
             kill.partitions.iter().map(|p| load.ledger.first_ack_after(*p, at)).collect();
         let end = back.and_then(|times| times.into_iter().max());
         kill.fail_over_ms = end.map(|end| millis(end.saturating_sub(at)));
-        // What was in flight at the kill belongs to the fail-over, too.
+        // Records in flight at the kill belong to the fail-over, too.
         (from, to) = (at.saturating_sub(Duration::from_millis(100)), end.unwrap_or(Duration::MAX));
     }
     let (sent, acked) = load.ledger.outside(from, to);
@@ -163,7 +163,7 @@ pub(super) fn run(
     })
 }
 
-/// Reads replicas of a node, and compares them with what was acknowledged.
+/// Reads the replicas of a node, and compares them with the acknowledged records.
 pub(super) fn read_back(
     client: &Client,
     node: u64,
@@ -187,7 +187,7 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl Load {
-    /// So many records a second from now on. `run`: about how long it takes.
+    /// Starts a load of `rate` records a second. `run` is its expected duration.
     pub(super) fn begin(rate: u64, partitions: u64, payload_bytes: usize, run: Duration) -> Load {
         let begun = clock::now();
         let mut latencies = Latencies::new(run);
@@ -205,17 +205,17 @@ impl Load {
         }
     }
 
-    /// Goes on for so long.
+    /// Runs the load for a further `time`.
     pub(super) fn go_on(&mut self, time: Duration, bulk: &mut RequestQueue, talk: &Talk) {
         self.until(clock::now().since(self.begun) + time, bulk, talk);
     }
 
-    /// The time since it began.
+    /// Returns the time since the load began.
     pub(super) fn time(&self) -> Duration {
         clock::now().since(self.begun)
     }
 
-    /// Waits for what is in flight.
+    /// Waits for the records in flight.
     pub(super) fn end(&mut self, mut bulk: RequestQueue, talk: &Talk) {
         while bulk.in_flight() > 0 {
             self.take(&mut bulk, Duration::from_millis(100));
@@ -223,7 +223,7 @@ impl Load {
         }
     }
 
-    /// Offers what is due, takes what is done, until `end` of the load's time.
+    /// Offers due records and takes results, until the load's time reaches `end`.
     fn until(&mut self, end: Duration, bulk: &mut RequestQueue, talk: &Talk) {
         loop {
             let now = clock::now().since(self.begun);
@@ -289,7 +289,7 @@ impl Load {
         }
     }
 
-    /// A line at the end of each second.
+    /// Prints a progress line at the end of each second.
     fn tell(&mut self, talk: &Talk, in_flight: usize) {
         let second = clock::now().since(self.begun).as_secs();
         if second <= self.second.number {

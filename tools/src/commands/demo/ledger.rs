@@ -28,7 +28,7 @@ pub(crate) fn payload(number: u64, bytes: usize) -> Vec<u8> {
     out
 }
 
-/// Which request made this payload; none if it is not whole, or nobody's.
+/// Returns the number of the request that made this payload, or `None` if it is corrupt or foreign.
 pub(crate) fn number_of(bytes: &[u8]) -> Option<u64> {
     let number = u64::from_le_bytes(*bytes.get(8..16)?.first_chunk()?);
     (bytes.starts_with(MAGIC) && payload(number, bytes.len()) == bytes).then_some(number)
@@ -39,9 +39,9 @@ pub(crate) fn number_of(bytes: &[u8]) -> Option<u64> {
 pub(crate) enum Outcome {
     /// Acknowledged at this index of its partition.
     Acked { index: u64, at: Duration },
-    /// It may or may not be in the log, once.
+    /// The record may be in the log, at most once.
     Unknown,
-    /// It must not be in the log.
+    /// The record must not be in the log.
     Refused,
 }
 
@@ -52,28 +52,28 @@ struct Entry {
     outcome: Outcome,
 }
 
-/// What the clients know.
+/// The outcomes of all requests, as the clients saw them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ledger {
     requests: BTreeMap<u64, Entry>,
 }
 
-/// Everything that is wrong with one replica's copy. All zero is good.
+/// The differences between one replica's copy and the ledger.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub(crate) struct Findings {
     /// Records read.
     pub(crate) records: u64,
-    /// Acknowledged and not there.
+    /// Acknowledged records that are absent.
     pub(crate) missing: u64,
-    /// At an acknowledged index there is something else, or a record is nobody's.
+    /// Records at another index than acknowledged, and corrupt or foreign records.
     pub(crate) changed: u64,
-    /// One request at more than one index.
+    /// Duplicates: requests that appear at more than one index.
     pub(crate) doubled: u64,
-    /// Sent after another one's acknowledgement, and yet before it in the log; or indexes that do not rise.
+    /// Records that follow one that was sent after their acknowledgement, and indexes that do not rise.
     pub(crate) out_of_order: u64,
-    /// Refused, and yet there.
+    /// Refused records that are in the log.
     pub(crate) refused_but_present: u64,
-    /// Unknown to its client, and there: allowed.
+    /// Records with an unknown outcome that are in the log, which is allowed.
     pub(crate) unknown_and_present: u64,
 }
 
@@ -95,7 +95,7 @@ impl Findings {
 }
 
 impl Ledger {
-    /// A request ended.
+    /// Records the outcome of a request.
     pub(crate) fn record(&mut self, number: u64, partition: u64, sent: Duration, outcome: Outcome) {
         let before = self.requests.insert(number, Entry { partition, sent, outcome });
         assert!(before.is_none(), "each request ends once");
@@ -119,7 +119,7 @@ impl Ledger {
         indexes.max().unwrap_or(0)
     }
 
-    /// Requests sent outside of a stretch of time: how many, and how many of them were acknowledged.
+    /// Returns the number of requests sent outside `from..to`, and how many of them were acknowledged.
     pub(crate) fn outside(&self, from: Duration, to: Duration) -> (u64, u64) {
         let outside = self.requests.values().filter(|e| e.sent < from || e.sent >= to);
         outside.fold((0, 0), |(all, acked), e| {
@@ -133,13 +133,13 @@ impl Ledger {
         later.filter_map(|e| if let Outcome::Acked { at, .. } = e.outcome { Some(at) } else { None }).min()
     }
 
-    /// Compares the data records of one partition on one replica with what clients know. `log`: in log order,
-    /// each record's index and the request that made it, if it is whole ([`number_of`]).
+    /// Compares the data records of one partition on one replica with the ledger. `log` yields, in log order, each
+    /// record's index and, if it is intact, its request number ([`number_of`]).
     pub(crate) fn compare(&self, partition: u64, log: impl Iterator<Item = (u64, Option<u64>)>) -> Findings {
         let mut findings = Findings::default();
         let mut found: BTreeMap<u64, u64> = BTreeMap::new();
         let mut last_index = 0;
-        // The latest sending time among the records so far: one acknowledged before it should not come later.
+        // The latest send time among the records so far. No later record may have been acknowledged before it.
         let mut latest_sent = Duration::ZERO;
         for (index, number) in log {
             findings.records += 1;

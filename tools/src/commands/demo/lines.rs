@@ -26,7 +26,7 @@ const IN_FLIGHT: usize = 1024;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PARTITION: PartitionId = PartitionId(0);
 
-/// A file put together again from records: by its bytes, and by its records' own hashes.
+/// The hashes of a file that is reassembled from records: one over its bytes, one over its records' hashes.
 struct Assembly {
     records: u64,
     ends_with_newline: bool,
@@ -38,7 +38,7 @@ struct Assembly {
 type Hash = [u8; 32];
 
 impl Assembly {
-    /// For a file of `expected` lines.
+    /// Starts the assembly of a file with `expected` lines.
     fn new(expected: u64, ends_with_newline: bool) -> Assembly {
         Assembly {
             records: 0,
@@ -125,8 +125,7 @@ pub(super) fn run(
     let (mut sent_at, mut results) = (BTreeMap::new(), Vec::new());
     let (mut next, mut acked, mut unknown, mut refused) = (1u64, 0u64, 0u64, 0u64);
     let (mut ended, mut kill, mut told) = (false, None::<Kill>, 0);
-    // The last acknowledged entry. Entries of the protocol count as well, so that it is more
-    // than the number of lines.
+    // The last acknowledged index. It exceeds the number of lines, because the protocol's entries have indexes too.
     let mut acked_to = 0;
     while !ended || bulk.in_flight() > 0 {
         while !ended && bulk.in_flight() < IN_FLIGHT {
@@ -152,7 +151,7 @@ pub(super) fn run(
                     acked += 1;
                     acked_to = acked_to.max(position.index.get());
                     latencies.record(now, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), 1);
-                    // Over when a line that was sent after the kill is acknowledged.
+                    // The fail-over ends when a line that was sent after the kill is acknowledged.
                     if let Some(kill) = &mut kill {
                         let at = now.since(begun).saturating_sub(Duration::from_millis(kill.at_ms));
                         if at >= took {
@@ -187,7 +186,7 @@ pub(super) fn run(
         let restarted = clock::now();
         cluster.restart(kill.node).map_err(Failure::failed)?;
         kill.restart_ms = Some(u64::try_from(clock::now().since(restarted).as_millis()).unwrap_or(u64::MAX));
-        // If every line was acknowledged before the kill, there was nothing to be late for.
+        // If every line was acknowledged before the kill, the fail-over delayed nothing.
         if acked == lines {
             kill.fail_over_ms.get_or_insert(0);
         }
@@ -215,8 +214,7 @@ pub(super) fn run(
         let log = logs.get(&0).cloned().unwrap_or_default();
         let mut hashes = Sha256::new();
         log.values().for_each(|h| hashes.update(h));
-        // The files are compared record by record; that every record is the file's
-        // makes the file's hash theirs.
+        // The WAL files are compared record by record. If all records match, the copy has the input's hash.
         let same = hex(&hashes.finalize()) == *records_hash;
         let sha256 = if same { file_hash.clone() } else { "of other records".into() };
         copies.push(Copy {
@@ -245,7 +243,7 @@ pub(super) fn run(
     })
 }
 
-/// What the number of records tells; what is in them is told by the hash.
+/// Derives findings from the number of records alone. The hash checks their content.
 fn found(records: u64, lines: u64) -> Findings {
     Findings {
         records,
@@ -255,7 +253,7 @@ fn found(records: u64, lines: u64) -> Findings {
     }
 }
 
-/// Lines of a file, and whether the last one has its end.
+/// Returns the number of lines of a file, and whether it ends with a newline.
 fn count(path: &Path) -> std::io::Result<(u64, bool)> {
     let mut file = File::open(path)?;
     let mut buffer = vec![0; 1 << 20];

@@ -18,29 +18,27 @@ pub(super) struct Kill {
     pub(super) node: u64,
     /// The partitions that it led.
     pub(super) partitions: Vec<u64>,
-    /// Since the load began.
+    /// The time of the kill, from the start of the load.
     pub(super) at_ms: u64,
-    /// Until the last of these partitions acknowledged a record sent after the kill; null if it never did.
+    /// The time until each of these partitions had acknowledged a record sent after the kill; null if one never did.
     pub(super) fail_over_ms: Option<u64>,
-    /// Until the restarted process was ready, from its start.
+    /// The time from the start of the restarted process until it was ready.
     pub(super) restart_ms: Option<u64>,
 }
 
 /// One replica's copy.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Copy {
-    /// The node.
     pub(super) node: u64,
-    /// `node`: read from the running node, without forwarding. `files`: from its log's files after the stop.
+    /// `node` if read from the running node without forwarding; `files` if read from its WAL after the stop.
     pub(super) source: &'static str,
-    /// What was wrong with it.
     pub(super) findings: Findings,
     /// With `--input`: SHA-256 of the file put together again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) sha256: Option<String>,
 }
 
-/// Everything.
+/// The complete result of a demo.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Outcome {
     pub(super) nodes: u64,
@@ -52,9 +50,9 @@ pub(super) struct Outcome {
     pub(super) unknown: u64,
     pub(super) refused: u64,
     pub(super) records_per_s: f64,
-    /// Of the load outside the fail-over, in percent.
+    /// The acknowledged share of the load outside the fail-over, in percent.
     pub(super) acked_outside_fail_over_percent: f64,
-    /// From the intended start.
+    /// Latencies, measured from the intended start.
     pub(super) latency_us: LatencySummary,
     pub(super) kill: Option<Kill>,
     pub(super) copies: Vec<Copy>,
@@ -86,7 +84,7 @@ struct Document<'a> {
     report: String,
 }
 
-/// Where the report lies, and the object itself.
+/// The report's directory and its JSON text.
 pub(super) struct Written {
     dir: PathBuf,
     json: String,
@@ -123,7 +121,7 @@ pub(super) fn write(
     Ok(Written { dir: dir.to_owned(), json })
 }
 
-/// The end of what the run prints.
+/// Prints the final summary.
 pub(super) fn show(outcome: &Outcome, written: &Written, output: Output, talk: &Talk) -> Result<(), Failure> {
     if output == Output::Json {
         let mut out = Printer::new();

@@ -17,16 +17,16 @@ use tidelog_net::client::{From, PartitionView, Tailed};
 use tidelog_net::{Client, RequestQueue, Target};
 use tidelog_types::{NodeId, PartitionId};
 
-/// The times under load before, between and after the steps. They share `--seconds`.
+/// The number of pauses under load before, between and after the steps. They share `--seconds`.
 const PAUSES: u32 = 5;
-/// Longest that partitions may take to come to rest.
+/// The longest wait for partitions to stop moving.
 const REST_MAX: Duration = Duration::from_secs(60);
-/// Time between two looks.
+/// The interval between two polls.
 const LOOK: Duration = Duration::from_millis(200);
-/// The end of the tail is not known yet.
+/// The end index of a tail whose end is not known yet.
 const GOES_ON: u64 = u64::MAX;
 
-/// The load, and the voice of the tour.
+/// The state of the tour: its load, its client and its output.
 struct Tour<'a> {
     load: Load,
     bulk: RequestQueue,
@@ -52,7 +52,7 @@ impl Tour<'_> {
         })
     }
 
-    /// Gives a command of this program, and shows it with its answer.
+    /// Runs a command of this program, and prints it with its output.
     fn command(&mut self, args: &[&str]) -> Result<(), Failure> {
         self.talk.say(format!("$ tidelog {} --cluster {}", args.join(" "), self.contact));
         let program = std::env::current_exe().map_err(Failure::failed)?;
@@ -67,7 +67,7 @@ impl Tour<'_> {
         Ok(())
     }
 
-    /// Waits until no partition moves, and the nodes hold what `is_right` says.
+    /// Waits until no partition moves and the placement satisfies `is_right`.
     fn rest(&mut self, is_right: impl Fn(&[PartitionView]) -> bool) -> Result<Vec<PartitionView>, Failure> {
         let until = self.load.time() + REST_MAX;
         loop {
@@ -105,7 +105,7 @@ pub(super) fn run(
         let views = steps(&mut tour, cluster, leaders.get(&0).copied().unwrap_or(1));
         let bulk = std::mem::replace(&mut tour.bulk, client.request_queue());
         tour.load.end(bulk, talk);
-        // Also after a failure: nobody waits for a tail without an end.
+        // The ends are set even after a failure, because a tail without an end would never return.
         let mut tailed = Findings::default();
         for ((partition, end), tail) in ends.iter().zip(tails) {
             end.store(tour.load.ledger.acked_to(*partition), Ordering::Release);
@@ -185,11 +185,11 @@ fn steps(
     tour.rest(|_| true)
 }
 
-/// Follows a partition until the index `end` names, once it does. Returns the indexes, and who made the records.
+/// Follows a partition up to the index `end`, which is set later. Returns each record's index and request number.
 fn follow(client: &Client, partition: u64, end: &AtomicU64) -> Vec<(u64, Option<u64>)> {
     let (mut tail, mut seen) = (client.tail(PartitionId(partition), From::First, Target::Leader), Vec::new());
     let mut last = 0;
-    // After the end is known, what was acknowledged comes soon, or not at all.
+    // Once the end is known, the acknowledged records arrive soon or never, so the wait is bounded.
     let mut patience = 100;
     while last < end.load(Ordering::Acquire) && patience > 0 {
         match wait_on_this_thread(Some(LOOK), |cx| tail.poll_next(cx)) {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use tidelog_metadata::{Command, Forecast, Site};
 use tidelog_types::NodeId;
 
-/// The flag of these commands.
+/// The `--dry-run` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct DryRunArgs {
     /// Say which partitions would move, and change nothing
@@ -25,7 +25,7 @@ struct Line {
     next: Members,
 }
 
-/// The last line.
+/// The summary line.
 #[derive(Serialize)]
 struct Sum {
     event: &'static str,
@@ -33,7 +33,7 @@ struct Sum {
     replicas_copied: u64,
 }
 
-/// Prints the partitions that would move after a command. `joins`: a node that would be a member by then.
+/// Prints the partitions that would move after a command. `joins` is a node that would be a member by then.
 pub(crate) fn show(
     cluster: &Cluster<'_>,
     output: &OutputArgs,

@@ -15,7 +15,7 @@ use tidelog_metadata::{Answer, Command, NodeProgress, Outcome, Query, Stated, St
 use tidelog_net::{ClientError, ClientRequest};
 use tidelog_types::{Address, Incarnation, NodeId, PartitionId};
 
-/// A request has this long, however little of `--timeout` is left. So `--timeout 0s` still asks once.
+/// The minimum time-out of a request, however little of `--timeout` is left. So `--timeout 0s` still asks once.
 const REQUEST_MIN: Duration = Duration::from_secs(1);
 /// Least time between two lines about the progress.
 const TOLD_EVERY: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub(crate) struct RemoveArgs {
     /// The node, by its id
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     node: u64,
-    /// Remove it even if partitions have fewer replicas than `[cluster] replication` then
+    /// Remove the node even if that leaves partitions with fewer replicas than `[cluster] replication`
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -55,7 +55,7 @@ impl<'a> Watch<'a> {
         Watch { cluster, until: clock::now().after(timeout) }
     }
 
-    /// Looks again and again, until there is a result, a final refusal, or no time is left.
+    /// Polls `look` until it returns a result or a final refusal, or the time is up.
     pub(crate) fn until<T>(&self, mut look: impl FnMut() -> Result<T, Refused>) -> Result<T, Failure> {
         let (mut told, mut told_at) = (String::new(), clock::now());
         loop {
@@ -113,7 +113,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// How far the orders for a node have come.
+    /// Returns the progress of the orders for a node.
     pub(crate) fn progress(&self, node: u64) -> Result<NodeProgress, Refused> {
         match self.query(&Query::Progress(NodeId(node)))? {
             Some(Answer::Progress(progress)) => Ok(progress),
@@ -132,7 +132,8 @@ impl<'a> Watch<'a> {
         self.core().map(|core| core.voters.contains(&node) || core.outgoing.contains(&node))
     }
 
-    /// The other nodes of the cluster that are not drained. None if the node is no member and holds nothing.
+    /// Returns the other nodes of the cluster that are not drained, or `None` if the node is no member and holds
+    /// nothing.
     pub(crate) fn others(&self, node: u64) -> Result<Option<Nodes>, Refused> {
         let core = self.core()?;
         // After a recovery of the core, a lost node is no member and still holds partitions.
@@ -155,7 +156,7 @@ impl<'a> Watch<'a> {
     }
 }
 
-/// Only an invalid request is refused for good.
+/// Classifies an error of the core. Only an invalid request is refused permanently.
 fn of_core(error: ClientError) -> Refused {
     match error {
         ClientError::Refused(error @ RequestError::Invalid { .. }) => Refused::Never(error.to_string()),
@@ -176,7 +177,7 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
                 .advise("say with --address where it waits")
         })?;
     if args.how.dry_run {
-        // The forecast needs only to know that the directory is another one.
+        // The forecast only needs the directory to differ from the old one.
         let zone = nodes
             .iter()
             .find(|it| it.address == address.to_string())
@@ -188,7 +189,7 @@ pub(super) fn admit(args: &AdmitArgs, replace: bool) -> Result<Exit, Failure> {
         return forecast::show(&cluster, &args.how.output, command, Some(node));
     }
     let progress = watch.until(|| {
-        // This is asked at each look, because the new directory may be lost as well.
+        // The admission is repeated at each poll, because the new directory may be lost as well.
         asked(watch.ask(ClientRequest::admit(NodeId(node), address.to_owned(), replace)), None)?;
         match watch.progress(node)? {
             progress @ NodeProgress { lost: 0, .. } => Ok(progress),

@@ -1,4 +1,4 @@
-//! `tidelog partition`: where partitions are, where they move, and all members of one at once.
+//! `tidelog partition`: the placement and the moves of partitions, and emergency changes of their members.
 
 use super::forecast::{self, DryRunArgs};
 use super::{Cluster, ClusterArgs, HowArgs, LOOK, Members, Nodes, REQUEST, names, reach};
@@ -17,7 +17,7 @@ use tidelog_net::client::{Members as Held, NodeView, PartitionView};
 use tidelog_net::{ClientError, ClientRequest};
 use tidelog_types::{NodeId, PartitionId};
 
-/// Time within which the leaders of a new cluster say who the members of their partitions are.
+/// The time within which the leaders of a new cluster report the members of their partitions.
 const REPORTED_WITHIN: Duration = Duration::from_secs(10);
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -72,22 +72,22 @@ pub(crate) enum Command {
     /// Show the nodes of each partition, and the moves that are under way
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
-    /// Say why a partition is where it is
+    /// Explain the placement of a partition
     #[command(after_help = EXPLAIN_EXAMPLES)]
     Explain(ExplainArgs),
     /// Move a replica from one node to another one
     #[command(after_help = MOVE_EXAMPLES)]
     Move(MoveArgs),
-    /// Take back the move of a partition
+    /// Cancel the move of a partition
     #[command(after_help = CANCEL_EXAMPLES)]
     Cancel(CancelArgs),
-    /// Let partitions move to level the loads of the nodes, or keep them where they are
+    /// Turn the automatic balancing of partitions on or off
     #[command(after_help = BALANCE_EXAMPLES)]
     Balance(BalanceArgs),
-    /// Give a partition other voters and learners, in an emergency
+    /// Set the voters and learners of a partition directly, in an emergency
     #[command(after_help = RECONFIGURE_EXAMPLES)]
     Reconfigure(ReconfigureArgs),
-    /// Delete a node's replica that the partition does not have any more
+    /// Delete a node's replica that was removed from its partition
     #[command(after_help = FORGET_EXAMPLES)]
     Forget(ForgetArgs),
 }
@@ -125,7 +125,7 @@ pub(crate) struct MoveArgs {
     /// The node that has the replica, by its id
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     from: u64,
-    /// The node that is to have it
+    /// The node that receives the replica
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     to: u64,
     #[command(flatten)]
@@ -151,7 +151,7 @@ pub(crate) struct CancelArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum Switch {
-    /// Partitions move to level the loads
+    /// Partitions move to balance the load
     On,
     /// Partitions move only off drained nodes
     Off,
@@ -176,10 +176,10 @@ pub(crate) struct ReconfigureArgs {
     /// The id of the configuration that is to be changed
     #[arg(long, value_name = "ID")]
     expect: u64,
-    /// The voters that there are to be, by their nodes' ids
+    /// The new voters, by node id
     #[arg(long, value_name = "N,N", value_delimiter = ',', required = true, value_parser = clap::value_parser!(u64).range(1..))]
     voters: Vec<u64>,
-    /// The learners that there are to be
+    /// The new learners, by node id
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     learners: Vec<u64>,
     /// Allow fewer voters than `[cluster] replication`
@@ -203,14 +203,14 @@ pub(crate) struct ForgetArgs {
     output: OutputArgs,
 }
 
-/// What `partition forget` has done.
+/// The output of `partition forget`.
 #[derive(Serialize)]
 struct Forgotten {
     partition: u64,
     node: u64,
 }
 
-/// Where a partition is, as the consistent core says it.
+/// The placement of a partition, according to the consistent core.
 #[derive(Serialize)]
 struct Line {
     partition: u64,
@@ -225,7 +225,7 @@ struct Line {
 /// A move that is under way.
 #[derive(Serialize)]
 struct Move {
-    /// The voters that there are to be.
+    /// The voters after the move.
     voters: Nodes,
     reason: String,
     /// Nodes that are to get a replica, and whose disks are full.
@@ -234,7 +234,7 @@ struct Move {
 }
 
 impl Line {
-    /// `full`: nodes whose disks are full.
+    /// Builds the line for a partition. `full` has the nodes whose disks are full.
     fn of(view: &PartitionView, full: &Nodes) -> Line {
         let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
         let moves = view.order.as_ref().map(|order| Move {
@@ -308,13 +308,13 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// What a command finds that gives an order for a partition.
+/// Returns the core's current view of a partition.
 fn view_of(cluster: &Cluster<'_>, partition: u64) -> Result<Option<PartitionView>, Failure> {
     let views = cluster.client.consistent_core().partitions().wait().map_err(Failure::failed)?;
     Ok(views.into_iter().find(|view| view.partition.get() == partition))
 }
 
-/// Why there is nothing to do for the move of a replica; none if there is.
+/// Returns a message if the move is done or in progress already, or `None` if it is still needed.
 fn is_moved(view: &PartitionView, from: u64, to: u64) -> Option<String> {
     let partition = view.partition;
     let is_there =
@@ -419,19 +419,19 @@ pub(crate) fn said(output: &OutputArgs, map_version: u64, text: &str) -> Result<
     Ok(Exit::Done)
 }
 
-/// A node, as a reason for the place of a partition.
+/// A node, with the facts that decide whether a partition is placed on it.
 #[derive(Serialize)]
 struct Candidate {
     node: u64,
-    /// What the partition has there: `voter`, `learner` or `none`.
+    /// The partition's replica on the node: `voter`, `learner` or `none`.
     replica: &'static str,
     /// Replicas that the node holds, moves included.
     load: usize,
     zone: String,
     drained: bool,
-    /// Its disk is full: it gets no new replicas.
+    /// Whether the node's disk is full. It then gets no new replicas.
     disk_full: bool,
-    /// The place of the node in the order in which the partition prefers the nodes.
+    /// The node's rank in the partition's order of preference.
     preference: usize,
 }
 
@@ -452,12 +452,12 @@ impl Candidate {
 struct Explained {
     #[serde(flatten)]
     line: Line,
-    /// Replicas that the partition is to have, and lacks.
+    /// The number of replicas that the partition lacks.
     missing: usize,
     nodes: Vec<Candidate>,
 }
 
-/// The nodes of the cluster, with what speaks for and against each as a place of the partition.
+/// Returns the nodes of the cluster as candidates for the partition, in its order of preference.
 fn candidates(
     partition: PartitionId,
     views: &[PartitionView],
@@ -601,7 +601,7 @@ mod tests {
         assert_eq!((of(3).load, of(3).replica, of(4).load, of(4).replica), (1, "voter", 1, "none"));
         let moves = "partition 1: voters 1,2,3; moves to 1,2,4, because other nodes hold fewer partitions";
         assert_eq!(Line::of(&views[1], &[1].into()).text(), moves);
-        // The replica that is to come has no room.
+        // The target of the move has no disk space.
         assert_eq!(Line::of(&views[1], &[4].into()).text(), format!("{moves}; waits for space on node 4"));
     }
 

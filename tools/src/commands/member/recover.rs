@@ -1,4 +1,4 @@
-//! `tidelog recover`: partitions that cannot go on by themselves.
+//! `tidelog recover`: the recovery of partitions that cannot recover by themselves.
 //!
 //! Only an operator can know that nodes never come back, or give up an entry that may have been committed. The planner of
 //! [`tidelog_net::client::admin`] makes the decisions. This module finds the nodes, prints the plan, and waits.
@@ -44,13 +44,13 @@ clients by itself. New directories take their places (`tidelog member replace`, 
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Say which partitions cannot go on by themselves, what would be kept, and what may be lost
+    /// Show which partitions need a recovery, what would be kept, and what may be lost
     #[command(after_help = PLAN_EXAMPLES)]
     Plan(PlanArgs),
-    /// Recover partitions that have lost their majority, or wait for an entry that nobody has
+    /// Recover partitions that have lost their quorum, or that wait for an entry which no replica has
     #[command(after_help = APPLY_EXAMPLES)]
     Apply(ApplyArgs),
-    /// Get the consistent core past an entry that no node can apply
+    /// Make the consistent core skip an entry that no node can apply
     #[command(after_help = crate::commands::skip_entry::EXAMPLES)]
     SkipEntry(crate::commands::skip_entry::Args),
 }
@@ -68,7 +68,7 @@ pub(crate) struct PlanArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ApplyArgs {
-    /// The nodes that never come back, by their ids; none if all nodes answer
+    /// Ids of the nodes that are permanently lost. Omit it if all nodes answer
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     lost: Vec<u64>,
     /// The id of the plan that `tidelog recover plan` has shown; needed if a partition may lose entries
@@ -77,7 +77,7 @@ pub(crate) struct ApplyArgs {
     /// Print the plan and check the arguments, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// How long to wait until the partitions have gone on
+    /// How long to wait until the partitions have recovered
     #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]

@@ -13,12 +13,11 @@ const PIECE_BYTES: usize = 1 << 20;
 
 /// A backup that is being made.
 pub(super) struct Backup {
-    /// Its directory.
     pub(super) dir: PathBuf,
 }
 
 impl Backup {
-    /// A new directory in `parent`.
+    /// Creates a new backup directory in `parent`.
     pub(super) fn begin(io: &mut dyn Io, parent: &Path) -> Result<Backup, IoError> {
         let mut fg = Foreground::new(io);
         fg.run(Op::CreateDir { path: parent.to_owned() })?;
@@ -31,7 +30,7 @@ impl Backup {
         Ok(Backup { dir })
     }
 
-    /// Copies a file of a shard, durably, its name included.
+    /// Copies a file of a shard, and makes the copy and its directory entry durable.
     pub(super) fn keep(&self, io: &mut dyn Io, shard_dir: &Path, file: &Path) -> Result<(), IoError> {
         let (Some(shard), Some(name)) = (shard_dir.file_name(), file.file_name()) else {
             return Err(wrong("back up", file, "it has no name"));
@@ -52,7 +51,7 @@ impl Backup {
     }
 }
 
-/// The whole file; its last piece is filled up with zeros to a page.
+/// Copies the whole file, and pads its last piece with zeros to a full page.
 fn copy_bytes(
     fg: &mut Foreground<'_>,
     pool: &BufferPool,

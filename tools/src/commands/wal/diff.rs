@@ -71,10 +71,10 @@ pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
     Ok(if matches!(outcome, "contradiction" | "damaged") { Exit::Failed } else { Exit::Done })
 }
 
-/// How often a log is read that changes meanwhile.
+/// The most attempts to read a WAL that changes while it is read.
 const LOOKS: usize = 3;
 
-/// Logs of two clusters have nothing to do with each other, and a log has nothing to part from itself.
+/// Fails if the two directories belong to different clusters.
 fn same_cluster(io: &mut dyn Io, a: &Path, b: &Path) -> Result<(), Failure> {
     let (Some(Ok(a_is)), Some(Ok(b_is))) = (identity(io, a)?, identity(io, b)?) else { return Ok(()) };
     let (a_is, b_is) = (a_is.identity, b_is.identity);
@@ -97,7 +97,7 @@ fn same_cluster(io: &mut dyn Io, a: &Path, b: &Path) -> Result<(), Failure> {
 /// One node's log.
 struct Side {
     logs: Logs,
-    /// What is damaged in it.
+    /// A description of the damage in the WAL, if any.
     damaged: Option<String>,
 }
 
@@ -113,7 +113,7 @@ impl Side {
     }
 }
 
-/// The log of one shard, and what is damaged in it.
+/// Reads the WAL of one shard. Returns its partitions' logs, and a description of any damage.
 fn one(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
     let mut found = Logs::new();
     for _ in 0..LOOKS {
@@ -141,8 +141,11 @@ fn one(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
 
 #[derive(Serialize)]
 struct Answer {
-    /// `same`: one is the beginning of the other. `parted`: they differ where they may. `contradiction`: they
-    /// differ where they must not. `damaged`: not all could be compared, and nothing that could contradicts.
+    /// The overall result:
+    /// - `same`: one log is a prefix of the other.
+    /// - `parted`: the logs differ where they may.
+    /// - `contradiction`: the logs differ where they must not.
+    /// - `damaged`: not everything could be compared, and the rest has no contradiction.
     outcome: &'static str,
     a: String,
     b: String,
@@ -155,12 +158,12 @@ struct Answer {
 #[derive(Serialize)]
 struct Partition {
     partition: u64,
-    /// `same`, `parted` or `contradiction`, as above; `one_sided`: only one of the two has it.
+    /// `same`, `parted` or `contradiction` as in `Answer`, or `one_sided` if only one node has entries.
     outcome: &'static str,
     /// Entries that both have, and that are the same.
     same_entries: u64,
     first_differing: Option<Differing>,
-    /// Why it is a contradiction.
+    /// The reason for a contradiction.
     why: Option<&'static str>,
     a: Marks,
     b: Marks,
@@ -172,21 +175,21 @@ struct Differing {
     index: u64,
     a_generation: u64,
     b_generation: u64,
-    /// Which of the two know by their high-water mark that their own entry is committed: `both`, `a`, `b` or
-    /// `neither`. If one does, the other's entries from here on are cut when it hears from a leader.
+    /// The sides whose high-water mark shows their own entry to be committed: `both`, `a`, `b` or `neither`. If only
+    /// one does, the other truncates its log from here when it hears from a leader.
     committed_in: &'static str,
 }
 
 #[derive(Serialize)]
 struct Marks {
-    /// 0: no entry.
+    /// The first index, or 0 if there is no entry.
     first: u64,
     last: u64,
     last_generation: u64,
     high_water: u64,
-    /// Entries behind the last index that the other has.
+    /// The number of entries beyond the other side's last index.
     beyond: u64,
-    /// Indexes between its first and its last one that it does not have: damage.
+    /// The number of indexes between the first and the last one that are absent because of damage.
     missing: u64,
 }
 

@@ -1,8 +1,7 @@
-//! `tidelog wal dump`: prints every batch and record of a log, or a selection of them.
+//! `tidelog wal dump`: prints every batch and record of a WAL, or a selection of them.
 //!
-//! The output has everything that was written, in the order of the log, including entries that a later cut
-//! removed and records that were moved. The command does not judge the log. It fails at a place behind which
-//! it cannot read on.
+//! The output has everything that was written, in WAL order, including entries that were later truncated and records
+//! that were moved. The command does not verify the WAL. It fails at a position beyond which it cannot read.
 
 use super::selection::Selection;
 use super::verify::Found;
@@ -48,7 +47,7 @@ pub(super) fn run(args: &DumpArgs) -> Result<Exit, Failure> {
                 written = dump.show(&item);
             }
             if written.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
-                // Nobody reads on (`| head`), a walk has no way to stop, and nothing here needs closing.
+                // The reader is gone (`| head`). A walk cannot be stopped, and nothing here needs closing.
                 std::process::exit(0);
             }
         });
@@ -66,9 +65,9 @@ struct Dump {
     printer: Printer,
     output: Output,
     selection: Selection,
-    /// None: the beginning for people, base64 for programs.
+    /// The encoding of payloads. `None` means a preview in text, and base64 in JSON.
     payload: Option<Encoding>,
-    /// Lines of the segment and the batch, to be shown with their first record that is.
+    /// The lines of the current segment and batch, held until their first selected record.
     pending: Vec<(Level, Line)>,
 }
 
@@ -78,7 +77,7 @@ enum Level {
     Batch,
 }
 
-/// What is shown of an item.
+/// The output line for one item.
 #[derive(Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 enum Line {
@@ -114,14 +113,14 @@ enum Line {
         generation: u64,
         prev_generation: u64,
         timestamp_ms: u64,
-        /// What a control record says.
+        /// The fields of a control record.
         #[serde(flatten)]
         control: Option<Control>,
         session: Option<u64>,
         sequence: Option<u64>,
         payload_crc: u32,
         payload_bytes: u32,
-        /// Of entries that have one; base64 unless asked for otherwise.
+        /// The payload of a data entry, in base64 by default.
         payload: Option<String>,
         #[serde(skip)]
         preview: String,
@@ -129,7 +128,7 @@ enum Line {
     Bad(Found),
 }
 
-/// What a control record says, in fields that say it by their names.
+/// The content of a control record, with descriptive field names.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Control {
@@ -252,7 +251,7 @@ impl Dump {
         }
     }
 
-    /// Shows it now, or with the first record that was asked for.
+    /// Prints a line now, or holds it until the first selected record if there is a filter.
     fn later(&mut self, level: Level, line: Line) -> std::io::Result<()> {
         if self.selection.is_all() {
             return self.print(&line);

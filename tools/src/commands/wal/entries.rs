@@ -1,5 +1,5 @@
-//! The entries of each partition in a node's log, after all records were taken into account: cuts are
-//! applied, and moved records count once.
+//! The entries of each partition in a node's WAL, after replaying all records. Truncations are applied, and moved
+//! records count once.
 //!
 //! An entry is represented by its generation and the checksums of its header and payload, 16 bytes in all.
 //! This is enough to compare two logs, because index and generation determine the bytes. Payloads are not
@@ -12,7 +12,7 @@ use tidelog_types::{Generation, Index, PartitionId, RecordHeader, RecordKind};
 /// Entries of one chunk.
 const CHUNK: usize = 1024;
 
-/// What is known of an entry.
+/// The fingerprint of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Known {
     pub(super) generation: Generation,
@@ -25,24 +25,24 @@ pub(super) struct Known {
 pub(super) struct Entries {
     chunks: BTreeMap<u64, Box<[Option<Known>; CHUNK]>>,
     pub(super) last: Index,
-    /// First index that is kept, as the log says; 0: all.
+    /// The first index that is kept, according to the WAL; 0 if all are kept.
     pub(super) low_water: Index,
-    /// Committed at least up to here, as the log says.
+    /// A lower bound of the commit index, according to the WAL.
     pub(super) high_water: Index,
-    /// Two records of one (index, generation) with different bytes.
+    /// Indexes at which two records of the same generation have different bytes.
     pub(super) contradictions: Vec<Index>,
 }
 
 /// All partitions of one node.
 pub(super) type Logs = BTreeMap<PartitionId, Entries>;
 
-/// Takes the next record of a log.
+/// Applies the next record of a WAL.
 pub(super) fn take(logs: &mut Logs, header: &RecordHeader) {
     let of = |logs| BTreeMap::entry(logs, header.partition).or_insert_with(Entries::default);
     match header.kind {
         kind if kind.is_entry() => Entries::put(of(logs), header),
         RecordKind::Cut => Entries::cut(of(logs), header.index),
-        // Another replica of the partition, or none: what came before is gone.
+        // A new replica begins or the old one is deleted, so earlier entries are gone.
         RecordKind::Joined | RecordKind::Left => *of(logs) = Entries::default(),
         RecordKind::Base => {
             let low_water = header.index.next();
@@ -112,7 +112,7 @@ impl Entries {
         all.filter(move |(index, _)| *index >= first)
     }
 
-    /// The first index that is there; 0: none is.
+    /// Returns the first index that is present, or 0 if there is none.
     pub(super) fn first(&self) -> Index {
         self.iter().next().map_or(Index::ZERO, |(index, _)| index)
     }
@@ -153,7 +153,7 @@ mod tests {
             );
         }
         take(&mut logs, &entry(1001, 2, 0));
-        take(&mut logs, &entry(5, 1, 0)); // moved: the same again
+        take(&mut logs, &entry(5, 1, 0)); // a moved record repeats an entry
         take(&mut logs, &control(RecordKind::HighWater, 900));
         take(&mut logs, &control(RecordKind::LowWater, 999));
         let entries = &logs[&PartitionId(0)];

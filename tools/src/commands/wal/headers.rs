@@ -1,7 +1,7 @@
 //! The two copies of each segment's header.
 //!
-//! One good copy is enough to open a segment. Both copies have the same bytes, so a damaged one can be
-//! written again from the good one. The module does not know whether a segment is part of the log.
+//! One good copy is enough to open a segment. Both copies have the same bytes, so a damaged one can be rewritten from
+//! the good one. The module does not know whether a segment is part of the WAL.
 
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -9,15 +9,15 @@ use tidelog_io::{BufferPool, FileId, Foreground, Io, IoError, Op, OpenMode, Outp
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_wal::format::SegmentHeader;
 
-/// A copy that is not good, beside one that is.
+/// A damaged header copy whose other copy is good.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct BadCopy {
     #[serde(serialize_with = "as_text")]
     pub(super) file: PathBuf,
-    /// Where it lies: the first page or the second.
+    /// The offset of the copy: the first page or the second.
     pub(super) offset: u64,
     pub(super) why: String,
-    /// What belongs there.
+    /// The header from the good copy.
     #[serde(skip)]
     pub(super) good: Box<SegmentHeader>,
 }
@@ -38,8 +38,8 @@ impl std::fmt::Display for BadCopy {
     }
 }
 
-/// Looks at all segments of a directory. Files that cannot be read, or have no good copy at all, are
-/// another's business: the walk over the log names them.
+/// Checks all segments of a directory. Skips files that cannot be read or have no good copy, because the walk over the
+/// WAL reports those.
 pub(super) fn bad_copies(io: &mut dyn Io, dir: &Path) -> Vec<BadCopy> {
     let pool = io.buffers();
     let mut fg = Foreground::new(io);
@@ -63,7 +63,7 @@ fn bad_copy(fg: &mut Foreground<'_>, pool: &BufferPool, file: PathBuf) -> Result
         copies.push(match fg.run(Op::Read { file: id, offset, buffer }) {
             Ok(Output::Read { buffer, bytes }) => {
                 match SegmentHeader::decode(buffer.get(..bytes).unwrap_or_default()) {
-                    // A newer program wrote it: not for this one to judge.
+                    // A newer version wrote this header, so this one cannot judge it.
                     Err(error) if error.is_newer() => return close(fg, id).map(|()| None),
                     decoded => decoded.map_err(|error| error.to_string()),
                 }

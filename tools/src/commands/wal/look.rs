@@ -1,9 +1,8 @@
-//! Reading a log that may be in use.
+//! Reading a WAL that may be in use.
 //!
-//! While a tool reads, a running node writes and reuses segments. A fault at one look may be a write in
-//! progress, or a file that was given to another use meanwhile. So a fault counts as damage only if two
-//! successive looks find it at the same place. A sound log is read once and a damaged one twice. The module
-//! does not know whether a node is running.
+//! While a tool reads, a running node writes and reuses segments. A fault in one pass may be a write in progress, or a
+//! file that was reused meanwhile. So a fault counts as damage only if two successive passes find it at the same place.
+//! A sound WAL is read once and a damaged one twice. The module does not know whether a node is running.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,15 +10,15 @@ use tidelog_io::{Io, IoErrorKind};
 use tidelog_wal::inspect::{Eyes, Item, Report, walk};
 use tidelog_wal::{Finding, OpenError, Verdict};
 
-/// Most looks; after them the last one is believed.
+/// The most passes. The result of the last one is then accepted.
 const LOOKS_MAX: usize = 6;
 
-/// What two looks agree on.
+/// The result of the final pass over a WAL.
 pub(super) struct Looked {
     pub(super) report: Report,
-    /// Why the log is none, if it is none.
+    /// The error that kept the WAL from being walked, if any.
     pub(super) error: Option<OpenError>,
-    /// Good batches whose footer is not: their echo in the next batch still names what they hold.
+    /// The number of good batches with a damaged footer. The echo in the next batch still names their content.
     pub(super) footers_bad: u64,
 }
 
@@ -29,20 +28,20 @@ impl Looked {
         self.unread().is_none() && (self.error.is_some() || self.report.is_damaged())
     }
 
-    /// Why nothing is known about the log, if the files could not be read for a reason
-    /// that says nothing about them.
+    /// Returns the error if the files could not be read for a reason other than damage.
     pub(super) fn unread(&self) -> Option<&OpenError> {
         let says_nothing =
             |error: &&OpenError| matches!(error, OpenError::Io(io) if io.kind != IoErrorKind::Device);
         self.error.as_ref().filter(says_nothing)
     }
 
-    /// Why the log would not be opened, other than for a batch that is among the findings.
+    /// Returns the errors that would keep the WAL from opening, except damaged batches, which are among the findings.
     pub(super) fn refusals(&self) -> impl Iterator<Item = &OpenError> {
         self.error.iter().chain(&self.report.stopped).filter(|error| !matches!(error, OpenError::Damaged(_)))
     }
 
-    /// Entries that an earlier start found damaged or suspect, and that have not come back, in words. No bad batch shows them any more.
+    /// Describes the entries that an earlier start found damaged or suspect, and that are not repaired yet. No bad
+    /// batch shows them any more.
     pub(super) fn earlier_losses(&self) -> Option<String> {
         let Report { lost, first_lost, findings, .. } = &self.report;
         let first: Vec<_> =
@@ -52,7 +51,7 @@ impl Looked {
         })
     }
 
-    /// The places of what is damaged.
+    /// Returns the locations of the damage.
     fn places(&self) -> BTreeSet<(PathBuf, u64)> {
         let place = |finding: &Finding| (finding.file.clone(), finding.offset);
         let mut places: BTreeSet<_> =
@@ -64,12 +63,12 @@ impl Looked {
     }
 }
 
-/// Whether a finding is damage, as against what a crash leaves.
+/// Whether a finding is damage, rather than the remains of a crash.
 pub(super) fn is_damage(finding: &Finding) -> bool {
     matches!(finding.verdict, Verdict::Damaged | Verdict::Unknown)
 }
 
-/// Walks over the log of a shard, again and again until two looks agree.
+/// Walks the WAL of a shard repeatedly, until a pass finds no damage or two passes agree.
 pub(super) fn look(io: &mut dyn Io, dir: &Path, eyes: Eyes) -> Looked {
     look_with(&mut || once(io, dir, eyes))
 }

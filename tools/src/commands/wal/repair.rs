@@ -1,13 +1,12 @@
-//! `tidelog wal repair`: reports the repairs that are possible in the log of a stopped node, and makes them
-//! on request.
+//! `tidelog wal repair`: reports the repairs that are possible in the WAL of a stopped node, and makes them on request.
 //!
-//! **Promises.** Without `--apply`, nothing changes. With it, the directory is locked, every file that
-//! changes is first copied durably, and nothing is removed that may have been committed.
+//! **Guarantees.** Without `--apply`, nothing changes. With it, the directory is locked, every file that changes is
+//! first copied durably, and nothing is removed that may have been committed.
 //!
-//! **Repairs.** A damaged copy of a segment's header is written again from the other copy. Files that are not
-//! part of a sound log are removed. In a log without other voters, the log's own recovery cuts a torn or
-//! suspect tail. Damaged entries stay as they are: when the node runs, the other voters return them and can
-//! prove that they are right. A tool that sees only one disk cannot.
+//! **Repairs.** A damaged copy of a segment's header is rewritten from the other copy. Files that are not part of a
+//! sound WAL are removed. Without other voters, the WAL's own recovery truncates a torn or suspect tail. Damaged
+//! entries stay as they are: when the node runs, the other voters return them and can prove that they are right. A tool
+//! that sees only one disk cannot.
 //!
 //! **Failures.** A disk error ends the repair. Every step until then was durable and safe by itself, and the
 //! backup has the earlier files.
@@ -80,35 +79,35 @@ fn nothing_changed(error: IoError) -> Failure {
         .advise("nothing was changed; --backup DIR puts the backup on another disk")
 }
 
-/// What is to be done with one shard's log.
+/// The repair plan for one shard's WAL.
 #[derive(Serialize)]
 struct Plan {
     dir: String,
-    /// `sound`: nothing to do. `planned`, `applied`: the steps. `damaged`: something is left that this
-    /// command cannot put right.
+    /// `sound` if there is nothing to do, `planned` or `applied` for the steps, and `damaged` if something is left that
+    /// this command cannot repair.
     outcome: &'static str,
     steps: Vec<Step>,
-    /// What stays as it is.
+    /// The problems that are not repaired.
     left: Vec<Left>,
-    /// Where the files lie as they were; null: nothing was changed.
+    /// The backup directory with the original files, or null if nothing was changed.
     backup: Option<String>,
     #[serde(skip)]
     recovery: Option<Box<Recovery>>,
 }
 
-/// One thing to do; each leaves a sound log.
+/// One repair step. Each leaves a sound WAL.
 #[derive(Serialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 enum Step {
     /// The copy of a header that is damaged is written again from the good one.
     RewriteHeader { copy: BadCopy },
-    /// A file that is not part of the log is removed.
+    /// A file that is not part of the WAL is removed.
     RemoveFile { file: String, why: &'static str },
-    /// The log's own recovery cuts the tail, as the next start would.
+    /// The WAL's own recovery truncates the tail, as the next start would.
     CutTail { file: String, offset: u64, verdict: String, bytes: u64, text: String },
 }
 
-/// Something that stays as it is.
+/// A problem that this command does not repair.
 #[derive(Serialize)]
 struct Left {
     verdict: String,
@@ -116,10 +115,10 @@ struct Left {
     next: &'static str,
 }
 
-/// What the log's own recovery needs to know.
+/// The inputs for running the WAL's own recovery.
 struct Recovery {
     options: Options,
-    /// Files that it may remove or that lie behind what it keeps.
+    /// The files that the recovery may change or remove.
     touched: Vec<PathBuf>,
 }
 
@@ -177,7 +176,7 @@ impl Plan {
         for error in looked.refusals() {
             plan.leave("unknown", error.to_string(), if alone { ONLY_COPY } else { UNKNOWN });
         }
-        // What the log is made of is only known where all of it is sound.
+        // The files that belong to the WAL are known only if all of it is sound.
         if let Some(identity) = identity
             && !looked.is_damaged()
         {
@@ -191,7 +190,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// The steps for a log that is sound but for what a crash leaves.
+    /// Adds the steps for a WAL that is sound except for the remains of a crash.
     fn sound(
         &mut self,
         io: &mut dyn Io,
@@ -211,7 +210,7 @@ impl Plan {
         let tail = |finding: &&Finding| matches!(finding.verdict, Verdict::Torn | Verdict::Suspect);
         let Some(finding) = looked.report.findings.iter().find(tail) else { return Ok(()) };
         if identity.replication != 1 {
-            // Others have what was in it, or nobody acknowledged it: judging it is the protocol's business.
+            // Other replicas have the tail's records, or they were never acknowledged. The protocol decides which.
             return Ok(());
         }
         let segments = bases(dir, &names);
@@ -236,7 +235,7 @@ impl Plan {
                 epoch_min: last_epoch(io, dir, Some(identity)),
                 ..Options::new(dir, identity.node, tidelog_types::ShardId(shard), identity.incarnation)
             },
-            // Batches that are good and not proven are written again: they lie at most one segment before.
+            // The recovery rewrites good batches not yet proven durable, which lie at most one segment earlier.
             touched: segments.into_iter().skip(at.saturating_sub(1)).collect(),
         }));
         Ok(())
@@ -246,7 +245,7 @@ impl Plan {
         self.left.push(Left { verdict: verdict.to_owned(), what, next });
     }
 
-    /// Does it, under the directory's lock.
+    /// Applies the plan. The caller holds the directory's lock.
     fn apply(&mut self, io: &mut dyn Io, dir: &Path, backup: &Backup) -> Result<(), Failure> {
         let mut touched: BTreeSet<PathBuf> = BTreeSet::new();
         for step in &self.steps {
@@ -332,7 +331,7 @@ impl std::fmt::Display for Step {
     }
 }
 
-/// A file whose making did not end: worthless by its name.
+/// Whether the name is that of a segment file whose creation was interrupted.
 fn is_unfinished(name: &str) -> bool {
     let base = |stem: &str| stem.len() == 16 && stem.bytes().all(|byte| byte.is_ascii_hexdigit());
     let spare = |stem: &str| stem.strip_prefix("free-").is_some_and(|number| number.parse::<u64>().is_ok());
@@ -343,11 +342,11 @@ fn is_unfinished(name: &str) -> bool {
 fn bases(dir: &Path, names: &[String]) -> Vec<PathBuf> {
     let is_segment = |name: &&String| name.ends_with(".wal") && !name.starts_with("free-");
     let mut names: Vec<&String> = names.iter().filter(is_segment).collect();
-    names.sort_unstable(); // fixed width, hexadecimal: by position
+    names.sort_unstable(); // fixed-width hexadecimal names sort by position
     names.into_iter().map(|name| dir.join(name)).collect()
 }
 
-/// Nobody is to be told what the log holds.
+/// A replay handler that ignores all records.
 struct Quiet;
 
 impl Replay for Quiet {
@@ -360,7 +359,7 @@ impl Replay for Quiet {
     fn high_water(&mut self, _: PartitionId, _: Index) {}
 }
 
-/// Opens the log as a start would, and closes it.
+/// Opens the WAL as a start would, and closes it.
 fn recover(io: &mut dyn Io, options: Options) -> Result<RecoveryReport, tidelog_wal::OpenError> {
     let (mut wal, report, _) = Wal::open(io, options, &mut Quiet)?;
     wal.close(io);

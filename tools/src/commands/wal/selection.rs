@@ -2,8 +2,7 @@
 
 use tidelog_types::{PartitionId, RecordHeader, RecordKind};
 
-/// The filters of `wal dump`. All that are given must hold; a filter that may be given again holds if one of
-/// its values does.
+/// The filters of `wal dump`. A record must match all given filters, and any one value of a repeated filter.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Selection {
     /// Show only records of this partition; may be given several times
@@ -34,9 +33,9 @@ enum Kind {
     SessionOpen,
     /// Change of the members of a partition
     Configuration,
-    /// Vote, or the newest generation that the node has seen
+    /// Hard state: a vote, or the newest generation that the node has seen
     Promise,
-    /// Removal of the entries behind an index, because the leader has others
+    /// Truncation of the entries after an index, because the leader has others
     Cut,
     /// Commit index as of that moment
     HighWater,
@@ -58,9 +57,9 @@ enum Kind {
     Removed,
     /// Deletion of the entries of a removed replica
     Left,
-    /// New beginning of a log, behind entries that the leader had removed
+    /// New beginning of a log, after entries that the leader had removed
     Base,
-    /// Later beginning of a log, behind entries that were damaged
+    /// Later beginning of a log, after entries that were damaged
     KnownBase,
 }
 
@@ -96,7 +95,7 @@ impl Selection {
         self.partitions.is_empty() && self.kinds.is_empty() && self.from.is_none() && self.to.is_none()
     }
 
-    /// Whether a record is shown. Filler never is.
+    /// Whether a record is shown. Padding never is.
     pub(super) fn has(&self, record: &RecordHeader) -> bool {
         record.kind != RecordKind::Pad
             && (self.partitions.is_empty()
@@ -105,8 +104,8 @@ impl Selection {
             && self.concerns(record)
     }
 
-    /// Whether a record says something of the range of indexes: an entry or a mark in it, a cut that ends
-    /// below its end. A promise and what is the shard's own concern no index.
+    /// Whether a record concerns the range of indexes: an entry or a mark in it, or a truncation below its end. Hard
+    /// state and the shard's own records concern no index.
     fn concerns(&self, record: &RecordHeader) -> bool {
         let (from, to) = (self.from.unwrap_or(0), self.to.unwrap_or(u64::MAX));
         if self.from.is_none() && self.to.is_none() {
@@ -156,7 +155,7 @@ mod tests {
         }
     }
 
-    /// A cut removes what lies above the index that it keeps: it concerns a range that reaches above that.
+    /// A truncation removes the entries above the index that it keeps, so it concerns any range that reaches above it.
     #[test]
     fn a_cut_concerns_what_it_may_have_removed() {
         let some = Selection { from: Some(5), to: Some(7), ..Selection::default() };

@@ -1,10 +1,9 @@
-//! `tidelog wal verify`: checks whether a log is whole, and names the places where it is not.
+//! `tidelog wal verify`: checks whether a WAL is intact, and names the places where it is not.
 //!
-//! The exit code is 1 if something that may have been acknowledged is not whole, if nothing can be said about
-//! it, or if the log cannot be read. Other faults are listed but are not damage: the traces of a crash (a
-//! torn or suspect tail, left-over files), records that a later one made obsolete, and parts of which another
-//! copy is whole (a footer, one copy of a header). On a running node, a fault counts as damage only after two
-//! looks have found it.
+//! The exit code is 1 if something that may have been acknowledged is not intact, if its state is unknown, or if the
+//! WAL cannot be read. Other faults are listed but are not damage: the remains of a crash (a torn or suspect tail,
+//! left-over files), records that a later one made obsolete, and parts of which another copy is intact (a footer, one
+//! copy of a header). On a running node, a fault counts as damage only after two passes have found it.
 
 use super::headers::{BadCopy, bad_copies};
 use super::look::{Looked, look};
@@ -41,7 +40,7 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
         };
         let verdict = Verdict::of(&dir, looked, headers_bad, identity);
         damaged |= verdict.outcome == "damaged";
-        // Whoever reads only the first lines still gets the verdict on all logs, as the exit code.
+        // Continue if the reader is gone, so that the exit code still covers all WALs.
         let written = match args.output.output {
             Output::Json => printer.object(&verdict),
             Output::Text => verdict.lines().into_iter().try_for_each(|line| printer.line(line)),
@@ -51,7 +50,7 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
     Ok(if damaged { Exit::Failed } else { Exit::Done })
 }
 
-/// What became of one log.
+/// The result of verifying one WAL.
 #[derive(Serialize)]
 struct Verdict {
     dir: String,
@@ -70,18 +69,18 @@ struct Verdict {
     footers_bad: u64,
     /// Damaged copies of segment headers whose other copy is good.
     headers_bad: Vec<BadCopy>,
-    /// Why the next start would refuse the log, other than for a finding; null: it would not.
+    /// The reason why the next start would refuse the WAL, apart from the findings; null if there is none.
     stopped: Option<String>,
-    /// What is wrong with the data directory's identity file; null: nothing, or none was looked for.
+    /// The problem with the data directory's identity file; null if there is none or the file was not checked.
     identity: Option<String>,
-    /// What to make of it, in words.
+    /// Explanations for the operator.
     notes: Vec<String>,
 }
 
 #[derive(Serialize)]
 struct Partition {
     partition: u64,
-    /// 0: no entry.
+    /// The first index, or 0 if there is no entry.
     first: u64,
     last: u64,
     generation: u64,
@@ -100,7 +99,7 @@ pub(super) struct Found {
     epoch: u64,
     bytes: u64,
     why: String,
-    /// What it held; empty: not known.
+    /// The batch's content; empty if it is unknown.
     spans: Vec<Span>,
     #[serde(skip)]
     text: String,
@@ -229,7 +228,7 @@ impl Verdict {
     }
 }
 
-/// What to make of the findings: one sentence a kind of verdict.
+/// Returns one explanation for each kind of verdict among the findings.
 fn notes(findings: &[Finding], damaged: bool, covered: bool) -> Vec<String> {
     let has = |verdict| findings.iter().any(|finding| finding.verdict == verdict);
     let mut notes = Vec::new();
