@@ -1,6 +1,6 @@
-//! The cost of an entry in the log: its way into the growing batch, and a whole batch to the disk.
+//! The cost of an entry in the WAL: adding it to the growing batch, and writing a whole batch to the disk.
 //!
-//! `cargo bench -p tidelog-bench --bench log`; the log goes to `TMPDIR`, which should be on a real disk.
+//! `cargo bench -p tidelog-bench --bench log`; the WAL goes to `TMPDIR`, which should be on a real disk.
 
 #![allow(missing_docs)] // criterion's macros make a public function without one
 
@@ -19,7 +19,7 @@ use tidelog_wal::{Lost, Options, Replay, Wal, WalEvent};
 const PARTITION: PartitionId = PartitionId(0);
 const GENERATION: Generation = Generation(1);
 
-/// A fresh log has nothing to replay.
+/// A fresh WAL has nothing to replay.
 struct Nothing;
 
 impl Replay for Nothing {
@@ -77,7 +77,7 @@ impl Log {
             .expect("a settled log has room for a batch");
     }
 
-    /// Writes what has grown and waits until it is durable.
+    /// Writes the growing batch and waits until it is durable.
     fn settle(&mut self) {
         self.wal.flush(&mut *self.io);
         loop {
@@ -101,8 +101,7 @@ fn log(c: &mut Criterion) {
         let crc = crc32c::crc32c(&payload);
         let mut log = Log::open();
         group.throughput(Throughput::Elements(1));
-        // Only the appends are timed: what an entry costs the shard's thread before
-        // the disk has a part in it.
+        // Only the appends are timed, which is the cost of an entry to the shard's thread without the disk.
         group.bench_function(BenchmarkId::new("append_entry", bytes), |b| {
             b.iter_custom(|records| {
                 let mut spent = Duration::ZERO;

@@ -37,7 +37,7 @@ fn leader() -> (Replica, Effects, Clock) {
     (replica, effects, clock)
 }
 
-/// Makes everything durable that was asked to be, and takes the effects.
+/// Reports all requested writes as durable, and discards the other effects.
 fn settle(replica: &mut Replica, effects: &mut Effects, clock: Clock) {
     while let Some(ticket) = last_ticket(effects) {
         effects.append.clear();

@@ -1,19 +1,20 @@
-//! Appends under conditions against plain ones, in pairs that take turns: `cargo run --release -p
-//! tidelog-bench --example conditions -- DIR [ROUNDS]`. One line for each kind: the median of records/s with the condition, divided by that of
-//! the plain appends beside it. The two of a pair are measured in short turns: a disk is faster after a pause, so
-//! whichever came first would win.
+//! Compares conditional appends with plain ones:
+//! `cargo run --release -p tidelog-bench --example conditions -- DIR [ROUNDS]`.
+//!
+//! Prints one line for each kind of condition: the median ratio of records/s with the condition to records/s without
+//! it. The two are measured in short alternating turns, because a disk is faster after a pause and the first would win.
 
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::{AppendOptions, Engine, Fence, Partition, ResourceId};
 use tidelog_bench::clock::now;
 
-/// The length of a turn, and the turns of each of a pair.
+/// The length of a turn, and the number of turns for each side of a pair.
 const TURN: Duration = Duration::from_millis(50);
 const TURNS: u32 = 14;
 const PAYLOAD: [u8; 1024] = [7; 1024];
 
-/// One writer, which waits for each record: records/s.
+/// Returns the records/s of one writer that waits for each record.
 fn one_writer(orders: &Partition, expect: bool) -> Result<f64, tidelog::RequestError> {
     let (begin, mut count) = (now(), 0);
     let mut end = orders.append(PAYLOAD.to_vec()).wait()?.position;
@@ -25,7 +26,7 @@ fn one_writer(orders: &Partition, expect: bool) -> Result<f64, tidelog::RequestE
     Ok(f64::from(count) / now().since(begin).as_secs_f64())
 }
 
-/// Many records in flight: records/s.
+/// Returns the records/s with many records in flight.
 fn many(engine: &Engine, orders: &Partition, fence: Option<Fence>) -> Result<f64, tidelog::RequestError> {
     let mut options = AppendOptions::new();
     options.fence = fence;

@@ -3,10 +3,12 @@
 //! ```text
 //! cargo run --release -p tidelog-bench --example core -- ADDRESS,ADDRESS put|grant|keep|watch|hold WORKERS SECONDS
 //! ```
-//! Each worker waits for the answer to its request before it sends the next. `put` sets a key of its own to 100 bytes, `grant` gets a
-//! lease of a resource of its own and ends it, in turns, and `keep` keeps a lease of its own. `watch`: from sending a change until a program
-//! that watches has it; the workers set keys meanwhile. `hold`: so many leases of a minute are held for the time, and nothing else is done:
-//! for a look at the nodes.
+//! Each worker waits for the answer to its request before it sends the next.
+//! - `put` sets the worker's own key to 100 bytes.
+//! - `grant` alternately acquires and revokes a lease on the worker's own resource.
+//! - `keep` renews the worker's own lease.
+//! - `watch` measures the time from sending a change until a watcher has it, while the workers set keys.
+//! - `hold` only holds WORKERS one-minute leases for the given time, so that the nodes can be observed.
 
 use serde_json::json;
 use std::time::Duration;
@@ -31,7 +33,7 @@ fn grant(worker: u64) -> Command {
     Command::Grant { resource, holder, time_ms: 60_000 }
 }
 
-/// The lease, if the answer is one.
+/// Returns the lease if the result is a grant.
 fn granted(result: &[u8]) -> Option<u64> {
     match Outcome::decode(result)? {
         Outcome::Granted { lease, .. } => Some(lease),
@@ -39,7 +41,7 @@ fn granted(result: &[u8]) -> Option<u64> {
     }
 }
 
-/// Times of requests in µs, answered within the run.
+/// Runs the load. Returns the latencies in µs of the requests answered within the run.
 fn load(client: &Client, what: &str, workers: u64, run: Duration) -> Result<Vec<f64>, Failure> {
     let mut leases = vec![0; workers as usize];
     for worker in (0..workers).filter(|_| what == "keep") {

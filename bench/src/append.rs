@@ -19,49 +19,49 @@ use tidelog::config::{self, Config};
 use tidelog_io::{BackEnd, SyncMode};
 use tidelog_types::Address;
 
-/// Between two tries of that first record.
+/// The pause between two attempts to reach a target that is not ready.
 const READY_PAUSE: Duration = Duration::from_millis(20);
 /// A cluster has to listen somewhere within this time.
 const LISTENS_WITHIN: Duration = Duration::from_secs(5);
 /// Most rounds of a run.
 pub const ROUNDS_MAX: u32 = 1000;
 
-/// What is measured.
+/// The system that is measured.
 #[derive(Clone, Debug)]
 pub enum Subject {
     /// A single node in this process, through its public handle.
     Engine,
-    /// The same, by its append queue.
+    /// A single node in this process, through its request queue.
     Queue,
-    /// The same, each writer of a closed loop a thread of its own that waits for its record.
+    /// A single node in this process, with one blocking thread for each writer of a closed loop.
     Threads,
     /// A single node on the load generator's own thread.
     Inline,
     /// A running cluster.
     Cluster {
-        /// Nodes of it.
+        /// Addresses of the cluster's nodes.
         addresses: Vec<Address>,
-        /// Connections to a node; none: one for each writer of a closed loop, 4 for an open one.
+        /// Connections to each node. `None` means one for each writer of a closed loop, and 4 for an open one.
         connections: Option<u32>,
-        /// Its processes on this host, whose processor time is to be counted.
+        /// The ids of the cluster's processes on this host, whose processor time is counted.
         servers: Vec<u32>,
     },
     /// Another way to write the same batches.
     Baseline {
-        /// Which.
+        /// The kind of baseline.
         which: Baseline,
         /// Batches in flight, for the raw one.
         depth: usize,
     },
 }
 
-/// Everything about a run.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct AppendOptions {
-    /// What is measured.
+    /// The system that is measured.
     pub subject: Subject,
-    /// Where its data goes, and where the raw device is measured: a directory of its own is made in it and
-    /// removed afterwards. For a cluster: a directory on the device of its nodes, if they are on this host.
+    /// The directory for the subject's data and for measuring the raw device. A subdirectory is created in it and
+    /// removed afterwards. For a cluster on this host, it is a directory on the device of the nodes.
     pub dir: Option<PathBuf>,
     /// The load.
     pub pace: Pace,
@@ -69,31 +69,31 @@ pub struct AppendOptions {
     pub payload_bytes: usize,
     /// Measured time, all rounds together.
     pub seconds: f64,
-    /// Load before each round that is not measured.
+    /// The unmeasured warm-up before each round, in seconds.
     pub warm_seconds: f64,
-    /// Rounds: load and raw device take turns so many times.
+    /// The number of rounds. Each measures the raw device and the load.
     pub rounds: u32,
-    /// How long each of the device's cells is measured in a round; none: it is not measured.
+    /// The time for each of the device's cells in a round. With `None` the device is not measured.
     pub device_cell: Option<Duration>,
     /// Profiles of the engine's configuration, applied in this order.
     pub profiles: Vec<String>,
     /// Partitions written to, one after the other.
     pub partitions: u64,
-    /// Shards of the node in this process; none: as the profile says.
+    /// The shards of the node in this process. `None` uses the profile's number.
     pub shards: Option<u32>,
-    /// Size of a segment instead of the profile's. A segment that the whole run fits in stands for a log
-    /// whose segments are recycled: otherwise zero-filling new ones is in the figures.
+    /// Overrides the profile's segment size. A segment that holds the whole run stands in for a WAL whose segments are
+    /// recycled. Otherwise the figures include the zero-filling of new segments.
     pub segment_bytes: Option<u64>,
-    /// The back-end instead of the profile's.
+    /// Overrides the profile's back-end.
     pub back_end: Option<BackEnd>,
-    /// How writes are made durable instead of the profile's way.
+    /// Overrides the profile's sync mode.
     pub sync: Option<SyncMode>,
-    /// A cluster's time for one record.
+    /// The time-out for one record sent to a cluster.
     pub timeout: Duration,
     /// The first record must be acknowledged within this time: elections come before it, and recovery for a
     /// node in this process.
     pub ready: Duration,
-    /// What to call it in the report; none: by its subject.
+    /// The name in the report. `None` derives it from the subject.
     pub label: Option<String>,
     /// Where to write the latencies as an HdrHistogram log.
     pub latency_log: Option<PathBuf>,
@@ -223,7 +223,7 @@ impl Workplace {
 
 impl Drop for Workplace {
     fn drop(&mut self) {
-        // Nothing depends on it: at worst a directory with a telling name stays.
+        // A failure is harmless: at worst a directory with an obvious name stays.
         drop(fs::remove_dir_all(&self.path));
     }
 }
@@ -282,14 +282,13 @@ fn open(options: &AppendOptions, workplace: Option<&Workplace>) -> Result<Box<dy
     }
 }
 
-/// What is measured, and by whom it is driven.
+/// An opened subject: one that the load generator drives, or one with its own writer threads.
 enum Running {
     Driven(Box<dyn Target>),
     Threads(ThreadsTarget),
 }
 
-/// Fails soon if nobody listens at any of the addresses: a cluster that is being
-/// started has a moment to begin.
+/// Fails soon if nothing listens at any of the addresses. It waits briefly for a cluster that is starting.
 fn someone_listens(addresses: &[Address]) -> Result<(), BenchError> {
     let limit = clock::now().after(LISTENS_WITHIN);
     let sockets = |address: &Address| address.to_string().to_socket_addrs().unwrap_or_default();
@@ -307,14 +306,14 @@ fn someone_listens(addresses: &[Address]) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Waits until the target takes a record: the node has recovered, a leader is elected, a connection is there.
-/// False if that takes too long.
+/// Waits until the target acknowledges a record, which takes recovery, an election and a connection. Returns `false` on
+/// a time-out.
 fn wait_ready(target: &mut dyn Target, payload_bytes: usize, ready: Duration) -> Result<bool, BenchError> {
     let mut payloads = Payloads::new(payload_bytes).expect("the driver has checked the length");
     let limit = clock::now().after(ready);
     let mut done: Vec<Done> = Vec::new();
     for sequence in 1.. {
-        // A writer that no load has: its tag is told from every load's by its high half.
+        // No load uses this writer, and the tag's high half differs from that of every load.
         let stamp = Stamp { writer: u32::MAX, sequence };
         target.submit(u64::from(u32::MAX), payloads.make(stamp));
         while done.is_empty() && clock::now() < limit {
@@ -331,7 +330,7 @@ fn wait_ready(target: &mut dyn Target, payload_bytes: usize, ready: Duration) ->
     Ok(false)
 }
 
-/// What a chosen segment size means for the figures.
+/// Returns a note on how the chosen segment size affects the figures.
 fn segment_note(options: &AppendOptions, records: u64, segment_bytes: u64) -> String {
     let warm = options.warm_seconds * f64::from(options.rounds) / options.seconds;
     let record_bytes = tidelog_types::record::record_bytes(options.payload_bytes, false);
@@ -349,10 +348,10 @@ fn segment_note(options: &AppendOptions, records: u64, segment_bytes: u64) -> St
     }
 }
 
-/// Runs it.
+/// Runs the benchmark, and returns its report.
 ///
 /// # Errors
-/// If the options do not fit together, or what is measured cannot be opened, or goes away.
+/// If the options do not fit together, or the subject cannot be opened or goes away.
 ///
 /// # Examples
 /// ```no_run

@@ -6,10 +6,10 @@ use crate::random::Random;
 /// How arrivals are spaced.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Spacing {
-    /// As of many independent clients: exponential gaps.
+    /// Exponential gaps, as with many independent clients.
     #[default]
     Poisson,
-    /// Evenly.
+    /// Equal gaps.
     Uniform,
 }
 
@@ -26,7 +26,7 @@ pub struct Arrivals {
 }
 
 impl Arrivals {
-    /// From `origin` on, `per_second` on average.
+    /// Creates a schedule that starts at `origin`, with `per_second` arrivals on average.
     ///
     /// # Panics
     /// If the rate is not a positive number.
@@ -43,12 +43,12 @@ impl Arrivals {
         arrivals
     }
 
-    /// When the next one is due.
+    /// Returns the time at which the next arrival is due.
     pub fn next_due(&self) -> Moment {
         self.origin.after_nanos(self.at_nanos as u64)
     }
 
-    /// Takes the next one out if it is due before `limit`.
+    /// Takes the next arrival if it is due before `limit`.
     pub fn take_before(&mut self, limit: Moment) -> Option<Moment> {
         let due = self.next_due();
         (due < limit).then(|| {

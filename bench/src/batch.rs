@@ -18,12 +18,12 @@ pub(crate) struct Batch {
     tags: Vec<u64>,
 }
 
-/// A batch that is written as it is.
+/// A finished batch, ready to be written.
 #[derive(Debug)]
 pub(crate) struct Sealed {
-    /// Whole pages.
+    /// The batch, padded to whole pages.
     pub(crate) bytes: Bytes,
-    /// Whose records they are.
+    /// The tags of the batch's records.
     pub(crate) tags: Vec<u64>,
 }
 
@@ -36,7 +36,7 @@ impl Batch {
         self.tags.is_empty()
     }
 
-    /// Adds a record. False: it does not fit.
+    /// Adds a record. Returns `false` if it does not fit.
     pub(crate) fn push(&mut self, tag: u64, sequence: u64, payload: &[u8]) -> bool {
         let end = self.used + HEADER_BYTES + payload.len();
         let Some(space) = self.buffer.get_mut(self.used..end) else { return false };
@@ -50,7 +50,7 @@ impl Batch {
         true
     }
 
-    /// Ends it.
+    /// Finishes the batch, and pads it with zeros to a whole page.
     pub(crate) fn seal(mut self) -> Sealed {
         let bytes = self.used.next_multiple_of(PAGE_BYTES);
         self.buffer[self.used..bytes].fill(0);

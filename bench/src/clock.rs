@@ -13,13 +13,13 @@ use nix::time::{ClockId, clock_gettime};
 pub struct Moment(u64);
 
 impl Moment {
-    /// This moment and `duration` more; saturates.
+    /// Adds `duration`, saturating.
     #[must_use]
     pub fn after(self, duration: Duration) -> Moment {
         self.after_nanos(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
     }
 
-    /// This moment and so many nanoseconds more; saturates.
+    /// Adds `nanos` nanoseconds, saturating.
     #[must_use]
     pub const fn after_nanos(self, nanos: u64) -> Moment {
         Moment(self.0.saturating_add(nanos))
@@ -36,7 +36,7 @@ impl Moment {
     }
 }
 
-/// Now.
+/// Returns the current moment.
 pub fn now() -> Moment {
     Moment(read(ClockId::CLOCK_MONOTONIC))
 }

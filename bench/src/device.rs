@@ -26,10 +26,10 @@ pub const APPEND_BYTES: [usize; 4] = [4 << 10, 16 << 10, 64 << 10, 1 << 20];
 const READ_BYTES: usize = 1 << 20;
 const READ_DEPTHS: [usize; 2] = [1, 4];
 const FILE_BYTES: u64 = 64 << 20;
-/// At least so many operations in a cell, however slow they are.
+/// The minimum number of operations in a cell, however slow they are.
 const OPERATIONS_MIN: u64 = 5;
 
-/// A way to write.
+/// A combination of back-end and sync mode.
 struct Way {
     back_end: BackEnd,
     sync: SyncMode,
@@ -37,7 +37,7 @@ struct Way {
     file: FileId,
 }
 
-/// One size in one way, over all rounds.
+/// The measurements of one size with one back-end and sync mode, over all rounds.
 #[derive(Debug)]
 struct Cell {
     per_s: Vec<f64>,
@@ -77,54 +77,54 @@ pub struct Device {
     notes: Vec<String>,
 }
 
-/// Sync append of one size in one way.
+/// The figures of durable appends of one size, with one back-end and sync mode.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct AppendFigures {
-    /// Of each write.
+    /// The size of each write.
     pub bytes: usize,
-    /// Through which back-end.
+    /// The name of the back-end.
     pub back_end: &'static str,
-    /// How it is made durable.
+    /// The name of the sync mode.
     pub sync: &'static str,
     /// Durable writes per second, one at a time: the median of the rounds.
     pub per_s: f64,
-    /// The same in bytes.
+    /// Durable bytes per second: the median of the rounds.
     pub bytes_per_s: f64,
     /// Median latency.
     pub p50_us: f64,
-    /// 99 of 100 took at most this.
+    /// The 99th percentile of the latency.
     pub p99_us: f64,
 }
 
 /// Direct sequential reads.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct ReadFigures {
-    /// Of each read.
+    /// The size of each read.
     pub bytes: usize,
-    /// So many at once.
+    /// The number of reads in flight.
     pub depth: usize,
-    /// The median of the rounds.
+    /// Bytes read per second: the median of the rounds.
     pub bytes_per_s: f64,
 }
 
-/// A lone writer's durable writes of one page, in the way whose median is best: what one writer's latency
-/// compares with.
+/// The latency of a single writer's durable one-page writes, with the back-end and sync mode that have the best median.
+/// It is the reference for one writer's latency.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct LoneWrite {
-    /// Through which back-end.
+    /// The name of the back-end.
     pub back_end: &'static str,
-    /// How it is made durable.
+    /// The name of the sync mode.
     pub sync: &'static str,
     /// Median latency.
     pub p50_us: f64,
-    /// 99 of 100 took at most this.
+    /// The 99th percentile of the latency.
     pub p99_us: f64,
 }
 
 /// The device's figures.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct DeviceReport {
-    /// Rounds that the medians are of.
+    /// The number of rounds behind the medians.
     pub rounds: u32,
     /// Sync appends.
     pub sync_append: Vec<AppendFigures>,
@@ -132,7 +132,7 @@ pub struct DeviceReport {
     pub lone_write: Option<LoneWrite>,
     /// Reads.
     pub read: Vec<ReadFigures>,
-    /// What could not be measured, and why.
+    /// The measurements that were left out, with reasons.
     pub notes: Vec<String>,
 }
 
@@ -287,7 +287,7 @@ impl Way {
         Ok(done.remove(0).result?)
     }
 
-    /// Reads per second, `depth` at once, from the start of the file on.
+    /// Reads sequentially from the start of the file, with `depth` reads in flight. Returns reads per second.
     fn read(&mut self, file_bytes: u64, depth: usize, each: Duration) -> Result<f64, BenchError> {
         let mut idle: Vec<AlignedBuf> = (0..depth).map(|_| self.io.buffers().take(READ_BYTES)).collect();
         let (mut offset, mut flying) = (0, 0);

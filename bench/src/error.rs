@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use tidelog_io::{BackEndError, IoError};
 
-/// Each says what to change.
+/// The reason why a measurement failed. Each message says what to change.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
     /// The options do not fit together.
@@ -12,14 +12,14 @@ pub enum BenchError {
     /// A file operation failed.
     #[error(transparent)]
     Io(#[from] IoError),
-    /// A file operation outside the seam failed.
+    /// A file operation outside the I/O interface failed.
     #[error("{what} {}: {source}", .path.display())]
     File {
-        /// Which operation.
+        /// The name of the operation.
         what: &'static str,
-        /// On what.
+        /// The file.
         path: PathBuf,
-        /// The system's words.
+        /// The error of the operating system.
         source: std::io::Error,
     },
     /// The back-end cannot be opened.
@@ -34,18 +34,18 @@ pub enum BenchError {
     /// The target stopped answering.
     #[error("{in_flight} records were not answered within {seconds} s: the target is stuck or gone")]
     Stuck {
-        /// How many.
+        /// The number of unanswered records.
         in_flight: usize,
-        /// How long was waited.
+        /// The time waited, in seconds.
         seconds: u64,
     },
-    /// What is measured went away.
+    /// The target failed or is gone.
     #[error("{0}")]
     Target(String),
     /// The baseline is not in this build.
     #[error("the baseline {name} is not in this build: build it with `--features tidelog-bench/baselines`")]
     NotBuilt {
-        /// Which.
+        /// The baseline's name.
         name: &'static str,
     },
     /// The latency log could not be written.

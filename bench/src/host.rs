@@ -21,18 +21,19 @@ pub struct Host {
     pub kernel: String,
     /// Name of the device that holds the directory.
     pub device: Option<String>,
-    /// What the device calls itself.
+    /// The model name that the device reports.
     pub device_model: Option<String>,
-    /// `write back`: acknowledged writes may be lost until a flush. `write through`: none are.
+    /// The cache mode. With `write back`, acknowledged writes may be lost until a flush; with `write through` they
+    /// cannot.
     pub write_cache: Option<String>,
     /// The filesystem that holds the directory.
     pub filesystem: Option<String>,
-    /// Its mount options.
+    /// The filesystem's mount options.
     pub mount_options: Option<String>,
 }
 
 impl Host {
-    /// This machine, with the device that holds `dir` (which exists), if one is named.
+    /// Describes this machine and, if the existing directory `dir` is given, the device that holds it.
     pub fn of(dir: Option<&Path>) -> Host {
         let mount = dir.and_then(Mount::of);
         let disk = dir.and_then(Disk::of);
@@ -68,7 +69,7 @@ fn memory_bytes(meminfo: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// A device's numbers.
+/// The major and minor number of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Numbers {
     major: u64,
@@ -134,7 +135,7 @@ pub struct Disk {
     sys: PathBuf,
 }
 
-/// What a device has done since it is there.
+/// The cumulative counters of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct DiskCounters {
     /// Writes completed.
@@ -146,7 +147,7 @@ pub struct DiskCounters {
 }
 
 impl Disk {
-    /// The device that holds `dir`; none if it is not on one (tmpfs, a network) or the host does not say.
+    /// Returns the device that holds `dir`, or `None` if there is none (tmpfs, a network) or the host does not say.
     pub fn of(dir: &Path) -> Option<Disk> {
         let numbers = Numbers::of(fs::metadata(dir).ok()?.st_dev());
         Disk::of_numbers(numbers).or_else(|| {
@@ -168,14 +169,14 @@ impl Disk {
         Some(Disk { name: sys.file_name()?.to_string_lossy().into_owned(), numbers, sys })
     }
 
-    /// Its counters now.
+    /// Reads the device's counters.
     pub fn counters(&self) -> Option<DiskCounters> {
         diskstats(&fs::read_to_string("/proc/diskstats").ok()?, self.numbers)
     }
 }
 
 fn diskstats(table: &str, numbers: Numbers) -> Option<DiskCounters> {
-    const SECTOR_BYTES: u64 = 512; // of this table, whatever the device's are
+    const SECTOR_BYTES: u64 = 512; // the table's unit, whatever the device's sector size
     for line in table.lines() {
         let fields: Vec<u64> = line
             .split_whitespace()

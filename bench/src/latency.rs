@@ -32,7 +32,7 @@ pub struct Latencies {
 #[derive(Clone, Debug)]
 struct Interval {
     began: Moment,
-    /// On the wall clock, since 1970.
+    /// The start on the wall clock, since 1970.
     began_wall: Duration,
     ended: Moment,
     histogram: Histogram<u64>,
@@ -43,13 +43,13 @@ struct Interval {
 pub struct LatencySummary {
     /// Median.
     pub p50: f64,
-    /// 90 of 100 were at most this.
+    /// The 90th percentile.
     pub p90: f64,
-    /// 99 of 100.
+    /// The 99th percentile.
     pub p99: f64,
-    /// 999 of 1000.
+    /// The 99.9th percentile.
     pub p999: f64,
-    /// The longest.
+    /// The maximum.
     pub max: f64,
 }
 
@@ -58,7 +58,7 @@ fn histogram() -> Histogram<u64> {
 }
 
 impl Latencies {
-    /// For a run of about `run`.
+    /// Creates empty histograms for a run that lasts about `run`.
     pub fn new(run: Duration) -> Latencies {
         Latencies {
             total: histogram(),
@@ -74,7 +74,7 @@ impl Latencies {
         self.current = Some(Interval { began: now, began_wall: wall, ended: now, histogram: histogram() });
     }
 
-    /// Ends the interval: latencies that are recorded from here on count only in the whole.
+    /// Ends the interval. Latencies recorded after this count only in the total.
     pub fn end(&mut self, now: Moment) {
         if let Some(mut interval) = self.current.take() {
             interval.ended = now;
@@ -97,12 +97,12 @@ impl Latencies {
         }
     }
 
-    /// Adds another's to the whole. They are in no interval.
+    /// Adds the latencies of `other` to the total, but to no interval.
     pub fn absorb(&mut self, other: &Latencies) {
         self.total.add(&other.total).expect("all histograms have the same bounds");
     }
 
-    /// How many were recorded.
+    /// Returns the number of recorded latencies.
     pub fn count(&self) -> u64 {
         self.total.len()
     }

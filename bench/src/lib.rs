@@ -5,7 +5,7 @@
 //! figures of the raw device from the same run, processor time, the counters of the device, and every record
 //! that was not acknowledged. `docs/benchmarks.md` explains each figure and has the commands.
 //!
-//! - **Promises.** A record counts as acknowledged only if the subject said so.
+//! - **Guarantees.** A record counts as acknowledged only if the subject said so.
 //! - **Not checked here.** Whether an engine keeps the records that it acknowledged. But each payload names
 //!   its writer and sequence number ([`payload::Checker`]), so a reader can check it.
 //! - **Not tested.** Tests do not judge figures: they depend on the machine, and a person reads them.

@@ -1,9 +1,9 @@
 //! The load generator: a closed or an open loop on one thread.
 //!
-//! - **Promises.** In an open loop, a slow answer does not delay later records. Latency counts from the time
-//!   at which a record was due, not from the time at which there was room to send it (no coordinated
-//!   omission, B7). Records that are refused, or whose outcome is unknown, are counted and never taken for
-//!   acknowledged. The number of records in flight is bounded.
+//! - **Guarantees.** In an open loop, a slow answer does not delay later records. Latency counts from the time at which
+//!   a record was due, not from the time at which there was room to send it (no coordinated omission, B7). Records that
+//!   are refused, or whose outcome is unknown, are counted and never taken for acknowledged. The number of records in
+//!   flight is bounded.
 //! - **Not known here.** The target's type, and whether it keeps the records that it acknowledges. A reader
 //!   can check that by the payloads.
 
@@ -21,66 +21,65 @@ use core::time::Duration;
 pub const IN_FLIGHT_LIMIT: u32 = 1 << 20;
 /// Highest rate of an open loop.
 const RATE_MAX: f64 = 1e7;
-/// After being turned away, a closed loop waits so long: it is to measure the target, not to storm it.
+/// A closed loop's pause after a refusal, so that it does not flood the target with retries.
 const BUSY_PAUSE: Duration = Duration::from_millis(1);
-/// What is in flight when a span ends is waited for so long.
+/// The longest wait for the records in flight at the end of a span.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
 
-/// What became of a record.
+/// The outcome of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// Durable as the target promises.
+    /// The record is as durable as the target guarantees.
     Acked,
-    /// Turned away for now.
+    /// The record was refused temporarily.
     Busy,
-    /// Turned away for good.
+    /// The record was refused permanently.
     Refused,
-    /// Not learned.
+    /// The outcome is unknown.
     Unknown,
 }
 
-/// One record's end.
+/// The result of one record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Done {
-    /// As submitted.
+    /// The tag that the record was submitted with.
     pub tag: u64,
-    /// What became of it.
+    /// The record's outcome.
     pub outcome: Outcome,
 }
 
-/// Where records go.
+/// A system that takes the records of a load.
 pub trait Target {
-    /// Hands a record over. It may stay with the target until the next [`Target::poll`].
+    /// Submits a record. The target may hold it until the next [`Target::poll`].
     fn submit(&mut self, tag: u64, payload: Bytes);
 
-    /// Starts everything handed over, waits until something is done or until the moment,
-    /// and adds all that is done.
+    /// Starts all submitted records, waits until one is done or `until` is reached, and adds all results to `done`.
     ///
     /// # Errors
     /// If the target is gone: nothing more will be done.
     fn poll(&mut self, until: Moment, done: &mut Vec<Done>) -> Result<(), BenchError>;
 
-    /// Durable batches so far, if it counts them.
+    /// Returns the number of durable batches so far, if the target counts them.
     fn batches(&mut self) -> Option<u64> {
         None
     }
 
-    /// Ends it, once nothing is in flight.
+    /// Closes the target. Call it when nothing is in flight.
     ///
     /// # Errors
-    /// If it did not end well.
+    /// If the target does not close cleanly.
     fn close(self: Box<Self>) -> Result<(), BenchError>;
 }
 
-/// When records are sent.
+/// The rule for when records are sent.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Pace {
-    /// So many logical writers, each with one record in flight.
+    /// A closed loop: each logical writer has one record in flight.
     Closed {
-        /// Their number.
+        /// The number of writers.
         writers: u32,
     },
-    /// By a schedule, whatever the target does.
+    /// An open loop: records are sent by a schedule, whatever the target does.
     Open {
         /// Average rate.
         per_second: f64,
@@ -101,27 +100,28 @@ impl Pace {
     }
 }
 
-/// What was measured, over all spans.
+/// The measurements of all spans together.
 #[derive(Clone, Debug)]
 pub struct Measured {
     /// Records acknowledged within the measured time.
     pub acked: u64,
-    /// Open loop: records that were due in it. Each was acknowledged in time, or is late, or an error.
+    /// In an open loop, the records due in the measured time. Each was acknowledged in time, or is late, or is an
+    /// error.
     pub due: u64,
-    /// Of these, acknowledged only after it.
+    /// The due records that were acknowledged only after the measured time.
     pub late: u64,
     /// Records that were not acknowledged.
     pub errors: Errors,
     /// Latencies.
     pub latencies: Latencies,
-    /// What it cost.
+    /// The resources used.
     pub usage: Usage,
     /// Durable batches, if the target counts them.
     pub batches: Option<u64>,
 }
 
 impl Measured {
-    /// Nothing yet, of a run of about `run`.
+    /// Creates empty measurements for a run that lasts about `run`.
     pub fn new(run: Duration) -> Measured {
         Measured {
             acked: 0,
@@ -138,7 +138,7 @@ impl Measured {
 /// A record in flight, or room for one.
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
-    /// When it was due.
+    /// The time at which the record was due.
     due: Moment,
     sequence: u64,
     in_flight: bool,
@@ -156,7 +156,7 @@ pub struct Driver {
     drain_max: Duration,
 }
 
-/// Where a span stands.
+/// The phase of a span.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Warm,
@@ -165,7 +165,7 @@ enum Phase {
 }
 
 impl Driver {
-    /// With records of `payload_bytes`.
+    /// Creates a driver for records of `payload_bytes`.
     ///
     /// # Errors
     /// If the pace or the payload is out of its bounds.
@@ -198,8 +198,8 @@ impl Driver {
         })
     }
 
-    /// One span: load for `warm` unmeasured, then for `measure`, then waits for what is in
-    /// flight. Adds to `measured`.
+    /// Runs one span: the load runs unmeasured for `warm` and measured for `measure`, and then the records in flight
+    /// are awaited. Adds the results to `measured`.
     ///
     /// # Errors
     /// If the target is gone, or acknowledged nothing at all and answers no more.
@@ -246,7 +246,7 @@ impl Driver {
                 same => same,
             };
             if let Phase::Drain { start, end, until } = phase {
-                // What was due is still sent as room comes, and its wait counts.
+                // Records that were due are still sent as room frees up, and their wait counts.
                 if let Some(arrivals) = &mut arrivals {
                     self.feed(target, Some(arrivals), now, end);
                 }
@@ -286,7 +286,7 @@ impl Driver {
         self.slots.len() - self.free.len()
     }
 
-    /// Sends what is due before `limit` and has room.
+    /// Sends the records due before `limit`, as far as there is room.
     fn feed(
         &mut self,
         target: &mut dyn Target,
@@ -331,11 +331,11 @@ impl Driver {
         next.min(phase_end)
     }
 
-    /// Takes an answer in. True: the target is busy.
+    /// Handles an answer. Returns `true` if it is a failure, after which a closed loop pauses.
     fn finish(&mut self, phase: Phase, done: Done, now: Moment, measured: &mut Measured) -> bool {
         let writer = done.tag as u32;
         let slot = match self.slots.get_mut(writer as usize) {
-            // Of this span, and not answered yet.
+            // Accept only the first answer to a record of this span.
             Some(slot) if done.tag >> 32 == u64::from(self.round) && slot.in_flight => slot,
             _ => return false,
         };
@@ -346,8 +346,7 @@ impl Driver {
             Phase::Warm => return done.outcome != Outcome::Acked,
             Phase::Measure { start, end } | Phase::Drain { start, end, .. } => (start, end),
         };
-        // A closed loop's latencies are those of the records that end in the span, an open
-        // one's of those due in it.
+        // A closed loop counts the records that end in the span; an open loop counts those that were due in it.
         let ended_within = now < end;
         let counts = match self.pace {
             Pace::Closed { .. } => ended_within,
@@ -373,7 +372,7 @@ impl Driver {
         true
     }
 
-    /// Arrivals of the span that found no room to the end: counted, and their wait so far as well.
+    /// Counts the span's arrivals that never found room, and records their wait so far.
     fn give_up_unsent(
         &mut self,
         arrivals: Option<&mut Arrivals>,
@@ -412,7 +411,7 @@ mod tests {
     use std::collections::VecDeque;
     use std::path::Path;
 
-    /// Answers in order after so many polls, and checks what it gets.
+    /// A fake target that answers in order and records what it gets.
     #[derive(Default)]
     struct Fake {
         queue: VecDeque<u64>,
@@ -502,7 +501,7 @@ mod tests {
         assert_eq!((measured.errors.unsent, measured.due), (0, measured.latencies.count()));
     }
 
-    /// Records that were acknowledged when the measured time was over were in no counter.
+    /// Regression: records acknowledged after the measured time were in no counter.
     #[test]
     fn a_rate_that_cannot_be_reached_leaves_no_record_uncounted() {
         let pace = Pace::Open { per_second: 100_000.0, spacing: Spacing::Uniform, in_flight_max: 1 << 16 };
@@ -514,7 +513,7 @@ mod tests {
         driver.span(&mut fake, &meter, Duration::ZERO, Duration::from_millis(20), &mut measured).unwrap();
         assert_eq!(measured.due, measured.latencies.count());
         assert!(measured.late > 1000, "{measured:?}");
-        // Acknowledged in time: those, and some that were due before the measured time.
+        // `acked` has the due records that were not late, plus some that were due before the measured time.
         assert_eq!(measured.errors, Errors::default());
         assert!(measured.acked >= measured.due - measured.late, "{measured:?}");
         assert!(measured.acked < measured.due / 2, "{measured:?}");

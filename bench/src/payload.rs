@@ -22,28 +22,28 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Most allocations kept for reuse.
 const USED_MAX: usize = 64;
 
-/// Who wrote a payload, as its how-manieth.
+/// The identity of a payload: its writer and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Stamp {
     /// The logical writer.
     pub writer: u32,
-    /// Its own count, from 1.
+    /// The writer's sequence number, from 1.
     pub sequence: u64,
 }
 
 /// Why bytes are not a payload of this generator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PayloadError {
-    /// No stamp in front.
+    /// The bytes do not begin with a stamp.
     #[error("{bytes} bytes without the generator's stamp")]
     Foreign {
-        /// Their number.
+        /// The number of bytes.
         bytes: usize,
     },
-    /// A byte behind the stamp is not what the stamp says.
+    /// A byte after the stamp differs from the noise that the stamp determines.
     #[error("payload of writer {}, sequence {} differs at byte {at}", .stamp.writer, .stamp.sequence)]
     Changed {
-        /// What it claims to be.
+        /// The payload's stamp.
         stamp: Stamp,
         /// The first byte that differs.
         at: usize,
@@ -55,7 +55,7 @@ pub enum PayloadError {
 struct Noise(Vec<u8>);
 
 impl Noise {
-    /// Enough of it for payloads of up to `payload_bytes`.
+    /// Generates enough noise for payloads of up to `payload_bytes`.
     fn new(payload_bytes: usize) -> Noise {
         let bytes = Noise::span(payload_bytes);
         let mut random = Random::new(NOISE_SEED);
@@ -71,7 +71,7 @@ impl Noise {
         (2 * payload_bytes).next_power_of_two().max(NOISE_BYTES_MIN)
     }
 
-    /// The noise of one payload; none if this stream was made for shorter ones.
+    /// Returns the noise of one payload, or `None` if this stream was made for shorter ones.
     fn of(&self, stamp: Stamp, payload_bytes: usize) -> Option<&[u8]> {
         let bytes = payload_bytes.checked_sub(STAMP_BYTES)?;
         let places = (Noise::span(payload_bytes) - bytes) as u64;
@@ -87,12 +87,13 @@ pub struct Payloads {
     noise: Noise,
     bytes: usize,
     chunk: BytesMut,
-    /// Used up; each can be used again when all its payloads are gone. The oldest first.
+    /// Full chunks, oldest first. Each can be reused once all its payloads are dropped.
     used: VecDeque<BytesMut>,
 }
 
 impl Payloads {
-    /// Of `bytes` each; none unless that is between [`STAMP_BYTES`] and the largest payload of a record.
+    /// Creates a generator of payloads of `bytes` each. Returns `None` unless that is between [`STAMP_BYTES`] and the
+    /// largest payload of a record.
     pub fn new(bytes: usize) -> Option<Payloads> {
         (STAMP_BYTES..=PAYLOAD_BYTES_MAX).contains(&bytes).then(|| Payloads {
             noise: Noise::new(bytes),
@@ -102,12 +103,12 @@ impl Payloads {
         })
     }
 
-    /// Length of each.
+    /// Returns the length of each payload.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The payload of a stamp. One copy, no allocation of its own.
+    /// Makes the payload of a stamp, with one copy and no allocation of its own.
     pub fn make(&mut self, stamp: Stamp) -> Bytes {
         if self.chunk.capacity() < self.bytes {
             self.next_chunk();
@@ -120,15 +121,15 @@ impl Payloads {
         self.chunk.split().freeze()
     }
 
-    /// Memory that was used before where there is some: fresh memory costs more to touch than the payload to
-    /// make, and would be in the figures of whatever is measured.
+    /// Starts a new chunk, reusing memory where possible. Touching fresh memory costs more than making the payload, and
+    /// would distort the figures.
     fn next_chunk(&mut self) {
         let bytes = self.bytes.max(CHUNK_BYTES);
         let used = std::mem::take(&mut self.chunk);
         if self.used.len() < USED_MAX {
             self.used.push_back(used);
         }
-        // Only the oldest: payloads are gone about in the order in which they were made.
+        // Only the oldest chunk is tried, because payloads are dropped roughly in the order of their creation.
         let reclaimed = self.used.front_mut().is_some_and(|oldest| oldest.try_reclaim(bytes));
         self.chunk = match self.used.pop_front_if(|_| reclaimed) {
             Some(oldest) => oldest,
@@ -148,10 +149,10 @@ impl Default for Checker {
 }
 
 impl Checker {
-    /// Whose payload this is, if every byte of it is as it was made.
+    /// Returns the stamp of a payload, if every byte of it is unchanged.
     ///
     /// # Errors
-    /// Says in which way it is not.
+    /// If the payload is foreign or changed.
     pub fn check(&self, payload: &[u8]) -> Result<Stamp, PayloadError> {
         let foreign = PayloadError::Foreign { bytes: payload.len() };
         let rest = payload.strip_prefix(&MAGIC).ok_or(foreign)?;

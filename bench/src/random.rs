@@ -41,7 +41,7 @@ mod tests {
         assert_eq!(first, [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]);
     }
 
-    /// Payloads on a disk are checked against it.
+    /// Payloads stored on a disk are checked with this function, so it must not change.
     #[test]
     fn the_finaliser_is_pinned() {
         assert_eq!([0, 1, u64::MAX].map(mix), [0, 0x5692_161D_100B_05E5, 0xB4D0_55FC_F2CB_BD7B]);

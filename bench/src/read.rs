@@ -23,18 +23,18 @@ const ANSWER_BYTES: u32 = 2048;
 pub enum Freshness {
     /// Everything that was acknowledged before the read.
     Linearizable,
-    /// The same, on the strength of the leader's lease.
+    /// Like `Linearizable`, but relying on the leader's lease.
     Lease,
     /// Everything that was acknowledged longer ago than this.
     Stale(Duration),
-    /// The record that was read, which the reader has a token of.
+    /// At least the record that is read, by its token.
     Session,
 }
 
 /// The options of a measurement of reads.
 #[derive(Clone, Debug)]
 pub struct ReadOptions {
-    /// What is measured.
+    /// The cluster and partition to measure.
     pub on: OnCluster,
     /// How fresh the reads are.
     pub freshness: Freshness,
@@ -51,7 +51,7 @@ pub struct ReadReport {
     pub latency_us: LatencySummary,
     /// Reads that were not answered with the record.
     pub errors: u64,
-    /// The first of these errors.
+    /// The error of the first failed read.
     pub first_error: Option<String>,
     /// Processor time of the servers for each read.
     pub cpu_servers_us_per_read: f64,

@@ -1,7 +1,7 @@
 //! The report of a run: as a JSON object, as one line for comparisons, or as a page for people.
 //!
-//! Each figure comes with the data that is needed to judge it: the host, the figures of the raw device from
-//! the same run, the cost, and the load by others meanwhile (B7).
+//! Each figure comes with the data needed to judge it: the host, the raw device's figures from the same run, the cost,
+//! and the load from other processes meanwhile (B7).
 
 use crate::device::DeviceReport;
 use crate::host::Host;
@@ -12,16 +12,16 @@ use crate::usage::ratio;
 use core::fmt::{self, Display, Formatter};
 use serde::Serialize;
 
-/// How the load was driven.
+/// The parameters of the load.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Shape {
     /// `closed`: each writer has one record in flight. `open`: records are due by a schedule.
     pub mode: &'static str,
-    /// Closed: the logical writers.
+    /// The number of logical writers, in a closed loop.
     pub writers: Option<u32>,
-    /// Open: records due per second.
+    /// The records due per second, in an open loop.
     pub offered_per_s: Option<f64>,
-    /// Over the network: the connections.
+    /// The number of connections, for a load over the network.
     pub connections: Option<u32>,
     /// Length of each payload.
     pub payload_bytes: usize,
@@ -29,38 +29,39 @@ pub struct Shape {
     pub partitions: u64,
 }
 
-/// A run.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// What was measured: `tidelog`, or a baseline's name, or what the caller called it.
+    /// The name of the subject: `tidelog`, a baseline's name, or a name that the caller gave.
     pub name: String,
     /// The load.
     pub shape: Shape,
     /// Measured time.
     pub seconds: f64,
-    /// Records acknowledged in it.
+    /// Records acknowledged in the measured time.
     pub records: u64,
-    /// Open loop: records that were due in it. Each is among those acknowledged in it, or late, or an error.
+    /// In an open loop, the records due in the measured time. Each was acknowledged in that time, or is late, or is an
+    /// error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
-    /// Of these, acknowledged only after it: the load was more than could be done.
+    /// The due records that were acknowledged only after the measured time, because the load exceeded the capacity.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub late: Option<u64>,
     /// Acknowledged records per second.
     pub records_per_s: f64,
-    /// Their payload bytes, per second.
+    /// Acknowledged payload bytes per second.
     pub bytes_per_s: f64,
-    /// Open loop: from the intended start. Closed: from the submission.
+    /// Latencies, measured from the intended start in an open loop and from the submission in a closed one.
     pub latency_us: LatencySummary,
     /// Records not acknowledged.
     pub errors: u64,
-    /// By kind.
+    /// The unacknowledged records by kind.
     pub error_kinds: Errors,
-    /// Processor time of everything named, the load generator included, per record.
+    /// Processor time per record of this process, including the load generator, and of the named servers.
     pub cpu_us_per_record: f64,
-    /// The part of it that the load generator's own thread used.
+    /// The processor time per record of the load generator's own thread.
     pub cpu_load_us_per_record: f64,
-    /// The part of it that server processes used.
+    /// The processor time per record of the server processes.
     pub cpu_servers_us_per_record: f64,
     /// Bytes written to the device per payload byte.
     pub disk_bytes_per_payload_byte: Option<f64>,
@@ -68,24 +69,24 @@ pub struct Report {
     pub disk_writes_per_record: Option<f64>,
     /// Flushes of the device's cache.
     pub flushes: Option<u64>,
-    /// Durable batches, where what was measured counts them.
+    /// The number of durable batches, if the subject counts them.
     pub batches: Option<u64>,
-    /// Records in each of them.
+    /// The mean number of records per batch.
     pub records_per_batch: Option<f64>,
-    /// Cores that others kept busy meanwhile: above about half a core, measure again.
+    /// Cores that other processes kept busy meanwhile. Above about half a core, measure again.
     pub other_cores: f64,
-    /// The raw device in the same directory, in turns with the load.
+    /// The figures of the raw device, measured in the same directory and alternating with the load.
     pub device: Option<DeviceReport>,
-    /// Profiles that configured it.
+    /// The configuration profiles of the subject.
     pub profile: String,
     /// The machine.
     pub host: Host,
-    /// What to know when reading the figures.
+    /// Caveats for reading the figures.
     pub notes: Vec<String>,
     /// The latencies themselves.
     #[serde(skip)]
     pub latencies: Latencies,
-    /// What was used.
+    /// The resources used.
     #[serde(skip)]
     pub usage: crate::usage::Usage,
 }
@@ -122,7 +123,7 @@ fn round(value: f64, digits: i32) -> f64 {
 }
 
 impl Report {
-    /// Of what was measured.
+    /// Builds the report of a measurement.
     pub fn new(
         name: String,
         shape: Shape,
@@ -207,9 +208,8 @@ impl Report {
 }
 
 impl Report {
-    /// Open loop: why the rate asked for was not reached, if it was not: more than one record in a hundred of
-    /// those that were due was late or not acknowledged (and more than those that a fast system may have in
-    /// flight when the time is over).
+    /// Returns a message if an open loop missed its rate. That is the case if more than 1% of the due records were late
+    /// or not acknowledged, and more than a fast system may have in flight at the end.
     pub fn shortfall(&self) -> Option<String> {
         const IN_FLIGHT_AT_THE_END: u64 = 64;
         let (due, missed) = (self.due?, self.late? + self.errors);

@@ -13,7 +13,7 @@ use tidelog_io::{FileId, Foreground, Io, Op, OpenMode, Output};
 /// Bytes of zeros in one write.
 const FILL_BYTES: usize = 1 << 20;
 
-/// See the module.
+/// A zero-filled temporary file.
 #[derive(Debug)]
 pub(crate) struct ScratchFile {
     path: PathBuf,
@@ -21,7 +21,7 @@ pub(crate) struct ScratchFile {
 }
 
 impl ScratchFile {
-    /// Makes one in `dir`, of `bytes` rounded up to whole mebibytes.
+    /// Creates the file in `dir`, with `bytes` rounded up to whole mebibytes.
     pub(crate) fn create(io: &mut dyn Io, dir: &Path, bytes: u64) -> Result<ScratchFile, BenchError> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -29,7 +29,7 @@ impl ScratchFile {
         let zeros = io.buffers().take_zeroed(FILL_BYTES).freeze();
         let mut io = Foreground::new(io);
         io.run(Op::CreateDir { path: dir.to_owned() })?;
-        // Of a process that had this number and was killed.
+        // A killed process with the same id may have left this file behind.
         drop(std::fs::remove_file(&path));
         let file = opened(io.run(Op::Open { path: path.clone(), mode: OpenMode::Create })?)?;
         let scratch = ScratchFile { path, bytes: bytes.next_multiple_of(FILL_BYTES as u64) };
@@ -42,7 +42,7 @@ impl ScratchFile {
         Ok(scratch)
     }
 
-    /// Opens it on a back-end.
+    /// Opens the file on a back-end.
     pub(crate) fn open(&self, io: &mut dyn Io) -> Result<FileId, BenchError> {
         let op = Op::Open { path: self.path.clone(), mode: OpenMode::ReadWrite };
         opened(Foreground::new(io).run(op)?)
@@ -66,7 +66,7 @@ fn opened(output: Output) -> Result<FileId, BenchError> {
 
 impl Drop for ScratchFile {
     fn drop(&mut self) {
-        // Nothing depends on it: at worst a file with a telling name stays.
+        // A failure is harmless: at worst a file with an obvious name stays.
         drop(std::fs::remove_file(&self.path));
     }
 }

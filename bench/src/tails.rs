@@ -1,7 +1,7 @@
 //! Many tails of one partition, over the connections of one client.
 //!
-//! Records are appended at a steady rate. A tail is what it is for every client: a read that waits at the node for its
-//! first record, and then the next one.
+//! Records are appended at a steady rate. As in any client, a tail is a sequence of reads, each of which waits at the
+//! node for its first record.
 
 use crate::clock;
 use crate::error::BenchError;
@@ -20,13 +20,13 @@ const PAYLOAD_BYTES: usize = 1024;
 const ANSWER_BYTES: u32 = 64 << 10;
 /// How long a node keeps a tail waiting for a record.
 const WAIT: Duration = Duration::from_secs(20);
-/// The tag of appends; those of tails are their numbers.
+/// The tag of all appends. A tail's tag is its number.
 const APPEND: u64 = u64::MAX;
 
 /// The options of a measurement of tails.
 #[derive(Clone, Debug)]
 pub struct TailOptions {
-    /// What is measured. The tails read from its target.
+    /// The cluster and partition to measure. The tails read from its target.
     pub on: OnCluster,
     /// How many tails there are.
     pub tails: u32,
@@ -39,11 +39,11 @@ pub struct TailOptions {
 pub struct TailReport {
     /// Records that tails have received in a second, all tails together.
     pub records_per_s: f64,
-    /// From the sending of a record to its arrival at a tail.
+    /// The delay from the sending of a record to its arrival at a tail.
     pub delay_us: LatencySummary,
     /// Requests that failed.
     pub errors: u64,
-    /// The first of these errors.
+    /// The error of the first failed request.
     pub first_error: Option<String>,
     /// Processor time of the servers for each record and tail, the appends included.
     pub cpu_servers_us_per_record: f64,

@@ -2,24 +2,24 @@
 
 use serde::Serialize;
 
-/// Records that were not acknowledged, by what became of them.
+/// Counts of unacknowledged records, by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Errors {
-    /// Turned away: nothing was appended.
+    /// Records refused temporarily. Nothing was appended.
     pub busy: u64,
-    /// Refused for another reason: nothing was appended.
+    /// Records refused for another reason. Nothing was appended.
     pub refused: u64,
-    /// The outcome was not learned: the record may be in the log.
+    /// Records with an unknown outcome. They may be in the log.
     pub unknown: u64,
-    /// No answer when the run was over. Their wait so far is among the latencies.
+    /// Records without an answer at the end of the run. Their wait so far counts as a latency.
     pub unanswered: u64,
-    /// Open loop: due but never sent, because too much was in flight. Their wait so
-    /// far is among the latencies.
+    /// Records of an open loop that were due but never sent, because too many were in flight. Their wait so far counts
+    /// as a latency.
     pub unsent: u64,
 }
 
 impl Errors {
-    /// All of them.
+    /// Returns the sum of all counts.
     pub fn total(&self) -> u64 {
         self.busy + self.refused + self.unknown + self.unanswered + self.unsent
     }

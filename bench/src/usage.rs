@@ -28,30 +28,31 @@ pub struct Reading {
     disk: Option<DiskCounters>,
 }
 
-/// What was used between two readings, or during several such spans.
+/// The resources used between two readings, or during several such spans.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct Usage {
     /// Wall time.
     pub elapsed: Duration,
     /// Processor time of this process.
     pub process_cpu: Duration,
-    /// The load generator's thread's part of it.
+    /// The part of `process_cpu` that the load generator's thread used.
     pub thread_cpu: Duration,
     /// Processor time of the server processes that were named.
     pub servers_cpu: Duration,
-    /// Processor time of the whole machine outside of these.
+    /// Processor time of all other processes on the machine.
     pub other_cpu: Duration,
-    /// The device; none if it is not known.
+    /// The device's counters, or `None` if the device is not known.
     pub disk: Option<DiskCounters>,
 }
 
 impl Meter {
-    /// For data in `dir` (none: elsewhere), served by the processes `servers` (none: by this one).
+    /// Creates a meter for the device that holds `dir` and for the server processes `servers`. `dir` is `None` if the
+    /// data is elsewhere, and `servers` is empty if this process serves it.
     pub fn new(dir: Option<&Path>, servers: Vec<u32>) -> Meter {
         Meter { disk: dir.and_then(Disk::of), servers }
     }
 
-    /// The counters now, on the load generator's thread.
+    /// Reads the counters. Call it on the load generator's thread.
     pub fn read(&self) -> Reading {
         Reading {
             at: clock::now(),
@@ -65,7 +66,7 @@ impl Meter {
 }
 
 impl Reading {
-    /// What was used since `before`.
+    /// Returns the resources used since `before`.
     pub fn since(&self, before: &Reading) -> Usage {
         let process_cpu = self.process_cpu.saturating_sub(before.process_cpu);
         let servers_cpu = self.servers_cpu.saturating_sub(before.servers_cpu);
@@ -112,7 +113,7 @@ impl Usage {
     }
 }
 
-/// `a / b`, and 0 where there is nothing to divide by.
+/// Returns `a / b`, or 0 if `b` is not positive.
 pub(crate) fn ratio(a: f64, b: f64) -> f64 {
     if b > 0.0 { a / b } else { 0.0 }
 }

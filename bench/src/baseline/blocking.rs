@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use tidelog_io::BufferPool;
 
-/// See the module.
+/// The baseline that writes with blocking calls.
 #[derive(Debug)]
 pub struct BlockingTarget {
     file: File,
@@ -22,7 +22,7 @@ pub struct BlockingTarget {
 }
 
 impl BlockingTarget {
-    /// In `dir`.
+    /// Creates the baseline, with its file in `dir`.
     ///
     /// # Errors
     /// If the file cannot be made, or not opened for direct I/O.

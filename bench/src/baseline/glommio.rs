@@ -1,7 +1,7 @@
 //! Baseline with the executor glommio: one direct write and one `fdatasync` for each batch.
 //!
-//! Its direct files write only from buffers of its own, so each batch is copied into one. This is a part of
-//! the cost of its use.
+//! Glommio's direct files write only from its own buffers, so each batch is copied into one. That copy is part of the
+//! cost of using it.
 
 use super::{Cursor, FILE_BYTES, file_maker, write_one};
 use crate::batch::Batcher;
@@ -15,7 +15,7 @@ use glommio::{GlommioError, LocalExecutor, LocalExecutorBuilder, Placement};
 use std::path::Path;
 use tidelog_io::BufferPool;
 
-/// See the module.
+/// The baseline that writes through glommio.
 pub struct GlommioTarget {
     file: DmaFile,
     batcher: Batcher,
@@ -30,7 +30,7 @@ fn failed(what: &'static str) -> impl FnOnce(GlommioError<()>) -> BenchError {
 }
 
 impl GlommioTarget {
-    /// In `dir`.
+    /// Creates the baseline, with its file in `dir`.
     ///
     /// # Errors
     /// If io_uring is not there, not enough memory may be locked, or the file cannot be made.

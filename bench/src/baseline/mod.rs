@@ -26,10 +26,10 @@ use crate::load::{Done, Outcome, Target};
 use std::path::Path;
 use tidelog_io::{BackEnd, SyncMode};
 
-/// Which one.
+/// The kind of a baseline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Baseline {
-    /// The seam's back-end itself, without an engine: the floor.
+    /// The I/O back-end alone, without an engine. It is the lower bound of the cost.
     Raw,
     /// `pwrite` and `fdatasync` of the standard library, on the load generator's thread.
     Blocking,
@@ -40,11 +40,11 @@ pub enum Baseline {
 }
 
 impl Baseline {
-    /// All of them.
+    /// All baselines.
     pub const ALL: [Baseline; 4] =
         [Baseline::Raw, Baseline::Blocking, Baseline::Glommio, Baseline::TokioUring];
 
-    /// Its name on the command line and in reports.
+    /// Returns the name that the command line and reports use.
     pub const fn name(self) -> &'static str {
         match self {
             Baseline::Raw => "raw",
@@ -54,13 +54,13 @@ impl Baseline {
         }
     }
 
-    /// The one of a name.
+    /// Returns the baseline with this name.
     pub fn named(name: &str) -> Option<Baseline> {
         Baseline::ALL.into_iter().find(|b| b.name() == name)
     }
 
-    /// Opens it in `dir`. `back_end`, `sync` and `depth` (batches in flight) are for the raw one; the others
-    /// write one batch at a time and sync with `fdatasync`, all that they offer.
+    /// Opens the baseline in `dir`. `back_end`, `sync` and `depth` (batches in flight) apply only to the raw one. The
+    /// others write one batch at a time and sync with `fdatasync`, which is all that they offer.
     ///
     /// # Errors
     /// If it is not in this build, or cannot be opened here.
@@ -84,7 +84,7 @@ impl Baseline {
     }
 }
 
-/// Where the next batch goes in a file that is written round and round.
+/// The write position in a file that is used as a ring.
 #[derive(Debug)]
 struct Cursor {
     offset: u64,
@@ -100,7 +100,7 @@ impl Cursor {
         Cursor { offset: 0, file_bytes, batches: 0 }
     }
 
-    /// The place of a batch of so many bytes.
+    /// Returns the offset for the next batch of `bytes`, and advances.
     fn place(&mut self, bytes: usize) -> u64 {
         let bytes = bytes as u64;
         if self.offset + bytes > self.file_bytes {
@@ -113,7 +113,7 @@ impl Cursor {
     }
 }
 
-/// One batch at a time: takes what has gathered, writes it with `write`, and reports its records.
+/// Takes the next batch, writes it with `write`, and reports its records as done.
 fn write_one(
     batcher: &mut Batcher,
     cursor: &mut Cursor,

@@ -20,13 +20,13 @@ use tidelog_types::filled;
 /// Most batches in flight.
 pub const DEPTH_MAX: usize = 8;
 
-/// See the module.
+/// The baseline that writes directly through the I/O interface.
 pub struct RawTarget {
     io: Box<dyn Io>,
     file: FileId,
     cursor: Cursor,
     batcher: Batcher,
-    /// Whose records are in flight, by the operation's number.
+    /// The tags of the records in flight, indexed by the operation's number.
     flying: Vec<Option<Vec<u64>>>,
     completions: Vec<Completion>,
     /// Removed last.
@@ -34,7 +34,7 @@ pub struct RawTarget {
 }
 
 impl RawTarget {
-    /// In `dir`, with `depth` batches in flight at once.
+    /// Creates the baseline, with its file in `dir` and up to `depth` batches in flight.
     ///
     /// # Errors
     /// If the back-end cannot be opened or the file not made.

@@ -13,7 +13,7 @@ use tidelog_io::BufferPool;
 use tokio_uring::Runtime;
 use tokio_uring::fs::File;
 
-/// See the module.
+/// The baseline that writes through tokio-uring.
 pub struct TokioUringTarget {
     /// Dropped before the runtime that it was opened on.
     file: File,
@@ -24,7 +24,7 @@ pub struct TokioUringTarget {
 }
 
 impl TokioUringTarget {
-    /// In `dir`.
+    /// Creates the baseline, with its file in `dir`.
     ///
     /// # Errors
     /// If io_uring is not there, or the file cannot be made.

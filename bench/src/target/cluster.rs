@@ -13,12 +13,12 @@ use tidelog_types::{Address, filled};
 /// Most connections to one node.
 const CONNECTIONS_MAX: u32 = 4096;
 
-/// How to reach a cluster.
+/// The options for reaching a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Nodes of it.
+    /// Addresses of the cluster's nodes.
     pub addresses: Vec<Address>,
-    /// Connections to a node. As many as writers: one record in flight on each; fewer: they are pipelined.
+    /// Connections to each node. With one per writer, each has one record in flight. With fewer, records are pipelined.
     pub connections: u32,
     /// Partitions written to.
     pub partitions: u64,
@@ -28,11 +28,11 @@ pub struct ClusterOptions {
     pub payload_bytes: usize,
     /// A record that is not answered in this time counts as unknown.
     pub timeout: Duration,
-    /// What the client runs on.
+    /// The I/O back-end of the client.
     pub back_end: BackEnd,
 }
 
-/// See the module.
+/// A cluster that is reached over the network.
 pub struct ClusterTarget {
     io: Box<dyn Io>,
     core: ClientCore,
@@ -44,7 +44,7 @@ pub struct ClusterTarget {
 }
 
 impl ClusterTarget {
-    /// Prepares to reach it; connections are made when there is something to send.
+    /// Creates the client. Connections are made when there is something to send.
     ///
     /// # Errors
     /// If the options are out of bounds or the back-end cannot be opened.
@@ -59,7 +59,7 @@ impl ClusterTarget {
                 options.connections
             ));
         }
-        // The leader's, and those to other nodes that redirected to it.
+        // Room for the connections to the leader, and to other nodes that redirect to it.
         let sockets = (options.connections as usize).saturating_mul(options.addresses.len().max(3));
         let io_options = filled!(IoOptions {
             connections_max: u16::try_from(sockets + 16).unwrap_or(u16::MAX),
@@ -96,7 +96,7 @@ fn outcome(error: &ClientError) -> Outcome {
 
 impl Target for ClusterTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
-        // The low half of a tag is the writer: with a connection for each, each has its own.
+        // The low half of a tag is the writer. With one connection per writer, each writer gets its own.
         let lane = u32::try_from((tag & 0xFFFF_FFFF) % self.lanes).unwrap_or(0);
         let request = ClientRequest::append(self.rotation.next(), payload).on_lane(lane);
         if self.core.submit(&mut *self.io, request, tag).is_err() {

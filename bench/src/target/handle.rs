@@ -1,8 +1,8 @@
 //! Target: an engine in this process, used through its public handle. Its shard has a thread of its own.
 //!
-//! All records in flight are futures of one thread. A completed future puts its number into a list, and the
-//! first of a list wakes the thread. The figures therefore include the costs of the handle: a queue, a
-//! wake-up of the shard, and a wake-up of the caller.
+//! All records in flight are futures of one thread. A completed future adds its slot to a list, and the first entry of
+//! a list wakes the thread. The figures therefore include the costs of the handle: a queue, a wake-up of the shard, and
+//! a wake-up of the caller.
 
 use super::{Rotation, outcome_of};
 use crate::clock::{self, Moment};
@@ -19,7 +19,7 @@ use tidelog::config::Config;
 use tidelog::{Appended, Engine, Partition};
 use tidelog_types::PartitionId;
 
-/// See the module.
+/// An engine in this process, used through the futures of its handle.
 pub struct HandleTarget {
     engine: Engine,
     partitions: Vec<Partition>,
@@ -38,7 +38,7 @@ struct Slot {
     waker: Waker,
 }
 
-/// Records whose answer is there.
+/// The slots whose answers have arrived.
 #[derive(Debug)]
 struct Woken {
     slots: Mutex<Vec<usize>>,
@@ -97,7 +97,7 @@ impl HandleTarget {
         })
     }
 
-    /// Asks for a record's answer; the first time, so that it names itself when it is there.
+    /// Polls a slot's answer. The first poll registers the slot's waker.
     fn look(&mut self, slot: usize) {
         let Slot { tag, answer, waker } = &mut self.slots[slot];
         let Some(future) = answer else { return };
@@ -116,7 +116,7 @@ impl Target for HandleTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let slot = self.slot();
         let partition = self.rotation.next();
-        // Dense from 0, as `open` asserts.
+        // Partition ids are dense from 0, as `open` asserts.
         let partition = &self.partitions[partition.0 as usize];
         let answer = partition.append(payload);
         self.slots[slot].tag = tag;

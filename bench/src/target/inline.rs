@@ -26,10 +26,10 @@ use tidelog_io::{
 };
 use tidelog_types::{Monotonic, NodeId, PartitionId, filled};
 
-/// A stop that takes longer is given up.
+/// The time-out of a stop.
 const STOP_MAX: Duration = Duration::from_secs(30);
 
-/// What lies between the load and the shard.
+/// The requests and results that pass between the load and the shard.
 #[derive(Debug, Default)]
 struct Mailbox {
     requests: Vec<(u64, Request)>,
@@ -78,7 +78,7 @@ impl Transport for Desk {
     fn flush(&mut self, _: &mut dyn Io) {}
 }
 
-/// See the module.
+/// An engine whose shard runs on the load generator's thread.
 pub struct InlineTarget {
     node: Node,
     io: Box<dyn Io>,
@@ -93,7 +93,7 @@ impl InlineTarget {
     /// Opens a single node on this thread.
     ///
     /// # Errors
-    /// If it does not open.
+    /// If the node cannot be opened.
     pub fn open(config: &Config) -> Result<InlineTarget, BenchError> {
         let lock = lock_directory(&config.node.data_dir).map_err(|e| BenchError::Target(e.to_string()))?;
         let (back_end, io_options) = io_options(config);
@@ -107,7 +107,7 @@ impl InlineTarget {
     }
 }
 
-/// What the configuration says about the back-end.
+/// Returns the I/O back-end and its options, as configured.
 fn io_options(config: &Config) -> (BackEnd, IoOptions) {
     let sync = match config.wal.sync {
         config::SyncMethod::Auto => SyncMode::Auto,

@@ -16,7 +16,7 @@ use crate::load::Outcome;
 use tidelog::RequestError;
 use tidelog_types::PartitionId;
 
-/// What an engine's refusal means to a load.
+/// Maps an engine's refusal to the outcome that a load counts.
 fn outcome_of(error: &RequestError) -> Outcome {
     match error {
         RequestError::Busy { .. } | RequestError::NotLeader { .. } | RequestError::Unavailable { .. } => {
@@ -27,7 +27,7 @@ fn outcome_of(error: &RequestError) -> Outcome {
     }
 }
 
-/// One partition after the other.
+/// A round-robin over the partitions.
 #[derive(Debug)]
 struct Rotation {
     next: u64,

@@ -10,7 +10,7 @@ use tidelog::config::Config;
 use tidelog::{Completed, Engine, Partition, RequestQueue};
 use tidelog_types::PartitionId;
 
-/// See the module.
+/// An engine in this process, used through its request queue.
 pub struct QueueTarget {
     queue: RequestQueue,
     engine: Engine,
@@ -45,7 +45,7 @@ impl QueueTarget {
 impl Target for QueueTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let partition = self.rotation.next();
-        // Dense from 0, as `open` asserts.
+        // Partition ids are dense from 0, as `open` asserts.
         let partition = &self.partitions[partition.0 as usize];
         if let Err(error) = self.queue.append(partition, tag, payload) {
             self.refused.push(Done { tag, outcome: outcome_of(&error) });

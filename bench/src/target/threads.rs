@@ -21,14 +21,14 @@ use tidelog_types::PartitionId;
 
 /// Most threads.
 pub const THREADS_MAX: u32 = 1024;
-/// After being turned away, a writer waits so long.
+/// A writer's pause after an append has failed.
 const BUSY_PAUSE: Duration = Duration::from_millis(1);
 
 const WARM: u8 = 0;
 const MEASURE: u8 = 1;
 const OVER: u8 = 2;
 
-/// See the module.
+/// An engine in this process, used by one blocking thread per writer.
 pub struct ThreadsTarget {
     engine: Engine,
     partitions: Vec<Partition>,
@@ -36,14 +36,14 @@ pub struct ThreadsTarget {
     payload_bytes: usize,
 }
 
-/// What one writer saw.
+/// The measurements of one writer.
 struct Seen {
     latencies: Latencies,
     errors: Errors,
 }
 
 impl ThreadsTarget {
-    /// Opens a single node for so many writers.
+    /// Opens a single node for `writers` writers.
     ///
     /// # Errors
     /// If there are too many writers, or the engine does not open.
@@ -57,8 +57,8 @@ impl ThreadsTarget {
         Ok(ThreadsTarget { engine, partitions, writers, payload_bytes })
     }
 
-    /// One span: load for `warm` unmeasured, then for `measure`. Adds to `measured`. A writer
-    /// appends to one partition.
+    /// Runs the load unmeasured for `warm`, then measured for `measure`, and adds the results to `measured`. Each
+    /// writer appends to one partition.
     ///
     /// # Errors
     /// If the payload's length is out of bounds or a thread does not start.
@@ -112,16 +112,16 @@ impl ThreadsTarget {
         Ok(())
     }
 
-    /// Ends it.
+    /// Closes the engine.
     ///
     /// # Errors
-    /// If it did not end well.
+    /// If the engine does not close cleanly.
     pub fn close(self) -> Result<(), BenchError> {
         Ok(self.engine.close()?)
     }
 }
 
-/// One writer: the next record when the last one is answered.
+/// Runs one writer, which sends the next record when the previous one is answered.
 fn write(
     partition: &Partition,
     writer: u32,

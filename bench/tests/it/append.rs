@@ -1,5 +1,5 @@
-//! Every subject takes a load and gives a whole report. No figure is judged: only
-//! that what is counted adds up.
+//! Every subject takes a load and produces a complete report. The tests check only that the counts add up, not the
+//! performance.
 
 use core::time::Duration;
 use tidelog_bench::{AppendOptions, Baseline, BenchError, Pace, Report, Spacing, Subject, append};
@@ -26,7 +26,7 @@ fn measure(options: &mut AppendOptions) -> Report {
     }
 }
 
-/// What holds of every report.
+/// Checks the properties that every report must have.
 fn check(report: &Report, dir: &tempfile::TempDir) {
     assert!(report.records > 0 && report.errors == 0, "{report}");
     assert!(report.seconds >= 0.2 && report.records_per_s > 0.0, "{report}");
@@ -76,7 +76,7 @@ fn an_open_loop_acknowledges_what_it_offered() {
     );
     std::fs::remove_file(log).unwrap();
     check(&report, &dir);
-    // Each is counted, whether it was fast or slow.
+    // Every record is counted, whether it was fast or slow.
     assert!((report.latencies.count() as f64 - 500.0 * options.seconds).abs() <= 1.0, "{report}");
 }
 

@@ -3,8 +3,8 @@
 //! ```text
 //! etcd-reads ENDPOINT READERS SECONDS linearizable|serializable
 //! ```
-//! Each reader waits for the answer to its read before it sends the next. Up to eight connections are shared. The
-//! value has 1 KiB. The line has the fields of `tidelog bench read --output json` that both can tell.
+//! Each reader waits for the answer to its read before it sends the next. Up to eight connections are shared. The value
+//! has 1 KiB. The output line has the fields of `tidelog bench read --output json` that apply to both.
 
 use etcd_client::{Client, GetOptions};
 use std::time::{Duration, Instant};
