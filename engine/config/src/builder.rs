@@ -1,7 +1,7 @@
-//! A configuration put together by a program.
+//! A builder for configurations made in code.
 //!
-//! The builder writes the text that a person would write, and that text is read like any other. Keys, bounds
-//! and complaints are the same for both.
+//! The builder generates TOML text, which is then parsed like a file. Keys, bounds and errors are therefore the same
+//! for both.
 
 use super::{Config, ConfigError, Environment, document};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use tidelog_types::Address;
 
-/// Puts a configuration together. [`Config::builder`] makes one.
+/// A builder for a configuration. [`Config::builder`] creates one.
 ///
 /// # Examples
 /// ```
@@ -37,26 +37,26 @@ pub struct ConfigBuilder {
 }
 
 impl Config {
-    /// Begins a configuration for a node of the cluster of this name. Keys that are not set have their
-    /// defaults; `cluster.partitions` is 1 unless set.
+    /// Returns a builder for a node of the named cluster. Unset keys have their defaults; `cluster.partitions` is 1
+    /// unless set.
     pub fn builder(cluster: &str) -> ConfigBuilder {
         ConfigBuilder::default().set("cluster.name", cluster).set("cluster.partitions", 1)
     }
 }
 
 impl ConfigBuilder {
-    /// This node's id and its data directory.
+    /// Sets this node's id and data directory.
     pub fn node(self, id: u64, data_dir: impl AsRef<Path>) -> ConfigBuilder {
         self.set("node.id", id).set("node.data_dir", data_dir.as_ref().display())
     }
 
-    /// Adds a founding node: its id, and the address of its shard 0. Shard s listens on port + s. This node
-    /// is one of the founders.
+    /// Adds an initial member with its id and the address of its shard 0. Shard s listens on port + s. This node is one
+    /// of the initial members.
     pub fn founder(self, id: u64, address: SocketAddr) -> ConfigBuilder {
         self.founder_at(id, [address])
     }
 
-    /// Adds a founding node with one address, or with one for each shard. They may have host names.
+    /// Adds an initial member with one address, or with one for each shard. Addresses may have host names.
     pub fn founder_at(
         mut self,
         id: u64,
@@ -80,10 +80,10 @@ impl ConfigBuilder {
         self
     }
 
-    /// The configuration, checked. Variables `TIDELOG_SECTION_KEY` of the environment override its keys.
+    /// Builds and validates the configuration. Environment variables `TIDELOG_SECTION_KEY` override its keys.
     ///
     /// # Errors
-    /// Everything that is wrong with it. Places refer to the text that the builder wrote, one key a line.
+    /// Lists every problem. Positions refer to the generated text, which has one key per line.
     pub fn build(&self) -> Result<Config, ConfigError> {
         document::read(&self.to_toml(), "the builder's configuration", None, &Environment::of_process())
     }
@@ -123,7 +123,7 @@ fn array(items: impl Iterator<Item = String>) -> String {
     format!("[{}]", items.collect::<Vec<_>>().join(", "))
 }
 
-/// A basic TOML string.
+/// Quotes `text` as a basic TOML string.
 fn quoted(text: &str) -> String {
     let mut quoted = String::from("\"");
     for c in text.chars() {

@@ -1,5 +1,5 @@
-//! A configuration's text is read in this order: profiles, keys, the environment, missing keys, relations. Every complaint has
-//! its place in the text.
+//! Parsing and validation of a configuration's text, in this order: profiles, keys, the environment, missing keys,
+//! relations. Every complaint has its position in the text.
 
 use super::error::{At, Complaint, ConfigError};
 use super::profile::{self, Profile, ProfileKind};
@@ -11,10 +11,10 @@ use tidelog_types::Address;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// Characters of a wrong value that a complaint repeats.
+/// Maximum characters of a wrong value that a complaint quotes.
 const VALUE_CHARS_MAX: usize = 60;
 
-/// `listen`: this node listens there, whatever the text says.
+/// Parses and validates `text`. `listen` overrides `node.listen`.
 pub(super) fn read(
     text: &str,
     origin: &str,
@@ -33,7 +33,7 @@ pub(super) fn read(
         });
     }
     if !errors.is_empty() {
-        // The meaning of a broken text is a guess, so nothing else in it is judged.
+        // After a syntax error the meaning of the text is a guess, so nothing else is checked.
         return Err(reading.refusal());
     }
 
@@ -61,7 +61,7 @@ struct Reading<'t> {
     text: &'t str,
     origin: &'t str,
     complaints: Vec<Complaint>,
-    /// Keys with a complaint: relations that involve them are not judged.
+    /// Keys with a complaint. Relations that involve them are not checked.
     wrong: BTreeSet<&'static str>,
 }
 
@@ -91,7 +91,7 @@ impl Reading<'_> {
         self.complaints.push(Complaint { at, key: key.into(), value: shown, problem });
     }
 
-    /// The profiles that the text names, the device's first.
+    /// Returns the profiles that the text names, the device profile first.
     fn profiles(&mut self, root: &DeTable<'_>) -> Vec<&'static Profile> {
         let Some(value) = root.get("profile") else { return Vec::new() };
         let names: Vec<(&str, Range<usize>)> = match value.get_ref() {
@@ -187,7 +187,7 @@ impl Reading<'_> {
         }
     }
 
-    /// Complains about missing required keys, at the place of their section.
+    /// Reports missing required keys at the position of their section.
     fn missing(&mut self, config: &Config, root: &DeTable<'_>) {
         for key in keys().iter().filter(|k| k.required()) {
             if self.wrong.contains(key.name) || config.origins.contains_key(key.name) {
@@ -211,8 +211,7 @@ impl Reading<'_> {
             }
             let Some(problem) = (relation.check)(config) else { continue };
             let Some(blamed) = relation.keys.first().copied() else { continue };
-            // The first key of the relation that the text sets gives the place: the others may come from a
-            // profile.
+            // Report the position of the relation's first key that the text sets. The others may come from a profile.
             let at = relation.keys.iter().find_map(|key| match config.origin(key) {
                 Origin::Text { at, .. } => Some(*at),
                 _ => None,
@@ -233,7 +232,7 @@ fn shortened(name: &str) -> String {
     name.chars().take(VALUE_CHARS_MAX).collect()
 }
 
-/// The name that differs from `wrong` by at most two letters, if there is one.
+/// Returns the closest name within an edit distance of two from `wrong`.
 fn nearest<'n>(wrong: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
     if wrong.len() > VALUE_CHARS_MAX {
         return None;
@@ -241,7 +240,7 @@ fn nearest<'n>(wrong: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n 
     names.map(|name| (distance(wrong, name), name)).filter(|(d, _)| *d <= 2).min().map(|(_, name)| name)
 }
 
-/// Letters to add, drop or change to make one word the other (Levenshtein).
+/// Returns the Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.chars().count()).collect();
     for (i, x) in a.chars().enumerate() {

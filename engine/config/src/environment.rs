@@ -1,7 +1,7 @@
 //! Keys from the environment: `TIDELOG_SECTION_KEY` overrides `key` of `[section]`.
 //!
-//! A variable that names a section and none of its keys is refused, like an unknown key in a file. Variables that name
-//! no section, such as `TIDELOG_LOG` and `TIDELOG_CLUSTER`, belong to others.
+//! A variable that names a section but none of its keys is refused, like an unknown key in a file. Variables that name
+//! no section, such as `TIDELOG_LOG` and `TIDELOG_CLUSTER`, are ignored here.
 
 use super::key::{Key, Kind};
 use super::{Complaint, Config, Origin, keys};
@@ -68,7 +68,7 @@ fn unknown(name: &str) -> String {
     format!("this variable of the environment names no key; there are {}", known.join(", "))
 }
 
-/// A value has no quotes. The list of founders is written as in a file.
+/// Sets `key` from a variable. Values have no quotes, but the list of initial members is written as in a file.
 fn set(key: &Key, config: &mut Config, text: &str) -> Result<(), String> {
     if !matches!(key.kind, Kind::Founders(_)) {
         return key.set_text(config, text);

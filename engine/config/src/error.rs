@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// A place in a configuration's text, counted from 1.
+/// A position in a configuration's text, counted from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct At {
     /// Line.
@@ -12,10 +12,10 @@ pub struct At {
     pub column: usize,
 }
 
-/// One thing that is wrong, or allowed but doubtful.
+/// One error or warning about a configuration.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Complaint {
-    /// The place in the text; none for a key that is missing together with its section.
+    /// The position in the text, or `None` if the key's whole section is missing.
     pub at: Option<At>,
     /// The key, such as `wal.segment_size`; empty for the document as a whole.
     pub key: String,
@@ -25,7 +25,7 @@ pub struct Complaint {
     pub problem: String,
 }
 
-/// The reason why there is no configuration. A person has to change something in every case.
+/// The reason why a configuration could not be loaded. Every case needs a fix by an operator.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -34,15 +34,15 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// The system's words.
+        /// The error message.
         why: String,
     },
-    /// The text is wrong.
+    /// The text is invalid.
     #[error("{} in the configuration{}", counted(.complaints.len()), listed(.origin, .complaints))]
     Invalid {
         /// The name of the text: usually its file.
         origin: String,
-        /// Everything that is wrong, in the order of the text.
+        /// All problems, in the order of the text.
         complaints: Vec<Complaint>,
     },
 }

@@ -10,7 +10,7 @@ use tidelog_types::{Address, NodeId};
 use toml::Spanned;
 use toml::de::DeValue;
 
-/// Most founding nodes.
+/// Maximum number of initial members.
 pub(super) const FOUNDERS_MAX: usize = 64;
 /// Longest name of a cluster, in bytes.
 const NAME_BYTES_MAX: usize = 64;
@@ -21,7 +21,7 @@ pub struct Key {
     pub name: &'static str,
     /// The nodes that have to agree on its value.
     pub scope: Scope,
-    /// The effect, for people.
+    /// A human-readable description of the effect.
     pub effect: &'static str,
     /// For a key that is checked but has no effect yet: the feature that it waits for.
     pub later: Option<&'static str>,
@@ -45,7 +45,7 @@ pub enum Scope {
 pub(super) enum Default {
     /// There is no default: the configuration has to set the key.
     Required,
-    /// The default, as people write it.
+    /// The default, as a user would write it.
     Given(&'static str),
     /// The default follows from other keys.
     Derived { rule: &'static str, derive: fn(&mut Config) },
@@ -89,17 +89,18 @@ pub(super) enum Kind {
     Founders(Field<Vec<Founder>>),
 }
 
-/// In place of a number of shards: as many as the process may use cores when the data directory is created.
+/// The value of `node.shards = "auto"`: one shard for each core that the process may use when the data directory is
+/// created.
 const AUTO: u32 = 0;
-/// Most shards of a node.
+/// Maximum number of shards of a node.
 pub const SHARDS_MAX: u32 = 64;
-/// In place of a list of cores.
+/// The keyword for an empty list of cores.
 const ANY: &str = "any";
-/// In place of an address that follows from other keys.
+/// The keyword for an address that is derived from other keys.
 const DERIVED: &str = "auto";
-/// In place of a zone.
+/// The keyword for a node without a zone.
 const NO_ZONE: &str = "none";
-/// The highest number of a core: a set of the system has no others.
+/// The highest core number that fits into the system's CPU set.
 const CORE_MAX: u16 = 1023;
 
 const BACK_ENDS: [(&str, BackEnd); 2] = [("uring", BackEnd::Uring), ("blocking", BackEnd::Blocking)];
@@ -123,7 +124,7 @@ impl Key {
         self.name.split_once('.').map_or(self.name, |(_, short)| short)
     }
 
-    /// The type and unit of its value, for people.
+    /// Describes the type and unit of the value.
     pub fn unit(&self) -> &'static str {
         match self.kind {
             Kind::Count { .. } | Kind::NodeId(_) => "a whole number",
@@ -141,7 +142,7 @@ impl Key {
         }
     }
 
-    /// The values that are allowed, for people.
+    /// Describes the allowed values.
     pub fn bounds(&self) -> String {
         match &self.kind {
             Kind::Count { min, max, .. } => format!("{min} to {max}"),
@@ -170,7 +171,7 @@ impl Key {
         }
     }
 
-    /// The default, for people.
+    /// Describes the default.
     pub fn default_text(&self) -> String {
         match self.default {
             Default::Required => "none; the key must be set".into(),
@@ -179,12 +180,12 @@ impl Key {
         }
     }
 
-    /// Whether the configuration has to set it.
+    /// Whether the configuration must set this key.
     pub fn required(&self) -> bool {
         matches!(self.default, Default::Required)
     }
 
-    /// The value in a configuration as TOML; none if it has none.
+    /// Returns the key's value in `config` as TOML, or `None` if it is unset.
     pub fn value(&self, config: &Config) -> Option<String> {
         Some(match &self.kind {
             Kind::Count { field, .. } => (field.get)(config).to_string(),
@@ -339,7 +340,7 @@ impl Key {
     }
 }
 
-/// The cores of a list such as `0-3,8`, in its order; none if it is not such a list, or has one twice.
+/// Parses a list of cores such as `0-3,8`, keeping its order. Returns `None` if it is malformed or has a duplicate.
 fn cores(text: &str) -> Option<Vec<u16>> {
     let number = |text: &str| {
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -362,7 +363,7 @@ fn cores(text: &str) -> Option<Vec<u16>> {
     Some(cores)
 }
 
-/// The shortest list of these cores, in their order.
+/// Formats cores as the shortest list that keeps their order.
 fn core_list(cores: &[u16]) -> String {
     let runs = cores.chunk_by(|core, next| core.checked_add(1) == Some(*next));
     let runs: Vec<String> = runs
@@ -375,7 +376,7 @@ fn core_list(cores: &[u16]) -> String {
     if runs.is_empty() { ANY.into() } else { runs.join(",") }
 }
 
-/// The list of founders, sorted; none if anything in it is wrong.
+/// Parses and sorts the list of initial members. Returns `None` if anything in it is invalid.
 fn founders(value: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Vec<Founder>> {
     let Some(list) = value.get_ref().as_array() else {
         complain(value.span(), "must be a list such as [{ id = 1, address = \"10.0.0.1:7101\" }]".into());
@@ -491,7 +492,7 @@ fn chosen<T: Copy>(all: &[(&str, T)], text: &str) -> Result<T, String> {
     found.map(|(_, value)| *value).ok_or_else(|| format!("must be one of {}", words(all)))
 }
 
-/// The name of a TOML value's type, for people.
+/// The name of a TOML value's type, for error messages.
 fn named(value: &DeValue<'_>) -> &'static str {
     match value {
         DeValue::String(_) => "text",

@@ -4,10 +4,10 @@
 //! One table ([`keys`]) lists every key with its name, type, bounds, default and effect. Reading, checking
 //! and explaining a configuration follow that table, and so does the page `docs/configuration.md`.
 //!
-//! - **Promises.** Unknown keys, values out of bounds and contradictions between keys are refused. All
-//!   complaints are reported at once, each with key, value, bound and place. No profile and no key changes
-//!   the meaning of an acknowledgement (R12).
-//! - **Not known here.** Whether the addresses can be reached, and whether the directory exists.
+//! - **Guarantees.** Unknown keys, values out of bounds and contradictions between keys are refused. All complaints are
+//!   reported at once, each with key, value, bound and position. No profile and no key changes the meaning of an
+//!   acknowledgement (R12).
+//! - **Not checked here.** Whether the addresses can be reached, and whether the directory exists.
 //!
 //! # Examples
 //! ```
@@ -47,7 +47,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tidelog_types::{Address, NodeId, ShardId};
 
-/// Largest configuration that is read.
+/// Maximum size of a configuration file.
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
 /// The settings of a node.
@@ -74,11 +74,11 @@ pub struct Config {
     pub retention: RetentionSection,
     /// `[scrub]`.
     pub scrub: ScrubSection,
-    /// The node is new or was emptied, and joins a running cluster: `tidelog serve --join`. No key of the
-    /// text sets this, because it is true of one start only.
+    /// Whether the node is new or was wiped, and joins a running cluster (`tidelog serve --join`). No key sets this,
+    /// because it applies to one start only.
     pub joins: bool,
-    /// Addresses of running nodes of the cluster, whose ids are not known: those of `tidelog serve --join`. The node
-    /// asks there for the others while some of them are not connected.
+    /// Seed addresses from `tidelog serve --join`: running nodes of the cluster whose ids are unknown. The node asks
+    /// them for its peers while some peers are not connected.
     pub seeds: Vec<Address>,
     /// The origin of each key's value.
     pub origins: BTreeMap<&'static str, Origin>,
@@ -86,39 +86,38 @@ pub struct Config {
     pub warnings: Vec<Complaint>,
 }
 
-/// The node itself.
+/// The settings of the node itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct NodeSection {
-    /// Its id.
+    /// The node's id.
     pub id: NodeId,
-    /// Its data directory. A relative path begins at the working directory.
+    /// The data directory. A relative path is resolved against the working directory.
     pub data_dir: PathBuf,
     /// Whether a start creates the data directory if there is none.
     pub create: bool,
-    /// Number of its shards. 0: as many as the process may use cores when the data directory is created, and
-    /// as many as that has afterwards.
+    /// Number of shards. 0 means one for each core that the process may use when the data directory is created; later
+    /// starts keep the directory's number.
     pub shards: u32,
-    /// The cores on which its shards run, in their order; none: the system chooses.
+    /// The cores on which the shards run, in shard order. If empty, the system chooses.
     pub cores: Vec<u16>,
-    /// The address on which its shard 0 listens; none: see [`Config::listen_address`].
+    /// The address on which shard 0 listens. For `None`, see [`Config::listen_address`].
     pub listen: Option<Address>,
-    /// The address that it states to peers and clients; none: see [`Config::advertised`].
+    /// The address advertised to peers and clients. For `None`, see [`Config::advertised`].
     pub advertise: Option<Address>,
-    /// Its zone; empty: it shares none.
+    /// The node's zone. If empty, the node shares a zone with no other node.
     pub zone: String,
     /// Whether a data directory that was copied or restored is refused.
     pub place: PlaceCheck,
 }
 
-/// Treatment of a data directory that was copied or restored. Its identity file has another inode than when
-/// it was written.
+/// Treatment of a data directory that was copied or restored, which shows in a changed inode of its identity file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum PlaceCheck {
     /// The directory is refused.
     Checked,
-    /// The directory is accepted: for file systems that give files other inodes at each mount.
+    /// The directory is accepted. This is for file systems whose inode numbers change at each mount.
     Unchecked,
 }
 
@@ -126,9 +125,9 @@ pub enum PlaceCheck {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ClusterSection {
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// The founders, sorted by id.
+    /// The initial members, sorted by id.
     pub nodes: Vec<Founder>,
     /// Number of partitions.
     pub partitions: u64,
@@ -136,24 +135,23 @@ pub struct ClusterSection {
     pub replication: usize,
 }
 
-/// One founding node.
+/// An initial member of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Founder {
-    /// Its id.
+    /// The node's id.
     pub id: NodeId,
-    /// Its addresses: one address, where shard s listens on port + s, or one for each shard.
+    /// Either one address, in which case shard s listens on port + s, or one address for each shard.
     pub addresses: Vec<Address>,
 }
 
 impl Founder {
-    /// The node `id` at these addresses: one address, or one for each shard.
+    /// Creates the entry of node `id` with one address, or one for each shard.
     pub fn new(id: NodeId, addresses: Vec<impl Into<Address>>) -> Founder {
         Founder { id, addresses: addresses.into_iter().map(Into::into).collect() }
     }
 
-    /// The address of one of its shards; none if there is no such port or address. Port 0 stands for any free
-    /// port.
+    /// Returns the address of `shard`, or `None` if there is no such port or address. Port 0 means any free port.
     pub fn address(&self, shard: ShardId) -> Option<Address> {
         match self.addresses.as_slice() {
             [base] if base.port() == 0 => Some(base.clone()),
@@ -203,7 +201,7 @@ pub enum SyncMethod {
     Dsync,
 }
 
-/// The shard's log.
+/// The WAL of each shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct WalSection {
@@ -211,17 +209,17 @@ pub struct WalSection {
     pub segment_size: u64,
     /// The way in which writes are made durable.
     pub sync: SyncMethod,
-    /// Most bytes of one batch.
+    /// Maximum bytes of one batch.
     pub batch_max: usize,
-    /// Most batches in flight.
+    /// Maximum batches in flight.
     pub in_flight: usize,
-    /// Segments prepared ahead.
+    /// Number of segments prepared in advance.
     pub spare_segments: usize,
-    /// Bytes of log between two checkpoints, at least.
+    /// Minimum bytes of WAL between two checkpoints.
     pub checkpoint_every: u64,
-    /// Bytes of segments that the log is kept at.
+    /// Target size of the WAL's segments, in bytes.
     pub budget: u64,
-    /// Idle time after which the log is sealed.
+    /// Idle time after which the WAL is sealed.
     pub seal_after: Duration,
     /// Bytes of recent entries kept in memory.
     pub cache: usize,
@@ -235,36 +233,36 @@ pub struct ReplicationSection {
     pub heartbeat: Duration,
     /// Shortest time without a leader before an election.
     pub election_timeout: Duration,
-    /// Silence after which a channel is given up.
+    /// Time without traffic after which a channel is closed.
     pub channel_timeout: Duration,
     /// Age of the oldest pending write at which the disk counts as stalled.
     pub stall_timeout: Duration,
-    /// Time without a change of leader after which leaderships spread over the nodes; zero: never.
+    /// Time without a leader change after which leaderships are rebalanced over the nodes. Zero disables this.
     pub balance_after: Duration,
-    /// Whether leaders may answer reads on the strength of a lease.
+    /// Whether leaders may serve reads under a lease.
     pub lease_reads: Switch,
-    /// How far any node's clock may run wrong, in millionths: what leases rely on.
+    /// Maximum clock drift of any node, in parts per million. Leases rely on this bound.
     pub clock_drift: u32,
     /// The largest step of the wall clock that is adopted without an operator.
     pub time_step: Duration,
-    /// Most append messages in flight to a peer.
+    /// Maximum append messages in flight to a peer.
     pub in_flight_messages: usize,
-    /// Most bytes of entries in flight to a peer.
+    /// Maximum bytes of entries in flight to a peer.
     pub in_flight_bytes: u64,
-    /// Bytes in a second that a leader reads from disk for each peer that is behind; 0: no limit.
+    /// Bytes per second that a leader reads from disk for each lagging peer. 0 means no limit.
     pub catch_up_rate: u64,
-    /// Most entries of a partition that are proposed and not yet committed.
+    /// Maximum entries of a partition that are proposed but not yet committed.
     pub uncommitted_entries: u64,
-    /// Most bytes of such entries.
+    /// Maximum bytes of a partition's uncommitted entries.
     pub uncommitted_bytes: u64,
 }
 
-/// Whether something is done.
+/// An on/off setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Switch {
-    /// It is not.
+    /// Disabled.
     Off,
-    /// It is.
+    /// Enabled.
     On,
 }
 
@@ -272,23 +270,23 @@ pub enum Switch {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct LimitsSection {
-    /// Most client connections.
+    /// Maximum client connections.
     pub client_connections: usize,
-    /// Most unanswered requests of one connection.
+    /// Maximum unanswered requests of one connection.
     pub requests_in_flight: usize,
-    /// Most bytes of unanswered requests of one connection.
+    /// Maximum bytes of unanswered requests of one connection.
     pub request_bytes_in_flight: usize,
-    /// Most bytes of unanswered requests and unsent answers, for all client connections together.
+    /// Maximum bytes of unanswered requests and unsent replies, for all client connections together.
     pub client_bytes: usize,
-    /// Most bytes of records from peers that wait for room in the log.
+    /// Maximum bytes of records from peers that wait for room in the WAL.
     pub peer_bytes: usize,
-    /// Most connections that have not identified themselves yet.
+    /// Maximum connections that have not identified themselves yet.
     pub unspoken_connections: usize,
-    /// Most sessions that one connection may open within [`LimitsSection::session_expiry`].
+    /// Maximum sessions that one connection may open within [`LimitsSection::session_expiry`].
     pub sessions_per_connection: usize,
     /// Time without use after which a session expires.
     pub session_expiry: Duration,
-    /// Most requests waiting for a shard's turn.
+    /// Maximum requests waiting for a shard's turn.
     pub inbox: usize,
 }
 
@@ -298,7 +296,7 @@ pub struct LimitsSection {
 pub struct SnapshotSection {
     /// Log bytes between two snapshots of a partition.
     pub every: u64,
-    /// Time between two snapshots of a partition; zero: no bound.
+    /// Time between two snapshots of a partition. Zero means no bound.
     pub interval: Duration,
 }
 
@@ -306,29 +304,29 @@ pub struct SnapshotSection {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct RetentionSection {
-    /// Age from which on entries may be removed; zero: their age removes none.
+    /// Age at which entries may be removed. Zero disables retention by age.
     pub age: Duration,
-    /// Size of a log from which on its oldest entries may be removed; zero: its size removes none.
+    /// Log size at which the oldest entries may be removed. Zero disables retention by size.
     pub bytes: u64,
-    /// Most bytes that are kept for a replica that is behind.
+    /// Maximum bytes kept for a lagging replica.
     pub follower_bytes: u64,
-    /// Longest time for which they are kept.
+    /// Maximum time for which entries are kept for a lagging replica.
     pub follower_age: Duration,
-    /// Most bytes that a pin keeps.
+    /// Maximum bytes that a pin keeps.
     pub pin_bytes: u64,
-    /// Longest time for which a pin that does not move keeps them.
+    /// Maximum time for which a pin that does not advance keeps entries.
     pub pin_age: Duration,
     /// Time for which the log of a removed replica stays.
     pub removed_age: Duration,
 }
 
-/// Scrubbing: the search for damage in the log.
+/// Scrubbing: the search for damage in the WAL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ScrubSection {
-    /// Bytes read in a second; 0: no scrubbing.
+    /// Bytes read per second. 0 disables scrubbing.
     pub rate: u64,
-    /// Least time from the beginning of one pass to the beginning of the next.
+    /// Minimum time between the starts of two passes.
     pub every: Duration,
 }
 
@@ -339,15 +337,15 @@ pub enum Origin {
     Default,
     /// A default that follows from other keys by this rule.
     Derived(&'static str),
-    /// A profile sets it.
+    /// The named profile.
     Profile(&'static str),
-    /// This variable of the environment sets it.
+    /// The named environment variable.
     Environment(String),
-    /// The configuration's text sets it.
+    /// The configuration's text.
     Text {
         /// The name of the text.
         origin: String,
-        /// The place in the text.
+        /// The position in the text.
         at: At,
     },
 }
@@ -368,13 +366,13 @@ impl Config {
     /// Reads and checks a file. Variables `TIDELOG_SECTION_KEY` of the environment override its keys.
     ///
     /// # Errors
-    /// If the file cannot be read, or everything that is wrong with the configuration.
+    /// If the file cannot be read or is invalid. The error lists every problem.
     pub fn load(path: impl AsRef<Path>) -> Result<Config, ConfigError> {
         let path = path.as_ref();
         document::read(&Config::text(path)?, &path.display().to_string(), None, &Environment::of_process())
     }
 
-    /// The same with this value for `node.listen`, whatever the file says.
+    /// Loads a file and overrides `node.listen` with `listen`.
     ///
     /// # Errors
     /// As [`Config::load`].
@@ -400,7 +398,7 @@ impl Config {
             .map_err(|e| unreadable(format!("it is not UTF-8 at byte {}", e.utf8_error().valid_up_to())))
     }
 
-    /// Reads and checks a text. Complaints and origins call it `origin`. The environment has no say.
+    /// Parses and validates a text, ignoring the environment. `origin` names the text in complaints and origins.
     ///
     /// ```
     /// use tidelog_config::Config;
@@ -422,7 +420,7 @@ impl Config {
     /// ```
     ///
     /// # Errors
-    /// Everything that is wrong with it.
+    /// If the text is invalid. The error lists every problem.
     pub fn parse(text: &str, origin: &str) -> Result<Config, ConfigError> {
         document::read(text, origin, None, &Environment::default())
     }
@@ -466,12 +464,12 @@ impl Config {
     /// Checks a configuration whose fields a program has set.
     ///
     /// # Errors
-    /// Everything that is wrong with it. Places refer to the text of [`Config::to_toml`].
+    /// Lists every problem. Positions refer to the text of [`Config::to_toml`].
     pub fn checked(&self) -> Result<Config, ConfigError> {
         Config::parse(&self.to_toml(), "configuration")
     }
 
-    /// This configuration with the keys that the environment overrides, checked.
+    /// Returns this configuration with the environment's overrides applied, and validates it.
     ///
     /// # Errors
     /// As [`Config::checked`].
@@ -479,10 +477,10 @@ impl Config {
         document::read(&self.to_toml(), "configuration", None, &Environment::of_process())
     }
 
-    /// Checks the configuration for a node with so many shards, for which `node.shards = "auto"` stands.
+    /// Validates the configuration with `node.shards = "auto"` resolved to `shards`.
     ///
     /// # Errors
-    /// Everything that is wrong with it then.
+    /// Lists every problem of the resolved configuration.
     pub fn check_shards(&self, shards: u32) -> Result<(), ConfigError> {
         if self.node.shards == shards {
             return Ok(());
@@ -492,25 +490,25 @@ impl Config {
         resolved.checked().map(drop)
     }
 
-    /// The effective configuration with every key, as text that reads as the same configuration.
+    /// Returns the effective configuration with every key, as TOML that parses to the same configuration.
     pub fn to_toml(&self) -> String {
         page::effective(self)
     }
 
-    /// This node's own entry among the founders.
+    /// This node's own entry among the initial members.
     pub fn own(&self) -> Option<&Founder> {
         self.cluster.nodes.iter().find(|n| n.id == self.node.id)
     }
 
-    /// The address at which peers and clients reach this node: `node.advertise`; otherwise `node.listen`, unless
-    /// that is a wildcard; otherwise the node's entry in `cluster.nodes`. None: the configuration names none of them.
+    /// The address at which peers and clients reach this node: `node.advertise`; otherwise `node.listen`, unless that
+    /// is a wildcard; otherwise the node's entry in `cluster.nodes`. Returns `None` if none of them is set.
     pub fn advertised(&self) -> Option<Address> {
         let listen = || self.node.listen.clone().filter(|listen| !listen.is_wildcard());
         self.node.advertise.clone().or_else(listen).or_else(|| self.own()?.address(ShardId(0)))
     }
 
-    /// The address on which a shard listens: by `node.listen`; otherwise by the node's entry in `cluster.nodes`;
-    /// otherwise by `node.advertise`. None: the configuration names none of them, or has no port for the shard.
+    /// The address on which a shard listens, derived from the first that is set of `node.listen`, the node's entry in
+    /// `cluster.nodes` and `node.advertise`. Returns `None` if none is set, or if there is no port for the shard.
     pub fn listen_address(&self, shard: ShardId) -> Option<Address> {
         let from = |base: &Address| Founder::new(self.node.id, vec![base.clone()]).address(shard);
         match (&self.node.listen, self.own()) {
@@ -525,7 +523,7 @@ impl Config {
         self.origins.get(key).unwrap_or(&Origin::Default)
     }
 
-    /// The explanation of a key with its value in this configuration; none if there is no such key.
+    /// Explains a key and its value in this configuration. Returns `None` if there is no such key.
     pub fn explain(&self, key: &str) -> Option<Explanation<'_>> {
         table::find(key).map(|key| Explanation { key, config: self })
     }

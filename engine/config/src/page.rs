@@ -1,5 +1,4 @@
-//! Texts about the configuration for people: the effective configuration, the explanation of a key, the
-//! reference page.
+//! Human-readable output: the effective configuration, the explanation of a key, and the reference page.
 
 use super::key::{Key, Scope};
 use super::profile::{PROFILES, ProfileKind};
@@ -17,7 +16,7 @@ pub struct Explanation<'c> {
 }
 
 impl Explanation<'_> {
-    /// The value as TOML; none if it has none.
+    /// The value as TOML, or `None` if it is unset.
     pub fn value(&self) -> Option<String> {
         self.key.value(self.config)
     }
@@ -79,7 +78,7 @@ pub(super) fn effective(config: &Config) -> String {
     text
 }
 
-/// A comment cannot hold control characters, and a file's name can.
+/// Replaces control characters, which a file name can contain and a TOML comment cannot.
 fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -16,13 +16,13 @@ pub enum ProfileKind {
 /// A named set of values.
 #[derive(Debug)]
 pub struct Profile {
-    /// Its name.
+    /// The profile's name.
     pub name: &'static str,
-    /// Its kind.
+    /// The profile's kind.
     pub kind: ProfileKind,
-    /// When to choose it, and the reason for its values.
+    /// Advice on when to choose the profile, and the reason for its values.
     pub summary: &'static str,
-    /// Keys and values, as people write them.
+    /// Keys and values, as a user would write them.
     pub sets: &'static [(&'static str, &'static str)],
 }
 
@@ -134,12 +134,11 @@ pub static PROFILES: &[Profile] = &[
     },
 ];
 
-/// The profile of this name.
 pub(super) fn named(name: &str) -> Option<&'static Profile> {
     PROFILES.iter().find(|p| p.name == name)
 }
 
-/// The complaint about a name that no profile has.
+/// The error message for an unknown profile name.
 pub(super) fn unknown(name: &str) -> String {
     let of = |kind: ProfileKind| {
         PROFILES.iter().filter(|p| p.kind == kind).map(|p| p.name).collect::<Vec<_>>().join(", ")

@@ -1,4 +1,4 @@
-//! Relations between keys that every configuration must keep.
+//! Constraints between keys that every configuration must satisfy.
 
 use super::unit::duration_text;
 use super::{Config, Switch};
@@ -7,23 +7,23 @@ use tidelog_types::ShardId;
 
 /// A relation between keys.
 pub(super) struct Relation {
-    /// The rule, for people.
+    /// A human-readable statement of the rule.
     pub(super) rule: &'static str,
     /// The keys of the relation. A complaint names the first one.
     pub(super) keys: &'static [&'static str],
-    /// Whether breaking it is only a warning.
+    /// Whether a violation is only a warning.
     pub(super) warning: bool,
     /// The complaint, if the relation does not hold.
     pub(super) check: fn(&Config) -> Option<String>,
 }
 
-/// An election time-out is at least so many heartbeats: one lost message must not depose a leader.
+/// Minimum election time-out, in heartbeats. One lost message must not depose a leader.
 const ELECTION_HEARTBEATS_MIN: u32 = 3;
-/// A channel time-out is at least so many heartbeats.
+/// Minimum channel time-out, in heartbeats.
 const CHANNEL_HEARTBEATS_MIN: u32 = 3;
-/// A channel time-out should be at least so many heartbeats (R7).
+/// Recommended minimum channel time-out, in heartbeats (R7).
 const CHANNEL_HEARTBEATS: u32 = 10;
-/// A lease is renewed by each heartbeat, and lasts for 200 ms at most: one may be late.
+/// Each heartbeat renews a lease, which lasts 200 ms at most. This bound allows for one late heartbeat.
 const LEASE_HEARTBEAT_MAX: Duration = Duration::from_millis(100);
 
 pub(super) static RELATIONS: &[Relation] = &[

@@ -10,12 +10,12 @@ use tidelog_types::limits::{
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
-/// Longest times that anything is kept for: ten years.
+/// The longest configurable duration: ten years.
 const YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// Room that any budget of bytes in flight must have: whatever fits one message fits it.
+/// Minimum of every budget of bytes in flight, so that the largest message always fits.
 const FLIGHT_BYTES_MIN: u64 = 4 * MIB;
-/// A follower's batch takes any append message, a leader's any record.
+/// Minimum batch size. A follower's batch must hold any append message, and a leader's batch any record.
 const BATCH_BYTES_MIN: u64 = APPEND_BYTES_MAX as u64 + 256 * KIB;
 
 const _: () =
@@ -24,7 +24,7 @@ const _: () = assert!(BATCH_BYTES_MIN <= BATCH_BYTES_MAX as u64);
 const _: () = assert!(SEGMENT_BYTES_MIN.is_multiple_of(MIB) && SEGMENT_BYTES_MAX.is_multiple_of(MIB));
 const _: () = assert!(FOUNDERS_MAX >= VOTERS_MAX);
 
-/// A field that holds a whole number: the bounds beside it fit its type.
+/// Accessors for an integer field. The key's bounds must fit the field's type.
 macro_rules! number {
     ($($field:tt)+) => {
         Number {
@@ -49,7 +49,6 @@ pub fn keys() -> &'static [Key] {
     KEYS
 }
 
-/// The key of this name.
 pub(super) fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.name == name)
 }

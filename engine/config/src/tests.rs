@@ -1,10 +1,10 @@
-//! The table, the profiles, complaints and their places, and the way there and back.
+//! Tests of the key table, the profiles, complaints and their positions, and round trips through TOML.
 
 use super::key::Kind;
 use super::*;
 use proptest::prelude::*;
 
-/// Three founders; `rest` is put behind it.
+/// A configuration with three initial members, followed by `rest`.
 fn text(rest: &str) -> String {
     format!(
         "[node]\nid = 1\ndata_dir = \"data/n1\"\n[cluster]\nname = \"demo\"\nnodes = [\n  \
@@ -20,7 +20,7 @@ fn complaints(text: &str) -> Vec<Complaint> {
     Config::parse(text, "node.toml").expect_err("should be refused").complaints().to_vec()
 }
 
-/// The one complaint about `key = value` in place of whatever the base text says of it.
+/// Sets `key = value` in the base text and returns the single resulting complaint.
 fn complaint(key: &Key, value: &str) -> Complaint {
     let base = text("");
     let line = format!("{} = ", key.short());
@@ -121,7 +121,7 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
         };
         for value in wrong {
             if value.len() > 30 && !value.starts_with('"') {
-                // Beyond what TOML's own integers can be: still one complaint, with its place.
+                // A value beyond TOML's integers still gives one complaint with its position.
                 complaint(key, &value);
             } else {
                 let complaint = complaint(key, &value);
@@ -150,7 +150,7 @@ fn unknown_names_are_refused_with_a_guess() {
         ("[wal]\nheartbeat = \"50ms\"\n", 2, 1, "it stands in [replication]"),
         ("[wal]\nfsync = \"off\"\n", 2, 1, "is \"sync\" meant?"),
         ("[wal]\nwhatever = 1\n", 2, 1, "there are segment_size, sync"),
-        // Nothing serves it: accepting it would promise something.
+        // Nothing implements this section, so accepting it would mislead.
         ("[admin]\nlisten = \"127.0.0.1:9644\"\n", 1, 2, "there are cluster, io"),
         ("[wall]\n", 1, 2, "is [wal] meant?"),
         ("[whatever]\n", 1, 2, "there are cluster, io"),
@@ -194,7 +194,7 @@ fn text_that_is_not_toml_is_refused_with_its_place() {
         let found = complaints(broken);
         assert!(found.iter().any(|c| c.at.is_some_and(|at| at.line == line)), "{broken}: {found:?}");
     }
-    // Deeper than any stack, were it followed.
+    // This nesting would overflow the stack if the parser followed it.
     complaints(&format!("a = {}", "[".repeat(200_000)));
 }
 
@@ -233,7 +233,7 @@ fn founders_are_judged_one_by_one() {
         (1..=65).map(|n| format!("{{ id = {n}, address = \"127.0.0.1:{}\" }}", 7100 + n)).collect();
     assert!(complaints(&with(&many.join(",")))[0].problem.contains("has 65"));
 
-    // Alone, a node may listen on any free port, and on all interfaces.
+    // A single node may listen on any free port, and on all interfaces.
     let alone = Config::parse(&with("{ id = 1, address = \"0.0.0.0:0\" }"), "alone").unwrap();
     assert_eq!(alone.own().unwrap().address(ShardId(0)), "0.0.0.0:0".parse().ok());
 }
@@ -283,7 +283,7 @@ fn relations_are_judged() {
         assert_eq!(found[0].key, key);
         assert!(found[0].at.is_some() && found[0].problem.contains(expected), "{}", found[0]);
     }
-    // A relation with a key that is wrong by itself is not judged.
+    // A relation is not checked if one of its keys is invalid by itself.
     let found = complaints(&text("[replication]\nheartbeat = \"1h\"\nelection_timeout = \"20ms\"\n"));
     assert_eq!(found.len(), 1, "{found:?}");
 }
@@ -319,7 +319,7 @@ fn profiles_come_first_and_keys_override_them() {
         "default, 10 x replication.heartbeat"
     );
 
-    // What follows from a key follows from it wherever that comes from.
+    // Derived defaults also follow a key that a profile sets.
     let config = Config::parse(&format!("profile = \"latency\"\n{}", text("")), "node.toml").unwrap();
     assert_eq!(config.replication.channel_timeout, Duration::from_millis(200));
     assert_eq!(config.replication.stall_timeout, Duration::from_millis(400));
@@ -342,8 +342,8 @@ fn profiles_that_do_not_go_together() {
     }
 }
 
-/// All pairs of profiles are sound, without warnings, and set nothing that nodes have to agree on (R12: hence
-/// nothing about what an acknowledgement means, for which there is no key at all).
+/// All pairs of profiles are valid without warnings, and set nothing that nodes must agree on (R12). No key at all
+/// changes the meaning of an acknowledgement.
 #[test]
 fn every_profile_is_sound() {
     for profile in PROFILES {
@@ -506,8 +506,8 @@ fn a_key_is_explained() {
     }
 }
 
-/// `docs/configuration.md` is what the table says. To write it anew: `TIDELOG_WRITE_PAGES=1 cargo test -p
-/// tidelog-config`.
+/// `docs/configuration.md` matches the table. To regenerate it, run
+/// `TIDELOG_WRITE_PAGES=1 cargo test -p tidelog-config`.
 #[test]
 fn the_page_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
@@ -524,8 +524,7 @@ proptest! {
         let _ = Config::parse(&text, "any");
     }
 
-    /// A sound text with a piece replaced by something else: an answer, and each complaint has a place within
-    /// the text.
+    /// A valid text with a piece replaced never causes a panic, and each complaint's position lies within the text.
     #[test]
     fn a_damaged_text_is_an_answer(
         from in 0usize..400, len in 0usize..12, with in "[ -~\n]{0,12}", cut in proptest::bool::ANY,
@@ -547,7 +546,7 @@ proptest! {
     }
 }
 
-/// A newcomer's file may be a copy of a founder's.
+/// A joining node's file may be a copy of an initial member's.
 #[test]
 fn a_node_can_listen_elsewhere_than_its_file_says() {
     let dir = std::env::temp_dir().join(format!("tidelog-config-{}", std::process::id()));
@@ -564,7 +563,7 @@ fn a_node_can_listen_elsewhere_than_its_file_says() {
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
-/// Nodes that listened on 0.0.0.0 told that to their clients.
+/// Regression test: nodes that listened on 0.0.0.0 advertised that address to clients.
 #[test]
 fn a_wildcard_is_listened_on_and_never_advertised() {
     let addresses = |id: u64, keys: &str| {

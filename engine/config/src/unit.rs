@@ -24,7 +24,7 @@ pub enum UnitError {
     Number {
         /// The text.
         text: String,
-        /// A text that would be right.
+        /// A valid example.
         example: &'static str,
     },
     /// The unit is missing or unknown.
@@ -36,7 +36,7 @@ pub enum UnitError {
         unit: String,
         /// The known units.
         units: String,
-        /// A text that would be right.
+        /// A valid example.
         example: &'static str,
     },
     /// The value does not fit 64 bits.
@@ -47,7 +47,7 @@ pub enum UnitError {
     },
 }
 
-/// A duration: a whole number with `us`, `ms`, `s`, `min` or `h`.
+/// Parses a duration: a whole number with `us`, `ms`, `s`, `min` or `h`.
 ///
 /// ```
 /// use tidelog_config::unit::duration;
@@ -56,15 +56,15 @@ pub enum UnitError {
 /// ```
 ///
 /// # Errors
-/// If the text is not one; the error says what to write instead.
+/// If the text is not a duration. The error says what to write instead.
 pub fn duration(text: &str) -> Result<Duration, UnitError> {
     scaled(text, &DURATIONS, "50ms").map(Duration::from_nanos)
 }
 
-/// A size in bytes: a whole number with `B`, `KiB`, `MiB`, `GiB` or `TiB`.
+/// Parses a size in bytes: a whole number with `B`, `KiB`, `MiB`, `GiB` or `TiB`.
 ///
 /// # Errors
-/// If the text is not one; the error says what to write instead.
+/// If the text is not a size. The error says what to write instead.
 pub fn size(text: &str) -> Result<u64, UnitError> {
     scaled(text, &SIZES, "16MiB")
 }
