@@ -5,10 +5,10 @@ use crate::{AlignedBuf, IoError, PIECES_MAX};
 use bytes::Bytes;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Most bytes of one file operation: the kernel cuts off what is above 2 GiB.
+/// Maximum bytes of one file operation. The kernel shortens operations above 2 GiB.
 const BYTES_MAX: usize = 1 << 30;
 
-/// Bytes of all pieces of a write, if they are aligned.
+/// Checks the alignment and bounds of a write, and returns its total length.
 pub(crate) fn check_write(operation: &'static str, offset: u64, data: &[Bytes]) -> Result<usize, IoError> {
     let refuse = |message: &str| Err(misuse(operation, format_args!("offset {offset}"), message));
     if !offset.is_multiple_of(PAGE_BYTES as u64) {
@@ -30,7 +30,7 @@ pub(crate) fn check_write(operation: &'static str, offset: u64, data: &[Bytes]) 
     Ok(bytes)
 }
 
-/// Whether a read is aligned.
+/// Checks the alignment and bounds of a read.
 pub(crate) fn check_read(offset: u64, buffer: &AlignedBuf) -> Result<(), IoError> {
     let refuse = |message: &str| Err(misuse("read", format_args!("offset {offset}"), message));
     if !offset.is_multiple_of(PAGE_BYTES as u64) {
@@ -49,23 +49,23 @@ fn is_aligned(at: *const u8) -> bool {
     (at as usize).is_multiple_of(PAGE_BYTES)
 }
 
-/// How a read that ended early goes on.
+/// The next step after a short read.
 pub(crate) enum ReadOn {
-    /// It does not: the file ended.
+    /// The read reached the end of the file.
     Ended,
-    /// From this many bytes of the buffer on, which is a multiple of the page.
+    /// Continue at this page-aligned offset of the buffer.
     From(usize),
-    /// Nothing came although the file goes on.
+    /// The read made no progress although the file has more bytes.
     Stuck,
 }
 
-/// What to do after `filled` bytes of a read at `offset` from a file of `file_bytes`, having begun this time
-/// at `began`.
+/// Decides how to continue a read at `offset` that has filled `filled` bytes of its buffer. The last attempt started at
+/// byte `began` of the buffer.
 pub(crate) fn read_on(offset: u64, began: usize, filled: usize, file_bytes: u64) -> ReadOn {
     if offset.saturating_add(filled as u64) >= file_bytes {
         return ReadOn::Ended;
     }
-    // Direct reads begin at pages: a part of one is read again.
+    // Direct reads must start at a page boundary, so a partial page is read again.
     let from = filled / PAGE_BYTES * PAGE_BYTES;
     if from > began { ReadOn::From(from) } else { ReadOn::Stuck }
 }

@@ -22,11 +22,11 @@ pub(crate) struct Arena {
     begins: Vec<Option<(u8, u32)>>,
 }
 
-// SAFETY: an Arena is the sole owner of its mapping; which thread keeps its books does not matter.
+// SAFETY: an Arena is the sole owner of its mapping, and its bookkeeping is not tied to a thread.
 unsafe impl Send for Arena {}
 
 impl Arena {
-    /// `bytes` bytes, rounded down to a whole number of pages.
+    /// Maps an arena of `bytes` bytes, rounded down to a whole number of pages.
     pub(crate) fn new(bytes: usize) -> Result<Arena, Errno> {
         let bytes = bytes.min(1 << 30) / PAGE_BYTES * PAGE_BYTES;
         let start = NonNull::new(sys::map_huge(bytes)?).ok_or(libc::ENOMEM)?;
@@ -36,7 +36,7 @@ impl Arena {
         for (order, list) in arena.free.iter_mut().enumerate() {
             list.reserve(pages >> order);
         }
-        // The largest aligned blocks that fit, one behind the other.
+        // Cover the mapping with the largest aligned blocks that fit.
         let mut page = 0;
         while page < pages {
             let fits = (pages - page).ilog2();
@@ -47,12 +47,12 @@ impl Arena {
         Ok(arena)
     }
 
-    /// Where it begins, and its bytes.
+    /// Returns the start address and the length in bytes.
     pub(crate) fn span(&self) -> (NonNull<u8>, usize) {
         (self.start, self.bytes)
     }
 
-    /// A block of `bytes` bytes, a power of two of pages.
+    /// Allocates a block of `bytes` bytes, which is a power-of-two number of pages.
     pub(crate) fn take(&mut self, bytes: usize) -> Option<NonNull<u8>> {
         let wanted = order_of(bytes);
         let mut order = (wanted..ORDERS).find(|order| !self.free[*order].is_empty())?;
@@ -66,14 +66,14 @@ impl Arena {
         Some(unsafe { self.start.add(page * PAGE_BYTES) })
     }
 
-    /// Whether `block` came from here.
+    /// Whether `block` lies in this arena.
     pub(crate) fn holds(&self, block: NonNull<u8>) -> bool {
         let at = block.as_ptr() as usize;
         let start = self.start.as_ptr() as usize;
         (start..start + self.bytes).contains(&at)
     }
 
-    /// Takes back a block of [`Arena::take`] of the same size.
+    /// Frees a block that [`Arena::take`] allocated with the same size.
     pub(crate) fn give_back(&mut self, block: NonNull<u8>, bytes: usize) {
         assert!(self.holds(block), "a block goes back to the arena that it came from");
         let mut page = (block.as_ptr() as usize - self.start.as_ptr() as usize) / PAGE_BYTES;
@@ -110,8 +110,8 @@ impl Arena {
 
 impl Drop for Arena {
     fn drop(&mut self) {
-        // SAFETY: the mapping of `new`. Every buffer from it keeps the pool, hence the arena, alive, and the
-        // ring that it is registered with takes hold of the pages themselves.
+        // SAFETY: `new` created this mapping. Every buffer from it keeps the pool, and hence the arena, alive. The ring
+        // that it is registered with pins the pages itself.
         unsafe { sys::unmap(self.start.as_ptr(), self.bytes) }
     }
 }

@@ -24,10 +24,10 @@ use tidelog_types::limits::PAGE_BYTES;
 const CLASS_MIN: u32 = 12;
 /// Number of size classes: 4 KiB … 8 MiB.
 const CLASSES: usize = 12;
-/// A slab of small buffers, and the largest that is cut from one.
+/// The size of a slab for small buffers, and the largest buffer that is cut from one.
 const SLAB_BYTES: usize = 1 << 20;
 const OF_SLAB_MAX: usize = SLAB_BYTES / 16;
-/// A slab of larger ones; the largest have one of their own.
+/// The size of a slab for larger buffers. The largest buffers get a slab each.
 const LARGE_SLAB_BYTES: usize = sys::HUGE_PAGE_BYTES;
 
 /// A pool of page-aligned buffers in power-of-two classes. Clones share it; it may be used from any thread.
@@ -39,7 +39,7 @@ pub struct BufferPool {
 #[derive(Debug)]
 struct Shared {
     free: [Mutex<Vec<Region>>; CLASSES],
-    /// Most idle bytes kept for reuse in each class.
+    /// Maximum idle bytes kept for reuse in each class.
     idle_bytes_max: usize,
     /// Bytes of buffers that are in use.
     live: AtomicUsize,
@@ -52,10 +52,9 @@ struct Shared {
 struct Region {
     start: NonNull<u8>,
     capacity: usize,
-    /// It belongs to the pool's arena, and goes back there instead of being freed.
+    /// Whether the region belongs to the pool's arena, and returns there instead of being freed.
     of_arena: bool,
-    /// It is a part of this slab, which is unmapped with its last region; none: it is
-    /// the arena's or the heap's.
+    /// The slab that contains the region, or `None` for arena and heap memory. A slab is unmapped with its last region.
     slab: Option<Arc<Slab>>,
 }
 
@@ -68,16 +67,16 @@ struct Slab {
 
 // SAFETY: a Slab only unmaps its memory, when no region of it is left; any thread may do that.
 unsafe impl Send for Slab {}
-// SAFETY: shared access does nothing but count.
+// SAFETY: shared access only changes the reference count.
 unsafe impl Sync for Slab {}
 
 impl Slab {
-    /// How large one is for buffers of this capacity.
+    /// The slab size for buffers of this capacity.
     fn bytes_for(capacity: usize) -> usize {
         if capacity <= OF_SLAB_MAX { SLAB_BYTES } else { capacity.max(LARGE_SLAB_BYTES) }
     }
 
-    /// A new one; none if the system has no mapping for it.
+    /// Maps a new slab. Returns `None` if the mapping fails.
     fn new(capacity: usize) -> Option<Arc<Slab>> {
         let bytes = Slab::bytes_for(capacity);
         let large = bytes >= LARGE_SLAB_BYTES;
@@ -88,7 +87,7 @@ impl Slab {
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        // SAFETY: the mapping of `new`; every region of it held this slab, and there is none left.
+        // SAFETY: `new` created this mapping. Every region in it held a reference to this slab, and none is left.
         unsafe { sys::unmap(self.start.as_ptr(), self.bytes) }
     }
 }
@@ -112,7 +111,7 @@ impl Region {
         }
     }
 
-    /// Regions of a new slab; none without one.
+    /// Cuts a new slab into regions. Yields nothing if the slab cannot be mapped.
     fn cut(capacity: usize) -> impl Iterator<Item = Region> {
         Slab::new(capacity).into_iter().flat_map(move |slab| {
             (0..slab.bytes / capacity).map(move |at| Region {
@@ -143,7 +142,7 @@ impl BufferPool {
         BufferPool::with(idle_bytes_max, None)
     }
 
-    /// The same, drawing first on `arena`.
+    /// A pool that allocates from `arena` first.
     pub(crate) fn with_arena(idle_bytes_max: usize, arena: Arena) -> BufferPool {
         BufferPool::with(idle_bytes_max, Some(Mutex::new(arena)))
     }
@@ -153,7 +152,7 @@ impl BufferPool {
         BufferPool { shared: Arc::new(Shared { free: Default::default(), idle_bytes_max, live, arena }) }
     }
 
-    /// Bytes of its buffers that are in use, owned or frozen, by their capacity.
+    /// The total capacity in bytes of the buffers in use, owned or frozen.
     pub fn live_bytes(&self) -> usize {
         self.shared.live.load(Ordering::Relaxed)
     }
@@ -231,7 +230,7 @@ pub struct AlignedBuf {
 }
 
 impl AlignedBuf {
-    /// Makes it shorter, to whole pages or not.
+    /// Shortens the buffer. `len` need not be a multiple of the page size.
     ///
     /// # Panics
     /// If `len` is more than its length.
@@ -240,7 +239,7 @@ impl AlignedBuf {
         self.len = len;
     }
 
-    /// Ends writing; the result may be cloned and sliced freely and keeps its alignment.
+    /// Makes the buffer immutable. The result may be cloned and sliced freely, and keeps its alignment.
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }

@@ -5,32 +5,32 @@ use crate::{BackEnd, SyncMode, TaskWork};
 /// How a ring was set up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RingFeatures {
-    /// When completions are worked off. Deferred ones take a ring that only one thread submits to.
+    /// The mode of completion task work. Deferred task work needs a ring with a single submitting thread.
     pub task_work: TaskWork,
-    /// Files and sockets are named by their place in a registered table.
+    /// Whether files and sockets are addressed by their index in a registered table.
     pub registered_files: bool,
     /// Bytes of registered buffer memory.
     pub registered_bytes: usize,
 }
 
-/// Something that was wanted and is not there.
+/// A feature that was requested but is unavailable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SwitchedOff {
-    /// What.
+    /// The name of the feature.
     pub what: &'static str,
-    /// The reason, in the system's words.
+    /// The reason, as the system reported it.
     pub why: String,
 }
 
-/// See the module.
+/// The host features that a back-end uses, and those that are unavailable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Capabilities {
-    /// Which back-end.
+    /// The kind of back-end.
     pub back_end: BackEnd,
-    /// Its ring, if it has one.
+    /// The features of the ring, if the back-end has one.
     pub ring: Option<RingFeatures>,
-    /// How durable writes are made durable; never `Auto`.
+    /// The method that makes writes durable. It is never `Auto`.
     pub sync: SyncMode,
-    /// What it does without. Nothing of it changes what is promised, only how fast it is.
+    /// The unavailable features. They affect only speed, never the guarantees.
     pub switched_off: Vec<SwitchedOff>,
 }

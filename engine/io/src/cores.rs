@@ -1,4 +1,4 @@
-//! Cores: which ones a thread may use, and keeping a thread on one of them.
+//! CPU affinity and priority of threads.
 
 use crate::IoError;
 use crate::sys::{Errno, check, misuse};
@@ -11,7 +11,7 @@ fn refuse(errno: Errno, core: impl ToString) -> IoError {
 /// The cores that this thread may run on, in order.
 ///
 /// # Errors
-/// If the system does not tell.
+/// If the system call fails.
 pub fn cores() -> Result<Vec<usize>, IoError> {
     // SAFETY: an all-zero set is a valid, empty set.
     let mut set: libc::cpu_set_t = unsafe { mem::zeroed() };
@@ -23,7 +23,7 @@ pub fn cores() -> Result<Vec<usize>, IoError> {
     Ok((0..count).filter(|core| unsafe { libc::CPU_ISSET(*core, &set) }).collect())
 }
 
-/// Keeps the calling thread on `core`.
+/// Pins the calling thread to `core`.
 ///
 /// # Errors
 /// If there is no such core, or it is not allowed.
@@ -41,8 +41,8 @@ pub fn pin_to_core(core: usize) -> Result<(), IoError> {
         .map_err(|errno| refuse(errno, format_args!("core {core}")))
 }
 
-/// Lets the calling thread run on every core that the process's first thread may use. A thread begins with the
-/// cores of the one that started it, which may be pinned. A system that refuses leaves it as it is.
+/// Lets the calling thread run on every core that the process's main thread may use. A thread inherits the affinity of
+/// its creator, which may be pinned. If the system refuses, nothing changes.
 pub fn unpin() {
     // SAFETY: an all-zero set is a valid, empty set.
     let mut set: libc::cpu_set_t = unsafe { mem::zeroed() };
@@ -58,8 +58,8 @@ pub fn unpin() {
     }
 }
 
-/// Lets other threads go first from now on, for work in the background, on any core. The calling thread still
-/// gets what they leave of the processor. A system that refuses leaves it as it is.
+/// Lowers the calling thread's priority and unpins it, for background work. The thread still gets the processor time
+/// that others leave. If the system refuses, nothing changes.
 pub fn give_way() {
     unpin();
     const NICE: libc::c_int = 10;

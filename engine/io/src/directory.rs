@@ -9,7 +9,7 @@ fn refused(error: &io::Error, operation: &'static str, path: &Path) -> IoError {
     file_error(error.raw_os_error().unwrap_or(libc::EIO), operation, path)
 }
 
-/// Creates it; an existing directory is fine.
+/// Creates a directory. An existing directory is not an error.
 pub(crate) fn create(path: &Path) -> Result<(), IoError> {
     match std::fs::create_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
@@ -17,7 +17,7 @@ pub(crate) fn create(path: &Path) -> Result<(), IoError> {
     }
 }
 
-/// The names in it, sorted.
+/// Returns the sorted names in a directory.
 pub(crate) fn list(path: &Path) -> Result<Vec<String>, IoError> {
     let refuse = |error: io::Error| refused(&error, "list", path);
     let mut names = Vec::new();

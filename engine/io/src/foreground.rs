@@ -1,25 +1,25 @@
-//! Using the I/O interface step by step, with a wait for each result: for opening, recovery and tools.
+//! Synchronous use of the I/O interface, for opening, recovery and tools.
 
 use crate::{Completion, Io, IoError, IoErrorKind, Op, Output, Token, TokenClass, Wait};
 use std::collections::BTreeMap;
 use tidelog_types::Monotonic;
 
-/// Runs one operation after the other, waiting for each; or begins some, and asks for their results later.
-/// Completions of others that arrive meanwhile are kept and handed back by [`Foreground::finish`].
+/// A synchronous wrapper that runs operations and waits for each, or starts several and collects their results later.
+/// Completions of other submitters that arrive meanwhile are kept, and [`Foreground::finish`] returns them.
 pub struct Foreground<'a> {
     io: &'a mut dyn Io,
     next: u64,
     stash: Vec<Completion>,
-    /// What was begun and not asked for yet; none: it is under way.
+    /// The results of started operations that were not collected yet. `None` means still in flight.
     begun: BTreeMap<u64, Option<Result<Output, IoError>>>,
 }
 
-/// An operation that was begun.
+/// A handle to a started operation.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Begun(u64);
 
 impl<'a> Foreground<'a> {
-    /// Over `io`.
+    /// Wraps `io`.
     pub fn new(io: &'a mut dyn Io) -> Foreground<'a> {
         Foreground { io, next: 0, stash: Vec::new(), begun: BTreeMap::new() }
     }
@@ -27,12 +27,12 @@ impl<'a> Foreground<'a> {
     /// Runs `op` and waits for it.
     ///
     /// # Errors
-    /// The operation's own.
+    /// If the operation fails.
     pub fn run(&mut self, op: Op) -> Result<Output, IoError> {
         self.run_all(vec![op]).pop().unwrap_or_else(|| Err(none()))
     }
 
-    /// Begins an operation: [`Self::result_of`] waits for it. It reaches the device at the next wait, or with
+    /// Starts an operation, for which [`Self::result_of`] waits. It reaches the device at the next wait, or with
     /// [`Self::hand_over`].
     pub fn begin(&mut self, op: Op) -> Begun {
         let value = self.next;
@@ -42,15 +42,15 @@ impl<'a> Foreground<'a> {
         Begun(value)
     }
 
-    /// Lets the device have what was begun, and takes in what has completed, without waiting.
+    /// Submits the started operations to the device and collects completions, without waiting.
     pub fn hand_over(&mut self) {
         self.poll(Wait::No);
     }
 
-    /// Waits for an operation that was begun.
+    /// Waits for a started operation and returns its result.
     ///
     /// # Errors
-    /// The operation's own.
+    /// If the operation fails.
     pub fn result_of(&mut self, Begun(value): Begun) -> Result<Output, IoError> {
         while self.begun.get(&value).is_some_and(Option::is_none) {
             self.poll(Wait::Forever);
@@ -58,13 +58,12 @@ impl<'a> Foreground<'a> {
         self.begun.remove(&value).flatten().unwrap_or_else(|| Err(none()))
     }
 
-    /// Whether an operation that was begun has ended well, as far as is known without a look at what has
-    /// completed since the last one.
+    /// Whether a started operation had succeeded as of the last poll. This does not poll.
     pub fn has_succeeded(&self, Begun(value): &Begun) -> bool {
         matches!(self.begun.get(value), Some(Some(Ok(_))))
     }
 
-    /// Waits for everything that was begun; nobody asks for the results.
+    /// Waits for all started operations and discards their results.
     pub fn settle(&mut self) {
         while self.begun.values().any(Option::is_none) {
             self.poll(Wait::Forever);
@@ -78,7 +77,7 @@ impl<'a> Foreground<'a> {
         got.into_iter().for_each(|completion| self.keep(completion));
     }
 
-    /// Keeps a completion for whoever it is of.
+    /// Stores a completion as the result of a started operation, or stashes it for another submitter.
     fn keep(&mut self, completion: Completion) {
         match self.begun.get_mut(&completion.token.value) {
             Some(result) if completion.token.class == TokenClass::Foreground => {
@@ -88,7 +87,7 @@ impl<'a> Foreground<'a> {
         }
     }
 
-    /// Runs several operations at once and waits for all; results in the order given.
+    /// Runs several operations concurrently and waits for all. Returns the results in the given order.
     pub fn run_all(&mut self, ops: Vec<Op>) -> Vec<Result<Output, IoError>> {
         let first = self.next;
         let count = ops.len();
@@ -114,19 +113,19 @@ impl<'a> Foreground<'a> {
         results.into_iter().flatten().collect()
     }
 
-    /// Waits until then. What completes meanwhile is others'.
+    /// Waits until `until`. Completions that arrive meanwhile are kept.
     pub fn wait(&mut self, until: Monotonic) {
         while self.io.clock().now < until {
             self.poll(Wait::Until(until));
         }
     }
 
-    /// The seam itself.
+    /// The underlying I/O interface.
     pub fn io(&mut self) -> &mut dyn Io {
         self.io
     }
 
-    /// Waits for what was begun; returns the completions that belong to others.
+    /// Waits for all started operations, and returns the completions of other submitters.
     pub fn finish(mut self) -> Vec<Completion> {
         self.settle();
         self.stash

@@ -7,7 +7,7 @@
 //!
 //! The feature `uring`, which is on by default, contains the back-end over io_uring. Clients do without it.
 //!
-//! Every back-end promises:
+//! Every back-end guarantees:
 //! - Exactly one completion per submitted operation, never from inside `submit`, only from `poll`. An
 //!   operation that cannot even be started completes with an error.
 //! - A buffer handed over is not touched by its submitter until its completion; there is no way to cancel by
@@ -19,9 +19,9 @@
 //!
 //! Records, frames and partitions are not known here.
 
-// No other crate may. Every block says who owns the memory and until when.
+// No other crate may use `unsafe`. Every block says who owns the memory and until when.
 #![allow(unsafe_code)]
-// Some shared parts serve io_uring alone. The build with that feature finds code that serves nothing.
+// Some shared code is used only by io_uring. The build with that feature still finds dead code.
 #![cfg_attr(not(feature = "uring"), allow(dead_code))]
 
 mod alignment;
@@ -74,20 +74,20 @@ pub use uring::UringIo;
 
 use tidelog_types::{Clock, Monotonic};
 
-/// The seam. One per shard thread; not `Send` on purpose of its back-ends.
+/// The I/O interface. Each shard thread has one. It is deliberately not `Send`, because of its back-ends.
 pub trait Io {
-    /// Hands an operation over. Its completion arrives by a later [`Io::poll`], under `token`.
+    /// Submits an operation. A later [`Io::poll`] returns its completion under `token`.
     fn submit(&mut self, token: Token, op: Op);
 
-    /// Starts everything submitted, waits as `wait` says for at least one completion (or the deadline, or a
-    /// wake-up), and appends all completions at hand to `out`. Returns how many.
+    /// Starts everything submitted, waits as `wait` says for at least one completion (or the deadline, or a wake-up),
+    /// and appends all available completions to `out`. Returns their number.
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize;
 
     /// The clocks as of the last poll.
     fn clock(&self) -> Clock;
 
-    /// The time at this moment; [`Self::clock`] stands still between two polls. Work that has a share of a
-    /// turn measures itself by it. A simulated turn takes no time.
+    /// The current time, unlike [`Self::clock`], which stands still between two polls. Work with a time budget within a
+    /// turn uses it. A simulated turn takes no time.
     fn moment(&self) -> Monotonic {
         self.clock().now
     }
@@ -96,13 +96,13 @@ pub trait Io {
     /// while bytes that came before are still unread. False for a connection that is not open.
     fn is_abandoned(&self, conn: ConnId) -> bool;
 
-    /// 64 random bits: identities, jitter. Seeded in the simulator.
+    /// Returns 64 random bits, for identities and jitter. The simulator seeds them.
     fn random(&mut self) -> u64;
 
-    /// Where aligned buffers come from.
+    /// The pool of aligned buffers.
     fn buffers(&self) -> BufferPool;
 
-    /// Ends a wait of [`Io::poll`] from another thread.
+    /// Returns a waker, with which another thread ends a wait in [`Io::poll`].
     fn waker(&self) -> Waker;
 }
 
@@ -119,7 +119,7 @@ impl Waker {
     pub fn none() -> Waker {
         Waker::new(|| {})
     }
-    /// Wakes.
+    /// Wakes the thread.
     pub fn wake(&self) {
         (self.0)();
     }

@@ -6,23 +6,22 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// Holds a directory until it is dropped, or the process ends, however it ends. A child that was forked, and
-/// runs no other program, shares the lock, and does not keep it beyond that.
+/// An exclusive lock on a directory, held until it is dropped or the process ends in any way. A child that was forked
+/// without exec shares the lock, but does not extend its life.
 #[derive(Debug)]
 pub struct DirectoryLock {
-    /// The directory itself, which nobody can remove and make again under a running node without taking all
-    /// that is in it; none where the file system locks no directories.
+    /// The locked directory itself, which cannot be removed and recreated under a running node without losing its
+    /// contents. `None` if the file system cannot lock directories.
     dir: Option<std::fs::File>,
     file: std::fs::File,
     path: PathBuf,
-    /// The process that took it.
+    /// The id of the process that took the lock.
     process: u32,
 }
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
-        // Closing would not be enough where a child has the file as well; and a child gives up nothing that
-        // its parent holds.
+        // Closing is not enough if a forked child also has the file open. A child must not release its parent's lock.
         if self.process == std::process::id() {
             for held in self.dir.iter().chain([&self.file]) {
                 // SAFETY: no memory is passed.
@@ -32,16 +31,16 @@ impl Drop for DirectoryLock {
     }
 }
 
-/// Why a directory cannot be held.
+/// The reason why a directory cannot be locked.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{} is in use by another process{}: stop it, or use another directory", directory.display(),
         holder.map(|pid| format!(" (pid {pid})")).unwrap_or_default())]
     Held {
         /// The directory.
         directory: PathBuf,
-        /// The process, if it said so.
+        /// The holder's process id, if it was recorded.
         holder: Option<u32>,
     },
     /// The lock file cannot be used.
@@ -49,13 +48,12 @@ pub enum LockError {
     Io(#[from] IoError),
 }
 
-/// Takes hold of the directory at `path`, by advisory locks on the directory itself and on the file `LOCK` in
-/// it. The file says who holds it, and stays when the lock goes. People take it for a leftover and remove it:
-/// the lock on the directory holds all the same. (On the file alone, two processes could hold locks on two
-/// files of the same name.)
+/// Locks the directory at `path` with advisory locks on the directory itself and on the file `LOCK` in it. The file
+/// records the holder's process id and stays after the unlock. If somebody removes it as a leftover, the lock on the
+/// directory still holds. (With the file alone, two processes could lock two files of the same name.)
 ///
 /// # Errors
-/// If another process holds it, or the file cannot be made.
+/// If another process holds the lock, or the file cannot be created.
 pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
     let lock = path.join("LOCK");
     let refuse = |errno| LockError::Io(file_error(errno, "lock", &lock));
@@ -82,7 +80,7 @@ pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
         }
         Err(errno) => return Err(refuse(errno)),
     }
-    // For people and for the message above. Nothing depends on it, so it is not synced.
+    // The process id serves only operators and the message above, so it is not synced.
     let told = file
         .set_len(0)
         .and_then(|()| file.seek(SeekFrom::Start(0)))
@@ -91,8 +89,8 @@ pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
     Ok(DirectoryLock { dir, file, path: lock, process: std::process::id() })
 }
 
-/// Locks the directory itself. None where the file system cannot (some network file systems lock only what is
-/// open for writing).
+/// Locks the directory itself. Returns `None` if the file system cannot do that (some network file systems lock only
+/// files that are open for writing).
 fn lock_itself(path: &Path) -> Result<Option<std::fs::File>, libc::c_int> {
     let raw = c_path("lock", path).map_err(|_| libc::EINVAL)?;
     let dir = std::fs::File::from(sys::open(&raw, libc::O_RDONLY | libc::O_DIRECTORY)?);
@@ -104,17 +102,16 @@ fn lock_itself(path: &Path) -> Result<Option<std::fs::File>, libc::c_int> {
     }
 }
 
-/// Whether [`lock_directory`] may hold the directory at `path`, which is made first if it is missing. Nothing
-/// is changed by asking, and a process that holds the directory is no obstacle.
+/// Checks that this user could create the directory at `path`, if it is missing, and lock it with [`lock_directory`].
+/// The check changes nothing, and ignores a process that holds the lock.
 ///
 /// # Errors
-/// If `path`, or the nearest directory above it that is there, is no directory, or is
-/// not this user's to write to.
+/// If `path`, or its nearest existing ancestor, is not a directory or is not writable by this user.
 pub fn may_lock_directory(path: &Path) -> Result<(), IoError> {
     let everything = libc::R_OK | libc::W_OK | libc::X_OK;
-    // With the dot a file is told from a directory.
+    // Appending the dot makes the check fail for a plain file.
     if may_use(&path.join("."), everything)? {
-        // The file stays when its holder goes: another user may have made it.
+        // The file outlives its holder, so it may belong to another user.
         return may_use(&path.join("LOCK"), libc::R_OK | libc::W_OK).map(drop);
     }
     for above in path.ancestors().skip(1) {
@@ -125,7 +122,7 @@ pub fn may_lock_directory(path: &Path) -> Result<(), IoError> {
     Ok(())
 }
 
-/// Whether this process may use what is at `path` in these ways; false: nothing is there.
+/// Checks this process's access to `path`. Returns `false` if the path does not exist.
 fn may_use(path: &Path, ways: libc::c_int) -> Result<bool, IoError> {
     let raw = c_path("use", path)?;
     // SAFETY: the path is a C string that outlives the call.

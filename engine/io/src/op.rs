@@ -6,20 +6,20 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use tidelog_types::{Address, Monotonic};
 
-/// The submitter's name for an operation: who it belongs to, and a number of theirs.
+/// The tag of an operation: its owner's class and a number that the owner chooses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Token {
-    /// Whose operation it is; completions are handed out by it.
+    /// The owner, by which completions are dispatched.
     pub class: TokenClass,
     /// The owner's own number, below 2^56.
     pub value: u64,
 }
 
-/// Who submits operations on a ring.
+/// The component that submits an operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum TokenClass {
-    /// The shard's log.
+    /// The shard's WAL.
     Wal = 1,
     /// Channels, server, client.
     Net = 2,
@@ -29,20 +29,20 @@ pub enum TokenClass {
     Foreground = 4,
     /// Tests, benchmarks, tools.
     Other = 5,
-    /// The memory of other nodes.
+    /// The small files that record facts about other nodes, and the shard's time.
     Peers = 6,
 }
 
 impl Token {
-    /// `value` of the log.
+    /// A token of the WAL.
     pub const fn wal(value: u64) -> Token {
         Token { class: TokenClass::Wal, value }
     }
-    /// `value` of the network.
+    /// A token of the network.
     pub const fn net(value: u64) -> Token {
         Token { class: TokenClass::Net, value }
     }
-    /// Of the memory of other nodes, which has one operation under way at a time.
+    /// The token of the file that records facts about other nodes. It has one operation in flight at a time.
     pub const fn peers() -> Token {
         Token { class: TokenClass::Peers, value: 0 }
     }
@@ -54,7 +54,7 @@ impl Token {
     pub const fn time() -> Token {
         Token { class: TokenClass::Peers, value: 1 }
     }
-    /// `value` of the engine.
+    /// A token of the engine.
     pub const fn engine(value: u64) -> Token {
         Token { class: TokenClass::Engine, value }
     }
@@ -68,15 +68,15 @@ macro_rules! handle {
     };
 }
 handle!(
-    /// An open file of this back-end. Never used twice within a process life.
+    /// An open file of this back-end. Ids are never reused within a process.
     FileId
 );
 handle!(
-    /// A connection of this back-end. Never used twice within a process life.
+    /// A connection of this back-end. Ids are never reused within a process.
     ConnId
 );
 handle!(
-    /// A listening socket of this back-end. Never used twice within a process life.
+    /// A listening socket of this back-end. Ids are never reused within a process.
     ListenerId
 );
 
@@ -92,7 +92,7 @@ pub enum OpenMode {
     Create,
 }
 
-/// Most pieces of one `Write` or `WriteDurable`. A `Send` may have any number.
+/// Maximum pieces of one `Write` or `WriteDurable`. A `Send` may have any number.
 pub const PIECES_MAX: usize = 1024;
 
 /// An operation. Paths are absolute or relative to the working directory; offsets, lengths and buffers of
@@ -101,51 +101,51 @@ pub const PIECES_MAX: usize = 1024;
 pub enum Op {
     /// Opens a file. Output: `Opened`.
     Open {
-        /// Where.
+        /// The file's path.
         path: PathBuf,
-        /// How.
+        /// The access mode.
         mode: OpenMode,
     },
     /// Closes a file. Output: `Done`.
     CloseFile {
-        /// Which.
+        /// The file to close.
         file: FileId,
     },
-    /// Writes, not durable before a `Sync` of the file. Output: `Done`.
+    /// Writes bytes, which are not durable before a `Sync` of the file. Output: `Done`.
     Write {
-        /// Where to.
+        /// The file to write to.
         file: FileId,
-        /// At which byte.
+        /// The byte offset in the file.
         offset: u64,
-        /// What: aligned pieces written one behind the other.
+        /// Aligned pieces, written consecutively.
         data: Vec<Bytes>,
     },
     /// Writes and completes when the bytes are on stable storage. Output: `Done`.
     WriteDurable {
-        /// Where to.
+        /// The file to write to.
         file: FileId,
-        /// At which byte.
+        /// The byte offset in the file.
         offset: u64,
-        /// What: aligned pieces written one behind the other.
+        /// Aligned pieces, written consecutively.
         data: Vec<Bytes>,
     },
     /// Makes completed writes of the file durable (data and size). Output: `Done`.
     Sync {
-        /// Which.
+        /// The file to sync.
         file: FileId,
     },
     /// Fills `buffer` from the file. Output: `Read`, with fewer bytes only at the end of the file.
     Read {
-        /// Where from.
+        /// The file to read from.
         file: FileId,
-        /// At which byte.
+        /// The byte offset in the file.
         offset: u64,
-        /// Its whole length is read.
+        /// The buffer, whose whole length is read.
         buffer: AlignedBuf,
     },
-    /// Where the file lies, by what its file system never gives to another file. Output: `Located`.
+    /// Gets the identity of the file within its file system. Output: `Located`.
     Locate {
-        /// Which.
+        /// The file to identify.
         file: FileId,
     },
     /// Renames within one directory, replacing what `to` names. Durable after `SyncDir`. Output: `Done`.
@@ -157,78 +157,77 @@ pub enum Op {
     },
     /// Removes a file. Durable after `SyncDir`. Output: `Done`.
     Remove {
-        /// Which.
+        /// The file to remove.
         path: PathBuf,
     },
     /// Creates a directory; an existing one is fine. Output: `Done`.
     CreateDir {
-        /// Which.
+        /// The directory to create.
         path: PathBuf,
     },
     /// Makes the names in a directory durable. Output: `Done`.
     SyncDir {
-        /// Which.
+        /// The directory to sync.
         path: PathBuf,
     },
     /// Lists a directory. Output: `Names`, sorted.
     List {
-        /// Which.
+        /// The directory to list.
         path: PathBuf,
     },
-    /// Asks for the space of the file system that a path lies on; one such question
-    /// at a time. Output: `Space`.
+    /// Queries the space of the file system that holds a path. Only one such query may be in flight. Output: `Space`.
     Space {
-        /// A path that is there.
+        /// An existing path.
         path: PathBuf,
     },
     /// Listens. Output: `Listening`.
     Listen {
-        /// Port 0: any free one. A host name stands for its lowest IP address.
+        /// The local address. Port 0 means any free port. A host name stands for its lowest IP address.
         address: Address,
     },
     /// Waits for one connection. Output: `Connected`.
     Accept {
-        /// Where.
+        /// The listening socket.
         listener: ListenerId,
     },
     /// Connects. Output: `Connected`.
     Connect {
-        /// Where to. A host name is resolved for each connect, and the caller's thread does not wait for that.
+        /// The peer's address. A host name is resolved for each connect, without blocking the caller's thread.
         address: Address,
     },
-    /// Sends all pieces, in order. Output: `Done` when all of it is with the kernel; an error if any was not.
+    /// Sends all pieces, in order. Output: `Done` once the kernel has taken every byte, otherwise an error.
     Send {
-        /// Over which connection; one send in flight on each.
+        /// The connection. Each may have one send in flight.
         conn: ConnId,
-        /// What.
+        /// The pieces to send.
         data: Vec<Bytes>,
     },
-    /// Receives at least one byte into `buffer` from `filled` on. Output: `Received`; 0
-    /// bytes: closed by the peer.
+    /// Receives at least one byte into `buffer`, starting at `filled`. Output: `Received`, with 0 bytes if the peer has
+    /// closed.
     Recv {
-        /// Over which connection; one receive in flight on each.
+        /// The connection. Each may have one receive in flight.
         conn: ConnId,
-        /// Where to.
+        /// The buffer to receive into.
         buffer: AlignedBuf,
         /// Bytes of the buffer that are in use already.
         filled: usize,
     },
     /// Closes a connection: its pending operations complete with an error. Output: `Done`.
     Close {
-        /// Which.
+        /// The connection to close.
         conn: ConnId,
     },
     /// Stops listening; a pending accept completes with an error. Output: `Done`.
     CloseListener {
-        /// Which.
+        /// The listening socket to close.
         listener: ListenerId,
     },
 }
 
-/// What an operation gave.
+/// The output of a successful operation.
 #[derive(Debug)]
 pub enum Output {
-    /// Nothing but success.
+    /// Success without a value.
     Done,
     /// A file and its size in bytes.
     Opened {
@@ -239,12 +238,12 @@ pub enum Output {
     },
     /// The buffer, and how much of it was read.
     Read {
-        /// The buffer handed over.
+        /// The submitted buffer.
         buffer: AlignedBuf,
         /// Bytes read into it.
         bytes: usize,
     },
-    /// The place of a file.
+    /// The identity of a file.
     Located(Place),
     /// Names in a directory, sorted.
     Names(Vec<String>),
@@ -254,7 +253,7 @@ pub enum Output {
     Listening {
         /// The socket.
         listener: ListenerId,
-        /// Its address, with the port that was found.
+        /// Its address, with the port that was bound.
         address: SocketAddr,
     },
     /// A connection and its other end.
@@ -264,45 +263,46 @@ pub enum Output {
         /// The other end.
         peer: SocketAddr,
     },
-    /// The buffer, and how many bytes came in behind `filled`.
+    /// The buffer, and the number of bytes received after `filled`.
     Received {
-        /// The buffer handed over.
+        /// The submitted buffer.
         buffer: AlignedBuf,
         /// Bytes received.
         bytes: usize,
     },
 }
 
-/// What tells a file from every copy of it: renaming keeps both, copying and restoring change at least one.
+/// The identity that distinguishes a file from its copies. Renaming keeps both fields; copying and restoring change at
+/// least one.
 ///
 /// The file system's own id is left out: some derive it from the device's number, which a reboot may change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place {
-    /// Its inode. A file system may give the number to another file when this one is gone.
+    /// The inode number. A file system may reuse it after the file is removed.
     pub inode: u64,
-    /// When the inode was made, in nanoseconds since 1970; none where the file system does not keep it.
+    /// The inode's creation time in nanoseconds since 1970, or `None` if the file system does not record it.
     pub born_ns: Option<u64>,
 }
 
-/// One operation's end.
+/// The completion of an operation.
 #[derive(Debug)]
 pub struct Completion {
-    /// As submitted.
+    /// The token that was submitted with the operation.
     pub token: Token,
-    /// How it went.
+    /// The operation's result.
     pub result: Result<Output, IoError>,
 }
 
-/// What a caller tells errors apart by.
+/// The kinds of errors that callers distinguish.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IoErrorKind {
     /// No such file or directory.
     NotFound,
-    /// There is one already.
+    /// The file already exists.
     Exists,
     /// No space, or a quota or a size limit.
     NoSpace,
-    /// The device failed (EIO and the like): for a write or a sync, final for the file.
+    /// The device failed (EIO and the like). After a write or a sync, this is final for the file.
     Device,
     /// Fewer bytes written than asked.
     ShortWrite,
@@ -320,17 +320,17 @@ pub enum IoErrorKind {
     Other,
 }
 
-/// Why an operation failed.
+/// The error of a failed operation.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{operation} {subject}: {message}")]
 pub struct IoError {
-    /// For code.
+    /// The kind of the error.
     pub kind: IoErrorKind,
-    /// Which operation: `write`, `sync`, `connect`, …
+    /// The name of the operation: `write`, `sync`, `connect`, …
     pub operation: &'static str,
-    /// On what: a path or an address.
+    /// The path or address that the operation concerned.
     pub subject: String,
-    /// The system's words.
+    /// The error message.
     pub message: String,
 }
 
@@ -339,11 +339,11 @@ pub struct IoError {
 pub enum Wait {
     /// Not at all.
     No,
-    /// Until something completes or wakes, or this moment.
+    /// Until a completion, a wake-up or this deadline.
     Until(Monotonic),
-    /// The same for a moment so near that sleeping until then may take longer: a back-end may look on
-    /// instead, and need not look long if the moment is not that near.
+    /// Like `Until`, for a deadline so near that a sleep may overshoot it. A back-end may busy-poll instead, and need
+    /// not do so for long if the deadline is further away.
     Briefly(Monotonic),
-    /// Until something completes or wakes.
+    /// Until a completion or a wake-up.
     Forever,
 }

@@ -12,7 +12,7 @@ pub enum BackEnd {
     Blocking,
 }
 
-/// How a durable write is made durable. All of them are; which is fastest depends on the device.
+/// The method that makes a write durable. All methods are equally durable; the fastest depends on the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncMode {
     /// The back-end's default, which is [`SyncMode::Dsync`]. A measurement of the host
@@ -44,7 +44,7 @@ impl core::fmt::Display for SyncMode {
 }
 
 impl SyncMode {
-    /// The way itself: never `Auto`.
+    /// Resolves `Auto` to a concrete method.
     #[must_use]
     pub const fn resolved(self) -> SyncMode {
         match self {
@@ -54,41 +54,40 @@ impl SyncMode {
     }
 }
 
-/// When a ring's thread works off the kernel's side of completions. The best that the kernel knows is taken,
-/// from the one asked for on down.
+/// The mode in which a ring's thread runs the kernel's task work for completions. If the kernel lacks the requested
+/// mode, the next best one is used.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum TaskWork {
-    /// Whenever the kernel sees fit: the thread is interrupted.
+    /// At any time, by interrupting the thread.
     Interrupting,
-    /// At the thread's next system call, whichever (Linux 5.19).
+    /// At the thread's next system call of any kind (Linux 5.19).
     Cooperative,
     /// When the thread asks for completions (Linux 6.1): the most throughput.
     Deferred,
 }
 
-/// Bounds and ways of one back-end. The defaults are a server shard's; [`IoOptions::small`] is for clients
-/// and tools.
+/// Limits and modes of a back-end. The defaults suit a server shard; [`IoOptions::small`] is for clients and tools.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct IoOptions {
-    /// How durable writes are made durable.
+    /// The method that makes writes durable.
     pub sync: SyncMode,
-    /// When completions are worked off.
+    /// The mode of the ring's task work.
     pub task_work: TaskWork,
-    /// Most file operations in flight; the others wait in line.
+    /// Maximum file operations in flight. Further ones are queued.
     pub file_operations_max: u16,
-    /// Most open files.
+    /// Maximum open files.
     pub files_max: u16,
-    /// Most connections, those being made included.
+    /// Maximum connections, including those that are still connecting.
     pub connections_max: u16,
-    /// Bytes of buffer memory to register with the kernel, hence locked. As much as the limit on locked
-    /// memory leaves is used; 0: none.
+    /// Bytes of buffer memory to register with the kernel, which locks them. Less is used if the limit on locked memory
+    /// requires it. 0 registers none.
     pub registered_bytes: usize,
     /// Bytes of idle buffers kept for reuse, in each size class.
     pub pool_idle_bytes: usize,
-    /// Most kernel threads that work off what cannot be done without blocking.
+    /// Maximum kernel worker threads for operations that would block.
     pub workers_max: u32,
-    /// How long the kernel may have no memory for submissions before writes that wait for it fail.
+    /// The time for which the kernel may lack memory for submissions before the waiting writes fail.
     pub starved_max: Duration,
 }
 
@@ -122,14 +121,14 @@ impl IoOptions {
         }
     }
 
-    /// Most listening sockets.
+    /// Maximum listening sockets.
     pub(crate) const LISTENERS_MAX: u16 = 16;
-    /// Most operations waiting in line behind those in flight: one more is an error.
+    /// Maximum operations queued behind those in flight. Further ones fail.
     pub(crate) const BACKLOG_MAX: usize = 1 << 16;
-    /// Most accepts and connects at once.
+    /// Maximum accepts and connects in flight.
     pub(crate) const DIALS_MAX: u16 = 256;
 
-    /// Most socket operations in flight: a send and a receive on each connection, and the dials.
+    /// Maximum socket operations in flight: a send and a receive on each connection, plus accepts and connects.
     pub(crate) fn socket_operations_max(&self) -> usize {
         2 * usize::from(self.connections_max) + usize::from(Self::DIALS_MAX)
     }

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
 
-/// Calls `f` with a context whose waker ends a park of this thread.
+/// Calls `f` with a context whose waker unparks this thread.
 ///
 /// # Examples
 /// ```
@@ -26,8 +26,8 @@ pub fn on_this_thread<T>(f: impl FnOnce(&mut Context<'_>) -> T) -> T {
     UNPARK.with(|waker| f(&mut Context::from_waker(waker)))
 }
 
-/// Blocks this thread until `poll` is ready, for `time_max` at most; without one, for as long as it takes.
-/// None: the time is up. `poll` is called at least once.
+/// Blocks this thread until `poll` is ready or `time_max`, if given, has passed. Returns `None` on a time-out. `poll`
+/// is called at least once.
 ///
 /// # Examples
 /// ```
@@ -40,7 +40,7 @@ pub fn wait_on_this_thread<T>(
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
 ) -> Option<T> {
     on_this_thread(|cx| {
-        // Read by waits with a bound only.
+        // Only a wait with a time-out reads the clock.
         let begun = time_max.map(|_| sys::clock().now);
         loop {
             if let Poll::Ready(value) = poll(cx) {
@@ -61,7 +61,6 @@ pub fn wait_on_this_thread<T>(
 }
 
 thread_local! {
-    /// Wakes this thread out of a park.
     static UNPARK: Waker = Waker::from(Arc::new(Unpark(std::thread::current())));
 }
 

@@ -13,17 +13,16 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use tidelog_types::limits::PAGE_BYTES;
 
-/// What [`probe`] found.
+/// The findings of [`probe`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Preflight {
     /// The kernel's release.
     pub kernel: String,
-    /// What an io_uring would be like here, or why there is none and what to change.
+    /// The capabilities of io_uring on this host, or an error that says what to change.
     pub io_uring: Result<Capabilities, BackEndError>,
-    /// Bytes that this process may lock, now and at most; `u64::MAX`: no limit. A privileged
-    /// process is not held to it.
+    /// The limit on locked memory in bytes; `u64::MAX` means no limit. It does not apply to a privileged process.
     pub locked_bytes: Limit,
-    /// Descriptors that this process may have, now and at most.
+    /// The limit on open descriptors.
     pub descriptors: Limit,
     /// The directory's file system.
     pub file_system: FileSystem,
@@ -32,20 +31,20 @@ pub struct Preflight {
 /// A soft and a hard limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limit {
-    /// In force.
+    /// The soft limit, which is in force.
     pub now: u64,
-    /// What it may be raised to.
+    /// The hard limit, up to which the soft limit may be raised.
     pub most: u64,
 }
 
-/// What a directory's file system can do.
+/// The capabilities of a directory's file system.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileSystem {
     /// `ext4`, `xfs`, …, or its magic number.
     pub name: String,
-    /// Whether files can be written past the page cache. If not, writes are buffered and then synced.
+    /// Whether direct I/O is available. If not, writes are buffered and then synced.
     pub direct: bool,
-    /// What direct I/O must be aligned to, if the file system tells: memory, then offsets and lengths.
+    /// The alignment that direct I/O needs, if the file system reports it: for memory, then for offsets and lengths.
     pub alignment: Option<(u32, u32)>,
 }
 
@@ -57,17 +56,16 @@ impl FileSystem {
     }
 }
 
-/// Descriptors that this process may have. A back-end raises the limit in force as far as
-/// it may when it is opened.
+/// Returns this process's limit on descriptors. Opening a back-end raises the soft limit as far as allowed.
 pub fn descriptor_limit() -> Limit {
     match sys::limits(libc::RLIMIT_NOFILE) {
         Ok((now, most)) => Limit { now, most },
-        // Not known: then it is found out when there are no more.
+        // An unknown limit shows only when the descriptors run out.
         Err(_) => Limit { now: u64::MAX, most: u64::MAX },
     }
 }
 
-/// Looks at the host, and at the file system of `dir`, where it makes a file and removes it again.
+/// Inspects the host and the file system of `dir`, in which it creates and removes a file.
 ///
 /// # Errors
 /// If `dir` cannot be used.
@@ -136,8 +134,8 @@ fn file_system_name(magic: u64) -> String {
     known.to_owned()
 }
 
-/// Whether a file of this name was left in a directory by [`probe`] or [`measure_sync`], in a process that
-/// was killed meanwhile. Nothing depends on it.
+/// Whether `name` is a temporary file that a killed process left behind in [`probe`] or [`measure_sync`]. Nothing
+/// depends on such a file.
 pub fn is_left_by_probe(name: &str) -> bool {
     name.starts_with(".tidelog-probe-") || name.starts_with(".tidelog-sync-")
 }
@@ -146,7 +144,7 @@ fn probe_path(dir: &Path, what: &str) -> PathBuf {
     dir.join(format!(".tidelog-{what}-{}-{:016x}", std::process::id(), sys::Entropy::new().next()))
 }
 
-/// How long durable writes take.
+/// The latency of durable writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SyncLatency {
     /// One write with `RWF_DSYNC`.
@@ -167,16 +165,15 @@ pub struct Latency {
 }
 
 impl SyncLatency {
-    /// The faster way. One has to be clearly faster to be chosen over `Dsync`, which takes less CPU.
+    /// Returns the faster method. `Fdatasync` must be clearly faster to win over `Dsync`, which takes less CPU.
     #[must_use]
     pub fn faster(&self) -> SyncMode {
         if self.fdatasync.p50 < self.dsync.p50.mul_f64(0.9) { SyncMode::Fdatasync } else { SyncMode::Dsync }
     }
 }
 
-/// Measures durable writes of `bytes` bytes (rounded up to pages), `count` of either way and
-/// taking turns, into a file in `dir` that has been written and synced before, as a log's segments
-/// are. The file is removed.
+/// Measures `count` durable writes of `bytes` bytes (rounded up to pages) with each method, alternating between them.
+/// The temporary file in `dir` is written and synced beforehand, like a WAL segment, and removed afterwards.
 ///
 /// # Errors
 /// If `dir` cannot be written to.

@@ -10,9 +10,9 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use tidelog_types::Address;
 
-/// Most names that are looked up at the same time. Operations with the same name share a lookup.
+/// Maximum concurrent lookups. Operations with the same name share a lookup.
 const LOOKUPS_MAX: usize = 128;
-/// Most operations that wait for one lookup.
+/// Maximum operations that wait for one lookup.
 const WAITING_MAX: usize = 256;
 
 /// A name, and its addresses or the reason why it has none.
@@ -34,14 +34,15 @@ impl Named {
     }
 }
 
-/// See the module.
+/// Resolves the host names of operations on background threads.
 pub(crate) struct Resolver {
     look_up: fn(&str) -> std::io::Result<Vec<SocketAddr>>,
     answers: (Sender<Answer>, Receiver<Answer>),
     waiting: BTreeMap<String, Vec<Named>>,
-    /// Operations that the back-end carries out, and that have further addresses.
+    /// Operations in flight in the back-end that still have untried addresses.
     trying: Vec<Named>,
-    /// Connects so far. They begin at different addresses, so that a silent one does not hold up all of them.
+    /// The number of connects so far. Connects start at different addresses, so that an unresponsive address does not
+    /// hold up all of them.
     connects: usize,
 }
 
@@ -58,7 +59,8 @@ impl Default for Resolver {
 }
 
 impl Resolver {
-    /// The IP address of an operation. None: it has a host name, and [`Self::advance`] returns it later.
+    /// Returns the IP address of an operation. For a host name it returns `None`, and [`Self::advance`] returns the
+    /// operation later.
     ///
     /// # Errors
     /// If too many lookups are under way.
@@ -100,8 +102,8 @@ impl Resolver {
         self.waiting.is_empty() && self.trying.is_empty()
     }
 
-    /// The operations to submit next, with IP addresses. Failures that are followed by another try are taken out of
-    /// `ready`, and lookups that failed are added.
+    /// Returns the operations to submit next, with IP addresses. Removes from `ready` the failures that will be
+    /// retried, and adds the failed lookups.
     pub(crate) fn advance(&mut self, ready: &mut Vec<Completion>) -> Vec<(Token, Op)> {
         let mut next = Vec::new();
         for named in std::mem::take(&mut self.trying) {
@@ -140,7 +142,8 @@ impl Resolver {
     fn try_next(&mut self, mut named: Named) -> Option<(Token, Op)> {
         let address = Address::from(named.untried.pop()?).with_port(named.address.port());
         if named.listens {
-            // An address in use must be reported: another one of the name would hide the process that holds it.
+            // An address in use must be reported. Trying another address of the name would hide the process that holds
+            // it.
             return Some((named.token, Op::Listen { address }));
         }
         let token = named.token;

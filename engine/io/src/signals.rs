@@ -5,7 +5,7 @@ use crate::sys::{self, Errno, check, misuse, uninterrupted};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicI32, Ordering};
 
-/// Where the handler notes signals; -1: nowhere.
+/// The eventfd to which the handler writes, or -1 if there is none.
 static NOTES: AtomicI32 = AtomicI32::new(-1);
 
 extern "C" fn note(_signal: libc::c_int) {
@@ -25,17 +25,16 @@ fn refuse(errno: Errno, what: &'static str) -> IoError {
     misuse("signal", what, std::io::Error::from_raw_os_error(errno).to_string())
 }
 
-/// Calls `asked` whenever the process is asked to end (SIGTERM, SIGINT, SIGHUP), on a thread of its own, with
-/// how often it has been asked by now. From then on these signals do nothing else. Once per process. A SIGHUP
-/// that was ignored before stays ignored: `nohup` starts a program in this way, so that it outlives its
-/// terminal.
+/// Calls `asked` on a dedicated thread whenever the process gets SIGTERM, SIGINT or SIGHUP, with the number of such
+/// signals so far. These signals then have no other effect. Call this once per process. An ignored SIGHUP stays
+/// ignored, so that a program started with `nohup` outlives its terminal.
 ///
 /// # Errors
 /// If it was called before, or the system has no descriptor left.
 pub fn on_termination(asked: impl Fn(u64) + Send + 'static) -> Result<(), IoError> {
     // SAFETY: no memory is passed.
     let fd = check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }).map_err(|e| refuse(e, "eventfd"))?;
-    // SAFETY: the descriptor is new and nobody else's.
+    // SAFETY: the descriptor is new and has no other owner.
     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
     NOTES
         .compare_exchange(-1, fd.as_raw_fd(), Ordering::AcqRel, Ordering::Acquire)
@@ -65,14 +64,14 @@ pub fn on_termination(asked: impl Fn(u64) + Send + 'static) -> Result<(), IoErro
         action = unsafe { std::mem::zeroed() };
         action.sa_sigaction = note as extern "C" fn(libc::c_int) as usize;
         action.sa_flags = libc::SA_RESTART;
-        // SAFETY: the handler does only what a handler may; `action` is valid for reading during the call.
+        // SAFETY: the handler is async-signal-safe; `action` is valid for reading during the call.
         check(unsafe { libc::sigaction(signal, &action, std::ptr::null_mut()) })
             .map_err(|errno| refuse(errno, "handler"))?;
     }
     Ok(())
 }
 
-/// Waits for signals; how many.
+/// Waits for signals and returns their number.
 fn wait(fd: RawFd) -> u64 {
     let mut count = [0u8; 8];
     let read = uninterrupted(|| {
@@ -84,18 +83,18 @@ fn wait(fd: RawFd) -> u64 {
     u64::from_ne_bytes(count)
 }
 
-/// What can be asked of another process.
+/// A signal to send to another process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Signal {
-    /// To stop cleanly (SIGTERM).
+    /// Requests a clean stop (SIGTERM).
     Terminate,
-    /// That its terminal is gone (SIGHUP).
+    /// Reports that the terminal is gone (SIGHUP).
     HangUp,
-    /// To be gone at once (SIGKILL).
+    /// Kills the process at once (SIGKILL).
     Kill,
-    /// To stand still (SIGSTOP) …
+    /// Suspends the process (SIGSTOP).
     Pause,
-    /// … and go on (SIGCONT).
+    /// Resumes the process (SIGCONT).
     Resume,
 }
 

@@ -1,7 +1,7 @@
 //! The size of a file system and its free space.
 //!
-//! A hanging file system may not answer for a long time. A back-end over io_uring therefore asks on a
-//! separate thread.
+//! A hanging file system may not answer for a long time. The io_uring back-end therefore queries it on a separate
+//! thread.
 
 use crate::sys::{self, c_path, check, file_error, misuse, uninterrupted};
 use crate::{Completion, IoError, Output, Token, Waker};
@@ -11,16 +11,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// Space of a file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Space {
-    /// Bytes that an ordinary process may still take.
+    /// Bytes available to an unprivileged process.
     pub free_bytes: u64,
-    /// Bytes of all.
+    /// The total size in bytes.
     pub total_bytes: u64,
 }
 
 /// The space of the file system that `path` lies on.
 ///
 /// # Errors
-/// If `path` is not there, or its file system does not tell.
+/// If `path` does not exist, or the query fails.
 pub fn space(path: &Path) -> Result<Space, IoError> {
     let raw = c_path("ask for space of", path)?;
     // SAFETY: an all-zero statvfs is a valid value.
@@ -34,7 +34,7 @@ pub fn space(path: &Path) -> Result<Space, IoError> {
     Ok(Space { free_bytes: bytes(told.f_bavail), total_bytes: bytes(told.f_blocks) })
 }
 
-/// A thread that asks, one question at a time, and what it was told.
+/// A space query on a background thread, and its result. Only one runs at a time.
 #[derive(Default)]
 pub(crate) struct Asking {
     answers: Arc<Mutex<Vec<Completion>>>,
@@ -42,7 +42,7 @@ pub(crate) struct Asking {
 }
 
 impl Asking {
-    /// Begins to ask; the answer is among [`Self::answers`] when `waker` has been used.
+    /// Starts a query. After `waker` fires, [`Self::answers`] returns the result.
     pub(crate) fn begin(&mut self, token: Token, path: PathBuf, waker: Waker) -> Result<(), IoError> {
         if self.under_way {
             return Err(misuse("ask for space of", path.display(), "another question is under way"));
@@ -65,7 +65,7 @@ impl Asking {
         Ok(())
     }
 
-    /// Takes the answer, if it is there.
+    /// Moves the result to `out` if the query has finished.
     pub(crate) fn answers(&mut self, out: &mut Vec<Completion>) {
         if self.under_way {
             let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -75,8 +75,8 @@ impl Asking {
     }
 }
 
-/// Lets a file that grows beyond the limit on its size (`ulimit -f`) be an error of the write, EFBIG, instead
-/// of the process's end by SIGXFSZ. A program that handles the signal itself goes on doing so.
+/// Ignores SIGXFSZ, so that a write beyond the file size limit (`ulimit -f`) fails with EFBIG instead of killing the
+/// process. A handler that the program has installed stays.
 pub(crate) fn outlive_the_file_size_limit() {
     // SAFETY: an all-zero sigaction is a valid value.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };

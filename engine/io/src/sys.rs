@@ -14,7 +14,6 @@ use std::path::Path;
 use std::ptr;
 use tidelog_types::{Clock, Monotonic, WallMs};
 
-/// An errno.
 pub(crate) type Errno = i32;
 
 /// The last call's errno.
@@ -41,12 +40,12 @@ pub(crate) fn uninterrupted<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Re
     }
 }
 
-/// An error with the system's words for `errno`.
+/// An error with the system's message for `errno`.
 fn error(kind: IoErrorKind, errno: Errno, operation: &'static str, subject: String) -> IoError {
     IoError { kind, operation, subject, message: io::Error::from_raw_os_error(errno).to_string() }
 }
 
-/// What `errno` means for an operation on files.
+/// Converts the `errno` of a file operation to an error.
 pub(crate) fn file_error(errno: Errno, operation: &'static str, subject: &Path) -> IoError {
     use IoErrorKind as K;
     let kind = match errno {
@@ -76,7 +75,7 @@ pub(crate) fn file_error(errno: Errno, operation: &'static str, subject: &Path) 
     error
 }
 
-/// What `errno` means for an operation on a socket.
+/// Converts the `errno` of a socket operation to an error.
 pub(crate) fn socket_error(errno: Errno, operation: &'static str, subject: SocketAddr) -> IoError {
     use IoErrorKind as K;
     let kind = match errno {
@@ -99,12 +98,12 @@ pub(crate) fn socket_error(errno: Errno, operation: &'static str, subject: Socke
     error(kind, errno, operation, subject.to_string())
 }
 
-/// A misuse of the interface, or a bound that was reached.
+/// The error for a misuse of the interface, or for a limit that was reached.
 pub(crate) fn misuse(operation: &'static str, subject: impl ToString, message: impl Into<String>) -> IoError {
     IoError { kind: IoErrorKind::Other, operation, subject: subject.to_string(), message: message.into() }
 }
 
-/// Ended by closing.
+/// The error of an operation that a close has cancelled.
 pub(crate) fn cancelled(operation: &'static str, subject: impl ToString) -> IoError {
     IoError {
         kind: IoErrorKind::Cancelled,
@@ -114,7 +113,7 @@ pub(crate) fn cancelled(operation: &'static str, subject: impl ToString) -> IoEr
     }
 }
 
-/// A path for the kernel.
+/// Converts a path to a C string.
 pub(crate) fn c_path(operation: &'static str, path: &Path) -> Result<CString, IoError> {
     CString::new(path.as_os_str().as_bytes())
         .map_err(|_| misuse(operation, path.display(), "the path has a zero byte in it"))
@@ -129,13 +128,13 @@ fn read_clock(which: libc::clockid_t) -> libc::timespec {
     at
 }
 
-/// Nanoseconds since boot, suspend included. A thread that drives a back-end uses the clock of that instead.
+/// Nanoseconds since boot, suspend included. A thread that drives a back-end uses the back-end's clock instead.
 pub fn monotonic() -> Monotonic {
     let at = read_clock(libc::CLOCK_BOOTTIME);
     Monotonic((at.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(at.tv_nsec as u64))
 }
 
-/// Sleeps, where there is nothing to wait for that could be polled.
+/// Sleeps, for waits that have nothing to poll.
 pub(crate) fn pause(time: core::time::Duration) {
     let time = libc::timespec {
         tv_sec: libc::time_t::try_from(time.as_secs()).unwrap_or(libc::time_t::MAX),
@@ -145,19 +144,19 @@ pub(crate) fn pause(time: core::time::Duration) {
     unsafe { libc::ppoll(ptr::null_mut(), 0, &time, ptr::null()) };
 }
 
-/// Both clocks.
+/// Reads the monotonic clock and the wall clock.
 pub(crate) fn clock() -> Clock {
     let wall = read_clock(libc::CLOCK_REALTIME);
     let wall = u64::try_from(wall.tv_sec).unwrap_or(0).saturating_mul(1000) + wall.tv_nsec as u64 / 1_000_000;
     Clock { now: monotonic(), wall: WallMs(wall) }
 }
 
-/// Random bits from the kernel, for what is rarely asked.
+/// Returns random bits from the kernel. It is meant for occasional use.
 pub fn random() -> u64 {
     Entropy::new().next()
 }
 
-/// Random bits from the kernel, fetched by the page.
+/// Random bits from the kernel, fetched in blocks.
 pub(crate) struct Entropy {
     words: [u64; 32],
     left: usize,
@@ -285,22 +284,22 @@ pub(crate) fn pending_error(fd: RawFd) -> Result<Errno, Errno> {
     Ok(value)
 }
 
-/// Small frames leave at once.
+/// Disables Nagle's algorithm, so that small frames are sent at once.
 pub(crate) fn set_nodelay(fd: RawFd) -> Result<(), Errno> {
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1)
 }
 
-/// A TCP socket of the address's family, closed on exec. `flags`: 0, or `SOCK_NONBLOCK`.
+/// Creates a close-on-exec TCP socket of the address's family. `flags` is 0 or `SOCK_NONBLOCK`.
 fn tcp_socket(address: SocketAddr, flags: libc::c_int) -> Result<OwnedFd, Errno> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     // SAFETY: no memory is passed.
     let fd = check(unsafe { libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC | flags, 0) })?;
-    // SAFETY: the descriptor is new and nobody else's.
+    // SAFETY: the descriptor is new and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// A socket to connect with. The attempt gives up after a few seconds, not after the system's two minutes: an
-/// attempt cannot be called back, and a peer that came back must not wait for an old one.
+/// Creates a socket for a connect that gives up after a few seconds, not after the system's two minutes. An attempt
+/// cannot be cancelled, and a peer that has come back must not wait for an old one.
 pub(crate) fn dialling_socket(address: SocketAddr, flags: libc::c_int) -> Result<OwnedFd, Errno> {
     const REPEATED_SYNS: libc::c_int = 2;
     let fd = tcp_socket(address, flags)?;
@@ -309,9 +308,9 @@ pub(crate) fn dialling_socket(address: SocketAddr, flags: libc::c_int) -> Result
     Ok(fd)
 }
 
-/// Refuses a connection that is connected to itself: TCP lets a socket that dials a port of the ephemeral
-/// range on its own host take that very port as its own and meet itself. Nobody listens there, and nobody
-/// could while it lasted; it is ended without leaving the port in use.
+/// Refuses a TCP self-connection. A socket that dials an ephemeral port on its own host may get that very port and
+/// connect to itself. Nobody listens there, and nobody could while the connection lasts, so it is ended without leaving
+/// the port in use.
 pub(crate) fn refuse_itself(fd: RawFd, peer: SocketAddr) -> Result<(), IoError> {
     let failed = |errno| socket_error(errno, "connect", peer);
     if local_address(fd).map_err(failed)? != peer {
@@ -353,8 +352,8 @@ pub(crate) fn is_abandoned(fd: RawFd) -> bool {
     poll.revents != 0
 }
 
-/// Ends both directions: everything pending on the socket completes. A socket that is not connected any more
-/// has nothing pending.
+/// Shuts down both directions, which completes everything pending on the socket. A disconnected socket has nothing
+/// pending.
 pub(crate) fn shut_down(fd: RawFd) {
     // SAFETY: no memory is passed.
     unsafe { libc::shutdown(fd, libc::SHUT_RDWR) };
@@ -369,7 +368,7 @@ pub(crate) fn file_bytes(fd: RawFd) -> Result<u64, Errno> {
     u64::try_from(stat.st_size).map_err(|_| libc::EOVERFLOW)
 }
 
-/// The file's inode, and when that was made.
+/// The file's inode number and creation time.
 pub(crate) fn place(fd: RawFd) -> Result<crate::Place, Errno> {
     // SAFETY: an all-zero statx is a valid value.
     let mut stat: libc::statx = unsafe { mem::zeroed() };
@@ -383,10 +382,9 @@ pub(crate) fn place(fd: RawFd) -> Result<crate::Place, Errno> {
     Ok(crate::Place { inode: stat.stx_ino, born_ns })
 }
 
-/// Turns direct I/O on. False: the file system does not have it.
+/// Turns direct I/O on. Returns `false` if the file system does not support it.
 ///
-/// Done after opening rather than by a flag of it: some file systems create the file
-/// and then refuse the flag.
+/// This is not a flag of `open`, because some file systems create the file and then refuse the flag.
 pub(crate) fn set_direct(fd: RawFd) -> Result<bool, Errno> {
     // SAFETY: no memory is passed.
     let flags = check(unsafe { libc::fcntl(fd, libc::F_GETFL) })?;
@@ -398,13 +396,13 @@ pub(crate) fn set_direct(fd: RawFd) -> Result<bool, Errno> {
     }
 }
 
-/// Opens; direct I/O comes later.
+/// Opens a file without direct I/O, which `set_direct` turns on later.
 pub(crate) fn open(path: &CString, flags: libc::c_int) -> Result<OwnedFd, Errno> {
     let fd = uninterrupted(|| {
         // SAFETY: the path is a C string that outlives the call.
         check(unsafe { libc::open(path.as_ptr(), flags | libc::O_CLOEXEC, FILE_MODE) })
     })?;
-    // SAFETY: the descriptor is new and nobody else's.
+    // SAFETY: the descriptor is new and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -427,16 +425,16 @@ pub(crate) fn map_anonymous(bytes: usize) -> Result<*mut u8, Errno> {
     if start == libc::MAP_FAILED { Err(errno()) } else { Ok(start.cast()) }
 }
 
-/// The processor's large page.
+/// The size of a huge page.
 pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The same, beginning at a large page and made of large pages where the kernel has some.
+/// A zeroed mapping that is aligned to a huge page, and backed by huge pages where the kernel has some.
 pub(crate) fn map_huge(bytes: usize) -> Result<*mut u8, Errno> {
     let wider = bytes.checked_add(HUGE_PAGE_BYTES).ok_or(libc::ENOMEM)?;
     let mapping = map_anonymous(wider)?;
     let before = mapping.align_offset(HUGE_PAGE_BYTES);
     if before > HUGE_PAGE_BYTES {
-        // SAFETY: the mapping made above, which nobody has seen.
+        // SAFETY: this is the mapping made above, which has no other user.
         unsafe { unmap(mapping, wider) };
         return Err(libc::ENOMEM);
     }
@@ -444,22 +442,22 @@ pub(crate) fn map_huge(bytes: usize) -> Result<*mut u8, Errno> {
     let (behind, tail) = (start.wrapping_add(bytes), HUGE_PAGE_BYTES - before);
     for (part, len) in [(mapping, before), (behind, tail)] {
         if len > 0 {
-            // SAFETY: a part of the mapping made above, in front of what is handed out or behind it. Whole
-            // pages, as are `bytes`.
+            // SAFETY: this part of the mapping made above lies before or after the returned range. It consists of whole
+            // pages, because `bytes` does.
             unsafe { unmap(part, len) };
         }
     }
-    // SAFETY: advice on a mapping of ours; it changes no content. Without large pages it stays as it is.
+    // SAFETY: this is advice on our own mapping, and changes no content. Without huge pages it has no effect.
     unsafe { libc::madvise(start.cast(), bytes, libc::MADV_HUGEPAGE) };
     Ok(start)
 }
 
-/// Gives a mapping of [`map_anonymous`] or [`map_huge`] back, or whole pages of it.
+/// Unmaps a mapping of [`map_anonymous`] or [`map_huge`], or whole pages of it.
 ///
 /// # Safety
-/// `start` and `bytes` are those of memory that is not used any more.
+/// `start` and `bytes` must describe memory that is no longer in use.
 pub(crate) unsafe fn unmap(start: *mut u8, bytes: usize) {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that the memory is unused.
     unsafe { libc::munmap(start.cast(), bytes) };
 }
 
@@ -471,7 +469,7 @@ pub(crate) fn limits(resource: libc::__rlimit_resource_t) -> Result<(u64, u64), 
     Ok((limit.rlim_cur, limit.rlim_max))
 }
 
-/// Raises the number of descriptors that this process may have, as far as it is allowed to and makes sense.
+/// Raises this process's soft limit on descriptors to the hard limit, up to a sensible maximum.
 pub(crate) fn raise_descriptor_limit() -> Result<u64, Errno> {
     const ENOUGH: u64 = 1 << 20;
     let (soft, hard) = limits(libc::RLIMIT_NOFILE)?;

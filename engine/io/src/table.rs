@@ -1,7 +1,7 @@
 //! Tables of open files, connections and listeners, by id. An id is never used twice.
 
-/// Up to 65,536 values under ids that name the place (low 16 bits) and a running number (the rest), so that
-/// looking one up is an index and a comparison.
+/// A table of up to 65,536 values. An id holds the slot index (low 16 bits) and a running number (the rest), so a
+/// lookup is one index operation and one comparison.
 pub(crate) struct Table<T> {
     places: Vec<Option<(u64, T)>>,
     free: Vec<u16>,
@@ -11,7 +11,7 @@ pub(crate) struct Table<T> {
 
 const PLACE_BITS: u32 = 16;
 
-/// The place in the table that an id names.
+/// The slot index of an id.
 pub(crate) fn place(id: u64) -> usize {
     usize::from(id as u16)
 }
@@ -21,7 +21,6 @@ impl<T> Table<T> {
         Table { places: Vec::new(), free: Vec::new(), capacity: usize::from(capacity), made: 0 }
     }
 
-    /// Whether nothing more can be put in.
     pub(crate) fn is_full(&self) -> bool {
         self.free.is_empty() && self.places.len() >= self.capacity
     }
@@ -30,7 +29,7 @@ impl<T> Table<T> {
         self.free.len() == self.places.len()
     }
 
-    /// The new value's id; gives the value back if the table is full.
+    /// Inserts a value and returns its id. Gives the value back if the table is full.
     pub(crate) fn insert(&mut self, value: T) -> Result<u64, T> {
         let at = match self.free.pop() {
             Some(at) => at,

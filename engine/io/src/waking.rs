@@ -11,7 +11,7 @@ mod atomic {
     pub(super) use std::sync::atomic::{AtomicU32, Ordering};
 }
 
-/// The poller's side.
+/// The polling thread's side of the wake-up mechanism.
 pub(crate) struct Bell {
     shared: Arc<Shared>,
 }
@@ -22,31 +22,31 @@ struct Shared {
 }
 
 impl Bell {
-    /// `flags`: 0, or `EFD_NONBLOCK`.
+    /// `flags` is 0 or `EFD_NONBLOCK`.
     pub(crate) fn new(flags: libc::c_int) -> Result<Bell, Errno> {
         // SAFETY: no memory is passed.
         let fd = sys::check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | flags) })?;
-        // SAFETY: the descriptor is new and nobody else's.
+        // SAFETY: the descriptor is new and has no other owner.
         let event = unsafe { OwnedFd::from_raw_fd(fd) };
         Ok(Bell { shared: Arc::new(Shared { rest: rest::Rest::new(), event }) })
     }
 
-    /// What becomes readable when a sleeper is woken.
+    /// The eventfd, which becomes readable when the sleeping thread is woken.
     pub(crate) fn fd(&self) -> RawFd {
         self.shared.event.as_raw_fd()
     }
 
-    /// Whether somebody woke us since the last look. What they did before waking is visible afterwards.
+    /// Whether there was a wake-up since the last check. The waker's earlier writes are visible afterwards.
     pub(crate) fn rang(&self) -> bool {
         self.shared.rest.rang()
     }
 
-    /// Announces a wait. False: there was a wake-up, do not wait.
+    /// Announces a wait. Returns `false` if there was a wake-up, in which case the caller must not wait.
     pub(crate) fn lie_down(&self) -> bool {
         self.shared.rest.lie_down()
     }
 
-    /// Ends the announced wait. True: there was a wake-up.
+    /// Ends the announced wait. Returns `true` if there was a wake-up.
     pub(crate) fn get_up(&self) -> bool {
         self.shared.rest.get_up()
     }
@@ -56,8 +56,9 @@ impl Bell {
         Waker::new(move || {
             if shared.rest.wake() {
                 let one = 1u64.to_ne_bytes();
-                // It cannot fail: the counter is read long before it is full, and a write of 8 bytes is
-                // whole. SAFETY: `one` is valid for reading 8 bytes during the call.
+                // The write cannot fail: the counter is read long before it is full, and a write of 8 bytes is never
+                // short.
+                // SAFETY: `one` is valid for reading 8 bytes during the call.
                 unsafe { libc::write(shared.event.as_raw_fd(), one.as_ptr().cast(), one.len()) };
             }
         })

@@ -15,7 +15,7 @@ pub(super) struct File {
 }
 
 impl BlockingIo {
-    /// Runs an operation on files to its end.
+    /// Runs a file operation to completion.
     pub(super) fn run_file(&mut self, op: Op) -> Result<Output, IoError> {
         match op {
             Op::Open { path, mode } => return self.open_file(path, mode),
@@ -41,7 +41,7 @@ impl BlockingIo {
                 // SAFETY: both paths are C strings that outlive the call.
                 check(unsafe { libc::rename(c_from.as_ptr(), c_to.as_ptr()) })
                     .map_err(|errno| file_error(errno, "rename", &from))?;
-                // What is said of an open file is said by the name that it has now.
+                // Errors about an open file must use its new name.
                 for file in self.files.values_mut().filter(|file| file.path == from) {
                     file.path.clone_from(&to);
                 }
@@ -158,7 +158,7 @@ impl BlockingIo {
     }
 }
 
-/// Never repeated: after a failure, what a second one says means nothing.
+/// The call is never retried, because a sync after a failed sync proves nothing.
 fn fdatasync(fd: RawFd) -> Result<(), Errno> {
     // SAFETY: no memory is passed.
     check(unsafe { libc::fdatasync(fd) }).map(drop)

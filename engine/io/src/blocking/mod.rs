@@ -1,8 +1,8 @@
 //! The back-end over blocking calls. Files are read, written and synced during submission. Sockets are
 //! watched with epoll.
 //!
-//! It is meant for hosts that forbid io_uring, and for the threads of clients. It keeps every promise of
-//! [`Io`], but its thread stops while the disk works, and everything else on that thread waits.
+//! It is meant for hosts that forbid io_uring, and for client threads. It gives every guarantee of [`Io`], but disk
+//! operations block its thread and everything else on it.
 
 mod files;
 mod sockets;
@@ -23,14 +23,14 @@ use sockets::{Conn, Listener, Poller};
 use std::collections::VecDeque;
 use tidelog_types::{Clock, Monotonic};
 
-/// See the module.
+/// The I/O back-end over blocking file calls and epoll.
 pub struct BlockingIo {
     sync: SyncMode,
     files: Table<File>,
     conns: Table<Conn>,
     listeners: Table<Listener>,
     poller: Poller,
-    /// Sockets with something to try: pending work on a socket that may be ready.
+    /// Sockets that have pending work and may be ready.
     hopeful: VecDeque<u64>,
     /// Connects and accepts in flight.
     dials: usize,
@@ -45,7 +45,7 @@ pub struct BlockingIo {
 }
 
 impl BlockingIo {
-    /// Opens it.
+    /// Opens the back-end.
     ///
     /// # Errors
     /// If the system has no descriptors left.
@@ -83,7 +83,7 @@ impl BlockingIo {
         })
     }
 
-    /// What this back-end found and what it does without.
+    /// The features that this back-end detected, and those that are switched off.
     pub fn capabilities(&self) -> &Capabilities {
         &self.capabilities
     }
@@ -92,7 +92,7 @@ impl BlockingIo {
         self.ready.push(Completion { token, result });
     }
 
-    /// Goes on with the operations that have host names.
+    /// Advances the operations that wait for host name resolution.
     #[cold]
     fn follow_names(&mut self) {
         loop {
@@ -147,7 +147,7 @@ impl Io for BlockingIo {
                     woken = true;
                 }
             } else if !self.conns.is_empty() || !self.listeners.is_empty() {
-                // Files that always have something to report must not keep sockets from being looked at.
+                // A steady stream of file completions must not starve the sockets.
                 self.watch(Some(Duration::ZERO));
             }
             self.try_hopeful();

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
-/// Event data of the bell. Connections and listeners have their ids, told apart by the top bit.
+/// The epoll data of the wake-up eventfd. Connections and listeners use their ids, told apart by the top bit.
 const BELL: u64 = 0;
 const LISTENER: u64 = 1 << 63;
 
@@ -23,7 +23,7 @@ const LISTENER: u64 = 1 << 63;
 pub(super) struct Poller {
     fd: OwnedFd,
     events: Vec<libc::epoll_event>,
-    /// Whether epoll_pwait2 is there (Linux 5.11): waits in nanoseconds.
+    /// Whether epoll_pwait2 (Linux 5.11) is available, which takes time-outs in nanoseconds.
     precise: bool,
 }
 
@@ -31,7 +31,7 @@ impl Poller {
     pub(super) fn new(bell: &Bell) -> Result<Poller, Errno> {
         // SAFETY: no memory is passed.
         let fd = check(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })?;
-        // SAFETY: the descriptor is new and nobody else's.
+        // SAFETY: the descriptor is new and has no other owner.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
         let poller = Poller { fd, events: vec![libc::epoll_event { events: 0, u64: 0 }; 256], precise: true };
         poller.add(bell.fd(), BELL, libc::EPOLLIN as u32)?;
@@ -44,7 +44,7 @@ impl Poller {
         check(unsafe { libc::epoll_ctl(self.fd.as_raw_fd(), libc::EPOLL_CTL_ADD, fd, &mut event) }).map(drop)
     }
 
-    /// Waits; the number of events. A signal ends a wait early.
+    /// Waits for events and returns their number. A signal ends the wait early.
     fn wait(&mut self, left: Option<Duration>) -> usize {
         if self.precise {
             match self.wait_precisely(left) {
@@ -52,10 +52,10 @@ impl Poller {
                 other => return other.unwrap_or(0),
             }
         }
-        // Rounded up: waking too early would only be to wait again.
+        // Round up, because waking too early would only lead to another wait.
         let millis = left.map_or(-1, |left| left.as_nanos().div_ceil(1_000_000).min(1 << 30) as i32);
         let (events, room) = (self.events.as_mut_ptr(), self.events.len() as i32);
-        // SAFETY: `events` has room for as many events as it says.
+        // SAFETY: `events` has room for `room` events.
         let count = check(unsafe { libc::epoll_wait(self.fd.as_raw_fd(), events, room, millis) });
         count.map_or(0, |count| count as usize)
     }
@@ -66,7 +66,7 @@ impl Poller {
             tv_nsec: i64::from(left.subsec_nanos()),
         });
         let time = time.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-        // SAFETY: `events` has room for as many events as it says, and the time outlives the call.
+        // SAFETY: `events` has room for the length that is passed, and `time` outlives the call.
         let count = unsafe {
             libc::syscall(
                 libc::SYS_epoll_pwait2,
@@ -82,17 +82,17 @@ impl Poller {
     }
 }
 
-/// A connection, also one that is being made.
+/// A connection, established or still connecting.
 pub(super) struct Conn {
     fd: OwnedFd,
     peer: SocketAddr,
     connect: Option<Token>,
     send: Option<(Token, Vec<Bytes>, usize)>,
     receive: Option<(Token, AlignedBuf, usize)>,
-    /// As far as is known; optimistic.
+    /// The last known readiness. It may be optimistic.
     writable: bool,
     readable: bool,
-    /// It is in the line of those to try.
+    /// Whether the connection is in the queue of sockets to try.
     hopeful: bool,
 }
 
@@ -119,7 +119,7 @@ impl BlockingIo {
                     .listeners
                     .insert(listener)
                     .map_err(|_| misuse("listen", address, "too many listeners"))?;
-                // Level-triggered would wake us for connections that nobody accepts.
+                // Level-triggered polling would wake the thread for connections while no accept is pending.
                 if let Err(errno) =
                     self.poller.add(raw, LISTENER | id, (libc::EPOLLIN | libc::EPOLLET) as u32)
                 {
@@ -203,7 +203,7 @@ impl BlockingIo {
         Err(misuse(operation, subject, "too many connections are being made"))
     }
 
-    /// A connection that the submitter may know of: one that is being made is not.
+    /// Returns an established connection. The submitter cannot know the id of one that is still connecting.
     fn open_conn(&mut self, operation: &'static str, id: u64) -> Result<&mut Conn, IoError> {
         match self.conns.get_mut(id) {
             Some(conn) if conn.connect.is_none() => Ok(conn),
@@ -226,7 +226,7 @@ impl BlockingIo {
             Ok(_) | Err(libc::EINPROGRESS | libc::EINTR) => {}
             Err(errno) => return Err(refuse(errno)),
         }
-        // An edge says when it is made or refused, even if it is already.
+        // An edge reports the connect's outcome, even if the connect has already finished.
         self.add_conn("connect", fd, address, Some(token))?;
         self.dials += 1;
         Ok(())
@@ -278,7 +278,7 @@ impl BlockingIo {
         }
     }
 
-    /// Waits for edges and notes them.
+    /// Waits for edges and queues their sockets.
     pub(super) fn watch(&mut self, left: Option<Duration>) {
         let count = self.poller.wait(left);
         for at in 0..count {
@@ -302,7 +302,7 @@ impl BlockingIo {
         unsafe { libc::read(self.bell.fd(), word.as_mut_ptr().cast(), word.len()) };
     }
 
-    /// Tries what may be ready.
+    /// Tries the pending operations of the queued sockets.
     pub(super) fn try_hopeful(&mut self) {
         for _ in 0..self.hopeful.len() {
             let Some(id) = self.hopeful.pop_front() else { break };
@@ -329,11 +329,11 @@ impl BlockingIo {
                 Err(libc::ECONNABORTED) => continue,
                 Err(errno) => Err(socket_error(errno, "accept", address)),
                 Ok(fd) => {
-                    // SAFETY: the descriptor is new and nobody else's.
+                    // SAFETY: the descriptor is new and has no other owner.
                     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
                     let introduced =
                         sys::set_nodelay(fd.as_raw_fd()).and_then(|()| sys::peer_address(fd.as_raw_fd()));
-                    let Ok(peer) = introduced else { continue }; // it was gone again: the next one
+                    let Ok(peer) = introduced else { continue }; // already disconnected: accept the next one
                     self.add_conn("accept", fd, peer, None).map(|conn| Output::Connected { conn, peer })
                 }
             };
@@ -384,7 +384,7 @@ impl BlockingIo {
 }
 
 impl Conn {
-    /// Sends on; something when the send has ended.
+    /// Continues the pending send. Returns its result once it has finished.
     fn try_send(&mut self) -> Option<Result<(), Errno>> {
         let fd = self.fd.as_raw_fd();
         let (_, data, sent) = self.send.as_mut()?;
@@ -422,7 +422,7 @@ impl Conn {
         (*sent == bytes).then_some(Ok(()))
     }
 
-    /// Receives; something when the receive has ended.
+    /// Tries the pending receive. Returns its result once it has finished.
     fn try_receive(&mut self) -> Option<Result<usize, Errno>> {
         let fd = self.fd.as_raw_fd();
         let (_, buffer, filled) = self.receive.as_mut()?;

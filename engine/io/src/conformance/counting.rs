@@ -14,7 +14,7 @@ fn count(taken: usize, freed: usize) {
     LIVE.set(LIVE.get().wrapping_add_unsigned(taken).wrapping_sub_unsigned(freed));
 }
 
-/// The system's allocator, counting. A test that declares it its global one asks [`allocated`].
+/// The system allocator with counters. A test installs it as the global allocator and reads [`allocated`].
 #[derive(Debug)]
 pub struct Counting;
 
@@ -28,11 +28,11 @@ pub fn allocations() -> usize {
     CALLS.get()
 }
 
-// SAFETY: every call is passed to the system's allocator as it is, and its answer is passed back.
+// SAFETY: every call is forwarded unchanged to the system allocator, whose result is returned.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size(), 0);
-        // SAFETY: the caller keeps what `GlobalAlloc` asks, for the same arguments.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc` for the same arguments.
         unsafe { System.alloc(layout) }
     }
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {

@@ -228,7 +228,7 @@ fn names(b: &mut Bench) {
     b.error_of_kind(Op::Open { path: dir.join("a"), mode: OpenMode::Read }, IoErrorKind::NotFound);
 }
 
-/// A prepared segment is renamed while it is open. An error must lead people to a file that is there.
+/// A prepared segment is renamed while it is open. Errors must name a path that exists.
 fn renamed_while_open(b: &mut Bench) {
     let file = b.create("prepared");
     let data = b.pages(1, 1);

@@ -5,11 +5,11 @@ use crate::sys::check;
 /// The system call that makes a ring.
 pub const IO_URING_SETUP: libc::c_long = libc::SYS_io_uring_setup;
 
-/// From now on a system call fails with `errno` on this thread and in the processes that it starts, as under
-/// the filter of a container runtime. It cannot be undone: for a thread that ends soon.
+/// Makes a system call fail with `errno` on this thread and in the processes that it starts, like the seccomp filter of
+/// a container runtime. This cannot be undone, so use a short-lived thread.
 ///
 /// # Panics
-/// If the kernel takes no filter.
+/// If the kernel rejects the filter.
 pub fn forbid(call: libc::c_long, errno: i32) {
     let statement = |code: u32, jump: (u8, u8), k: u32| libc::sock_filter {
         code: code as u16,
@@ -26,8 +26,7 @@ pub fn forbid(call: libc::c_long, errno: i32) {
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
     // SAFETY: no memory is passed.
     let promised = check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) });
-    // SAFETY: the program and its statements are this frame's, which outlives the
-    // call; the kernel copies them.
+    // SAFETY: the program and its statements live in this stack frame, which outlives the call. The kernel copies them.
     let filtered = check(unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &program) });
     assert!(
         promised.is_ok() && filtered.is_ok(),

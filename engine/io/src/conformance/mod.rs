@@ -1,8 +1,8 @@
 //! The conformance suite that every back-end passes.
 //!
-//! [`run_all`] creates a fresh [`Setup`] for each check. It panics with the name of the check at the first
-//! broken promise of [`Io`]. The suite uses only the interface: it touches no file except by operations and
-//! reads no other clock. No check depends on real time, except for the deadlines of [`Wait::Until`].
+//! [`run_all`] creates a fresh [`Setup`] for each check. It panics with the name of the check at the first violated
+//! guarantee of [`Io`]. The suite uses only the interface: it touches no file except by operations and reads no other
+//! clock. No check depends on real time, except for the deadlines of [`Wait::Until`].
 
 use crate::{
     AlignedBuf, Completion, ConnId, FileId, Io, IoError, IoErrorKind, ListenerId, Op, OpenMode, Output,
@@ -16,17 +16,17 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tidelog_types::limits::PAGE_BYTES;
 
-/// What one check runs on. Made anew for each.
+/// The environment of one check. Each check gets a fresh one.
 pub struct Setup {
     /// The back-end.
     pub io: Box<dyn Io>,
-    /// A directory of the back-end's own, empty or not there yet; its parent exists.
+    /// A directory for this back-end alone. It is empty or missing, and its parent exists.
     pub dir: PathBuf,
-    /// Where to listen (port 0: any), if the back-end has sockets.
+    /// The address to listen on (port 0 means any), if the back-end has sockets.
     pub listen: Option<SocketAddr>,
     /// Whether [`Io::waker`] works: false in a world without other threads.
     pub wakes: bool,
-    /// Kept until the check is over: a temporary directory, a world.
+    /// A value kept alive until the check ends, such as a temporary directory or a simulated world.
     pub keep: Box<dyn Any>,
 }
 
@@ -54,7 +54,7 @@ pub use forbid::{IO_URING_SETUP, forbid};
 /// the setup says that there are none.
 ///
 /// # Panics
-/// If the back-end breaks a promise; the message begins with the check's name.
+/// If the back-end violates a guarantee. The message begins with the check's name.
 pub fn run_all(make: &mut dyn FnMut() -> Setup) {
     for (name, check) in files::CHECKS.iter().chain(sockets::CHECKS).chain(turns::CHECKS) {
         let setup = make();
@@ -69,10 +69,10 @@ pub fn run_all(make: &mut dyn FnMut() -> Setup) {
     }
 }
 
-/// Longest that any single operation may take, by the seam's clock.
+/// The time-out of a single operation, by the back-end's clock.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Submits and collects, and watches that every operation completes exactly once.
+/// A test harness that submits operations and verifies that each completes exactly once.
 struct Bench {
     name: &'static str,
     setup: Setup,
@@ -110,7 +110,7 @@ impl Bench {
         token
     }
 
-    /// One poll; notes what came.
+    /// Polls once and records the completions.
     fn poll(&mut self, wait: Wait) -> usize {
         let mut got: Vec<Completion> = Vec::new();
         let count = self.setup.io.poll(wait, &mut got);
@@ -202,7 +202,7 @@ impl Bench {
         self.ok(Op::CloseFile { file });
     }
 
-    /// Aligned pages with content that depends on `seed` and the place.
+    /// Aligned pages whose content depends on `seed` and the offset.
     fn pages(&self, count: usize, seed: u64) -> Bytes {
         let mut buffer = self.setup.io.buffers().take(count * PAGE_BYTES);
         for (at, byte) in buffer.iter_mut().enumerate() {
@@ -220,7 +220,7 @@ impl Bench {
         }
     }
 
-    /// A connection to ourselves: (the dialling end, the accepted end).
+    /// Connects the back-end to itself. Returns the dialling end and the accepted end.
     #[track_caller]
     fn connect(&mut self, listener: ListenerId, address: SocketAddr) -> (ConnId, ConnId) {
         let accept = self.submit(Op::Accept { listener });
@@ -239,7 +239,7 @@ impl Bench {
         }
     }
 
-    /// One receive; what came in.
+    /// Receives once and returns the bytes.
     #[track_caller]
     fn receive(&mut self, conn: ConnId, bytes_max: usize) -> Vec<u8> {
         let mut buffer = self.setup.io.buffers().take(bytes_max);
@@ -265,7 +265,7 @@ impl Bench {
         all
     }
 
-    /// Nothing is left over, and nothing comes twice.
+    /// Verifies that every operation completes, and that none completes twice.
     fn finish(mut self) {
         let left: Vec<Token> = self.waiting.iter().copied().collect();
         for token in left {

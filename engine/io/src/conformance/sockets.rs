@@ -155,7 +155,7 @@ fn send_to_closed_peer(b: &mut Bench) {
     let (near, far) = b.connect(listener, address);
     b.ok(Op::Close { conn: far });
     demand!(b, b.receive(near, 16).is_empty(), "closed");
-    // The first sends may still be taken; before long one fails.
+    // The first sends may still succeed, but one soon fails.
     let mut failed = None;
     for _ in 0..1000 {
         let token = b.submit(Op::Send { conn: near, data: vec![Bytes::from_static(&[7; 4096])] });
@@ -196,7 +196,7 @@ fn address_in_use(b: &mut Bench) {
     let (listener, address) = b.listen();
     b.error_of_kind(Op::Listen { address: address.into() }, IoErrorKind::AddressInUse);
     b.ok(Op::CloseListener { listener });
-    // and at once free again
+    // the address is free again at once
     match b.ok(Op::Listen { address: address.into() }) {
         Output::Listening { listener, .. } => b.ok(Op::CloseListener { listener }),
         other => b.fail(format!("listen gave {other:?}")),

@@ -39,7 +39,7 @@ fn deadlines(b: &mut Bench) {
             demand!(b, polls < 100, "a wait lasts until its deadline, or nearly");
         }
     }
-    // a brief wait ends no earlier, whether the moment is near or not
+    // a brief wait does not end early, however near its deadline is
     for micros in [0u64, 10, 50, 100, 2000] {
         let deadline = b.setup.io.clock().now.after(Duration::from_micros(micros));
         let mut polls = 0;
@@ -106,7 +106,7 @@ fn wake_during_wait(b: &mut Bench) {
             b.fail("the waking thread");
         }
     }
-    // However far away the moment of a brief wait is.
+    // A wake-up also ends a brief wait, however far away its deadline is.
     for micros in [40u64, 3_600_000_000] {
         let waker = b.setup.io.waker();
         let other = std::thread::spawn(move || waker.wake());

@@ -22,7 +22,7 @@ pub(super) struct File {
     fd: OwnedFd,
     target: Target,
     pub(super) path: PathBuf,
-    /// Operations in flight or in line; closing waits for them.
+    /// Operations in flight or queued. Closing waits for them.
     pending: u32,
     closing: Option<Token>,
 }
@@ -211,8 +211,8 @@ impl UringIo {
             Work::SyncDir { dir, .. } => opcode::Fsync::new(Fd(dir.as_raw_fd())).build(),
             _ => unreachable!("a socket's work in a file's slot"),
         };
-        // SAFETY (both pushes): what the entries point to is owned by the slot, or by a buffer in it whose
-        // memory does not move; the slot is emptied only when all its completions have been reaped.
+        // SAFETY (both pushes): the entries point to memory that the slot owns, or to a buffer in it whose memory does
+        // not move. The slot is emptied only when all its completions have been reaped.
         if sync_behind {
             slot.awaited = 2;
             let write = entry.user_data(user_data).flags(Flags::IO_LINK);
@@ -226,15 +226,14 @@ impl UringIo {
         }
     }
 
-    /// One completion of a file operation. `part` 1: the sync behind a write.
+    /// Handles one completion of a file operation. `part` is 1 for the sync linked to a write.
     pub(super) fn settle_file(&mut self, at: u32, part: u64, result: i32) {
         let slot = self.slots.get(at);
         match &mut slot.work {
             Work::Write { file, bytes, failed, .. } => {
                 if result < 0 || (part == 0 && result as usize != *bytes) {
                     let path = self.files.get(*file).map_or(PathBuf::new(), |file| file.path.clone());
-                    // A write that failed or fell short breaks the chain: its sync
-                    // then says only "cancelled".
+                    // A failed or short write breaks the link chain, and its sync then reports only "cancelled".
                     if part == 0 {
                         *failed = Some(write_error(&path, result, *bytes));
                     } else if failed.is_none() {
@@ -282,14 +281,14 @@ impl UringIo {
                 if result < 0 {
                     Err(file_error(-result, "open", path))
                 } else {
-                    // SAFETY: the descriptor is new and nobody else's.
+                    // SAFETY: the descriptor is new and has no other owner.
                     self.opened(path, unsafe { OwnedFd::from_raw_fd(result) })
                 }
             }
             Work::Rename { from, to, .. } => {
                 let renamed = done("rename", from);
                 if renamed.is_ok() {
-                    // What is said of an open file is said by the name that it has now.
+                    // Errors about an open file must use its new name.
                     for file in self.files.values_mut().filter(|file| file.path == *from) {
                         file.path.clone_from(to);
                     }

@@ -9,38 +9,37 @@
 use core::time::Duration;
 use tidelog_types::Monotonic;
 
-/// Longest look before a sleep: what it takes to wake another thread, on a virtual machine too, and for that
-/// one to act.
+/// Maximum polling time before a sleep. It covers waking another thread, also on a virtual machine, and that thread's
+/// reaction.
 const LOOK: Duration = Duration::from_micros(50);
-/// A sleep that a wake-up ended within this time would have been a good look: the sleeper's own wake-up took
-/// a part of it.
+/// If a wake-up ends a sleep within this time, polling would have paid off. The sleeper's own wake-up latency is part
+/// of the time.
 const SHORT_SLEEP: Duration = Duration::from_micros(70);
-/// Waits shorter than the kernel can time are spent looking: a timer comes late by
-/// its slack, 50 us by default.
+/// Waits shorter than this are spent polling, because a kernel timer is late by its slack (50 us by default).
 pub(super) const UNTIMED: Duration = Duration::from_micros(110);
-/// A look is worth it from this score on. A wait that ended in time adds one, one that did not takes two: at
-/// most a third of the looks are in vain in the long run.
+/// The score from which polling is worthwhile. A wait that ended in time adds one, and any other subtracts two, so at
+/// most a third of the polls are wasted in the long run.
 const WORTH_IT: u8 = 4;
 const SCORE_MAX: u8 = 8;
 
-/// See the module.
+/// A score of recent waits, which decides whether the next wait polls before it sleeps.
 #[derive(Debug, Default)]
 pub(super) struct Lookout {
     score: u8,
 }
 
 impl Lookout {
-    /// Until when to look in a wait that begins now; none: sleep at once.
+    /// Returns the end of polling for a wait that begins now, or `None` to sleep at once.
     pub(super) fn until(&self, now: Monotonic) -> Option<Monotonic> {
         (self.score >= WORTH_IT).then(|| now.after(LOOK))
     }
 
-    /// A sleep without a look ended after `time`, by a wake-up or by something else.
+    /// Records a sleep without polling that lasted `time`. `woken` says whether a wake-up ended it.
     pub(super) fn slept(&mut self, time: Duration, woken: bool) {
         self.looked(woken && time <= SHORT_SLEEP);
     }
 
-    /// A look ended, early or in vain.
+    /// Records whether polling paid off.
     pub(super) fn looked(&mut self, good: bool) {
         self.score = if good { (self.score + 1).min(SCORE_MAX) } else { self.score.saturating_sub(2) };
     }

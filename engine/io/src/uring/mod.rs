@@ -1,9 +1,9 @@
 //! The back-end over io_uring: one ring for the disk and the sockets of a shard's thread.
 //!
-//! Every operation that may block goes through the ring. There are two exceptions. Directories are listed and
-//! created during submission, because this happens only when a shard opens. The free space of a file system
-//! and host names are asked for on other threads. A poll hands over everything that was submitted since the last one, and
-//! enters the kernel at most once if there is nothing to wait for.
+//! Every operation that may block goes through the ring, with two exceptions. Directories are listed and created during
+//! submission, because this happens only when a shard opens. Free space and host names are queried on other threads. A
+//! poll submits everything that was queued since the last one, and enters the kernel at most once if there is nothing
+//! to wait for.
 //!
 //! **Ownership.** From submission to completion, an operation and its buffers are in a slot with a fixed
 //! address. When the back-end is dropped, it ends the pending operations of its sockets, waits until the
@@ -45,20 +45,20 @@ use tidelog_types::{Clock, Monotonic};
 const BELL: u64 = u64::MAX;
 const CANCELLATION: u64 = u64::MAX - 1;
 
-/// Longest that dropping waits for the kernel.
+/// Maximum time for which `drop` waits for the kernel.
 const FAREWELL: Duration = Duration::from_secs(10);
 
-/// Turns of the processor's waiting loop between two looks at what others write.
+/// Spin-loop iterations between two checks of the memory that other threads and the kernel write.
 const SPINS_PER_LOOK: u32 = 16;
-/// The thread does not go without a pause for longer than this, or than that if a file operation takes so
-/// long; and pauses for this long.
+/// The thread pauses for `REST` after `SLEEPLESS` without a pause. The limit is `SLEEPLESS_SLOW` instead once file
+/// operations have been in flight for that long.
 const SLEEPLESS: Duration = Duration::from_millis(100);
 const SLEEPLESS_SLOW: Duration = Duration::from_millis(10);
 const REST: Duration = Duration::from_micros(100);
-/// In place of the token of an operation that was answered before the kernel was done with it.
+/// Replaces the token of an operation that was failed before the kernel had finished it.
 const ANSWERED: Token = Token { class: TokenClass::Other, value: u64::MAX };
 
-/// What ended a look.
+/// The event that ended a busy-poll.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Seen {
     WakeUp,
@@ -66,16 +66,16 @@ enum Seen {
     Nothing,
 }
 
-/// See the module.
+/// The I/O back-end over io_uring.
 pub struct UringIo {
-    // Dropped first: nothing is freed that a ring may still refer to.
+    // Dropped first, so that nothing is freed that the ring may still refer to.
     ring: Ring,
     slots: Slots,
     /// Eight bytes that the wake-up read fills. Never read.
     bell_word: Box<u64>,
     bell_armed: bool,
     bell: Bell,
-    /// For waits with nothing of ours on its way to a disk, and for the others.
+    /// The polling scores for waits without and with file operations in flight.
     idle: Lookout,
     writing: Lookout,
     options: IoOptions,
@@ -83,17 +83,17 @@ pub struct UringIo {
     files: Table<File>,
     conns: Table<Conn>,
     listeners: Table<Listener>,
-    /// File operations in flight, and those waiting in line.
+    /// The number of file operations in flight. Further ones are queued in `backlog`.
     file_operations: usize,
     backlog: VecDeque<(Token, Work)>,
     socket_operations: usize,
-    /// Connections being made or accepted.
+    /// Connects and accepts in flight.
     dials: usize,
     ready: Vec<Completion>,
     clock: Clock,
-    /// When the core was given away last.
+    /// The time of the thread's last pause.
     rested: Monotonic,
-    /// Since when there has been some file operation.
+    /// The time since which file operations have been in flight without a gap.
     busy_since: Monotonic,
     entropy: Entropy,
     pool: BufferPool,
@@ -172,19 +172,18 @@ impl UringIo {
         })
     }
 
-    /// What this back-end found and what it does without.
+    /// The features that this back-end detected, and those that are switched off.
     pub fn capabilities(&self) -> &Capabilities {
         &self.capabilities
     }
 
-    /// The kernel has had no memory for submissions for longer than a write may wait.
+    /// Whether the kernel has lacked memory for submissions for longer than a write may wait.
     fn is_starved(&self) -> bool {
         self.ring.refused_for() >= self.options.starved_max
     }
 
-    /// Answers the writes and syncs in flight with an error: whether they happen is not known, as after any
-    /// failed write. What the kernel may still touch stays in place until it is done with it, and its late
-    /// answers are nobody's.
+    /// Fails the writes and syncs in flight. Their outcome is unknown, as after any failed write. Their memory stays in
+    /// place until the kernel has finished with it, and their late completions are discarded.
     fn fail_writes(&mut self) {
         let failed = self.slots.occupied().filter_map(|(at, slot)| match slot.work {
             Work::Write { file, .. } if slot.token != ANSWERED => Some((at, "write", file)),
@@ -211,7 +210,7 @@ impl UringIo {
         self.ready.push(Completion { token, result });
     }
 
-    /// Goes on with the operations that have host names.
+    /// Advances the operations that wait for host name resolution.
     #[cold]
     fn follow_names(&mut self) {
         loop {
@@ -248,7 +247,7 @@ impl UringIo {
         }
     }
 
-    /// Puts work into a slot and starts it; the bounds have been checked.
+    /// Puts work into a slot and starts it. The caller has checked the limits.
     fn start(&mut self, token: Token, work: Work) {
         let of_files = work.is_of_files();
         let at = self.slots.occupy(token, work);
@@ -264,7 +263,7 @@ impl UringIo {
         }
     }
 
-    /// Frees a slot whose completions have all come; starts what waited for it.
+    /// Frees a slot whose completions have all arrived, and starts the next queued file operation.
     fn vacate(&mut self, at: u32) -> (Token, Work) {
         let (token, work) = self.slots.release(at);
         if work.is_of_files() {
@@ -280,7 +279,7 @@ impl UringIo {
         (token, work)
     }
 
-    /// One completion of the ring.
+    /// Handles one completion of the ring.
     fn settle(&mut self, user_data: u64, result: i32) {
         match user_data {
             BELL => self.bell_armed = false,
@@ -307,7 +306,7 @@ impl UringIo {
         self.ring.give_back(reaped);
     }
 
-    /// Sees to it that a wake-up ends a wait.
+    /// Arms the eventfd read, so that a wake-up ends a wait.
     fn arm_bell(&mut self) {
         if self.bell_armed {
             return;
@@ -317,11 +316,11 @@ impl UringIo {
         let entry = opcode::Read::new(types::Fd(self.bell.fd()), word.cast(), size_of::<u64>() as u32)
             .build()
             .user_data(BELL);
-        // SAFETY: the word is on the heap, used by nobody else, and outlives the read: see `drop`.
+        // SAFETY: the word is on the heap, has no other user, and outlives the read (see `drop`).
         unsafe { self.ring.push(&[entry]) };
     }
 
-    /// Waits, at first perhaps without sleeping. True: woken by another thread.
+    /// Waits, possibly busy-polling first. Returns `true` if another thread woke this one.
     fn wait(&mut self, wait: Wait) -> bool {
         let began = sys::monotonic();
         let writing = self.file_operations > 0;
@@ -353,7 +352,7 @@ impl UringIo {
         if writing { &mut self.writing } else { &mut self.idle }
     }
 
-    /// Looks out without sleeping.
+    /// Busy-polls until a wake-up, a completion or the deadline.
     fn look(&mut self, until: Monotonic) -> Seen {
         self.ring.enter(Stay::No);
         loop {
@@ -372,11 +371,11 @@ impl UringIo {
         }
     }
 
-    /// Gives the core away for a moment, if this thread has not slept for long. A durable write ends on a
-    /// worker of the kernel that is bound to a core. Where this thread and another one wake each other
-    /// without a pause (reads that are answered from memory in a closed loop), that worker has been seen to
-    /// wait for as long as they went on, whoever's write it was (Linux 6.18). A sleep that a wake-up ends, or
-    /// that is short, is no pause: the other thread ran meanwhile.
+    /// Yields the core briefly if this thread has not slept for a long time. A durable write ends on a kernel worker
+    /// that is bound to a core. If this thread and another wake each other without a pause (reads served from memory in
+    /// a closed loop), that worker was seen to starve for as long as they went on, whichever thread had issued the
+    /// write (Linux 6.18). A sleep that is short or ended by a wake-up does not count as a pause, because the other
+    /// thread ran meanwhile.
     fn rest(&mut self) {
         let now = self.clock.now;
         let slow = self.file_operations > 0 && now.since(self.busy_since) >= SLEEPLESS_SLOW;
@@ -388,7 +387,7 @@ impl UringIo {
         }
     }
 
-    /// Waits in the kernel. True: woken by another thread.
+    /// Sleeps in the kernel. Returns `true` if another thread woke this one.
     fn sleep(&mut self, stay: Stay) -> bool {
         self.arm_bell();
         if !self.bell.lie_down() {
@@ -405,7 +404,7 @@ impl UringIo {
     }
 }
 
-/// How long `wait` may still last.
+/// The remaining time of `wait`.
 fn stay(wait: Wait) -> Stay {
     match wait {
         Wait::No => Stay::No,
@@ -497,7 +496,7 @@ impl Drop for UringIo {
             let entry = opcode::AsyncCancel::new(user_data).build().user_data(CANCELLATION);
             // SAFETY: a cancellation points to nothing.
             if !unsafe { self.ring.offer(&[entry]) } {
-                break; // the kernel takes nothing more just now: it is waited for below
+                break; // the queue is full: the loop below waits for the rest
             }
         }
         let deadline = sys::monotonic().after(FAREWELL);
@@ -508,7 +507,7 @@ impl Drop for UringIo {
                     operations = self.slots.in_use(),
                     "the kernel did not finish in time: buffers are leaked"
                 );
-                // The kernel may still write into them, and nobody will hear of it when it no longer does.
+                // The kernel may still write into the buffers, and nothing will report when it has stopped.
                 std::mem::forget(std::mem::replace(&mut self.slots, Slots::new(0)));
                 Box::leak(std::mem::take(&mut self.bell_word));
                 std::mem::forget(self.pool.clone());

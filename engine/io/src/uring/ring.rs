@@ -31,14 +31,13 @@ const NEEDED: &[(&str, u8)] = &[
     ("async_cancel", opcode::AsyncCancel::CODE),
 ];
 
-/// How long a submission waits before it is tried again when the kernel has no memory for
-/// it: at first, and at most.
+/// The first and the longest delay before a submission is retried when the kernel has no memory for it.
 const BACK_OFF_MIN: Duration = Duration::from_millis(1);
 const BACK_OFF_MAX: Duration = Duration::from_millis(50);
-/// Most entries that a ring may have.
+/// Maximum entries of a ring.
 const ENTRIES_MAX: usize = 1 << 15;
 
-/// A descriptor as operations name it: by its number, or by its place in the registered table.
+/// A file descriptor as operations address it: by its number, or by its index in the registered table.
 #[derive(Clone, Copy)]
 pub(super) struct Target {
     number: i32,
@@ -50,7 +49,7 @@ impl Target {
         Target { number: fd, flags: Flags::empty() }
     }
 
-    /// The number for an operation, whose entry then gets [`Target::flags`].
+    /// The descriptor for an entry, which must also get [`Target::flags`].
     pub(super) fn fd(self) -> Fd {
         Fd(self.number)
     }
@@ -68,12 +67,12 @@ pub(super) enum Stay {
     Forever,
 }
 
-/// See the module.
+/// An io_uring with its table of registered files.
 pub(super) struct Ring {
     ring: IoUring,
     registered_files: usize,
     reaped: Vec<(u64, i32)>,
-    /// Since when, and how often, the kernel has had no memory for what is queued.
+    /// The time of the first of the current out-of-memory refusals, and their number.
     refused: Option<(Monotonic, u32)>,
 }
 
@@ -111,7 +110,7 @@ impl Ring {
         Ok((Ring { ring, registered_files, reaped: Vec::new(), refused: None }, features, off))
     }
 
-    /// Registers the first of as many bytes as the limit on locked memory leaves, at most `bytes`.
+    /// Registers an arena of `bytes` bytes, or a smaller one if the limit on locked memory requires it.
     pub(super) fn register_arena(&self, bytes: usize, off: &mut Vec<SwitchedOff>) -> Option<Arena> {
         const LEAST: usize = 256 << 10;
         if bytes == 0 {
@@ -147,7 +146,7 @@ impl Ring {
         None
     }
 
-    /// Puts `fd` into the registered table at `place`, if there is one.
+    /// Puts `fd` into the registered table at index `place`, if there is such a table.
     pub(super) fn register(&self, place: usize, fd: RawFd) -> Target {
         if place < self.registered_files
             && self.ring.submitter().register_files_update(place as u32, &[fd]).is_ok()
@@ -157,7 +156,7 @@ impl Ring {
         Target::plain(fd)
     }
 
-    /// Takes a descriptor out of the registered table. Nothing in flight uses it.
+    /// Removes a descriptor from the registered table. No operation in flight may use it.
     pub(super) fn unregister(&self, target: Target) {
         if target.flags.contains(Flags::FIXED_FILE) {
             let done = self.ring.submitter().register_files_update(target.number as u32, &[-1]);
@@ -168,23 +167,23 @@ impl Ring {
     /// Queues entries for the next enter.
     ///
     /// # Safety
-    /// What the entries point to stays valid and in place until their completions have been reaped.
+    /// The memory that the entries point to must stay valid and in place until their completions have been reaped.
     pub(super) unsafe fn push(&mut self, entries: &[Entry]) {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller keeps the entries' memory valid.
         let pushed = unsafe { self.offer(entries) };
         assert!(pushed, "the submission queue has room for everything that may be in flight");
     }
 
-    /// The same, if there is room.
+    /// Queues entries if there is room. Returns whether there was.
     ///
     /// # Safety
     /// See [`Ring::push`].
     pub(super) unsafe fn offer(&mut self, entries: &[Entry]) -> bool {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller keeps the entries' memory valid.
         unsafe { self.ring.submission().push_multiple(entries) }.is_ok()
     }
 
-    /// Whether completions are at hand without entering the kernel.
+    /// Whether completions are available without entering the kernel.
     pub(super) fn has_completions(&mut self) -> bool {
         !self.ring.completion().is_empty()
     }
@@ -194,8 +193,8 @@ impl Ring {
         self.has_completions() || self.ring.submission().taskrun()
     }
 
-    /// Hands over what is queued, lets deferred work run, and waits as told for a completion. A
-    /// signal may cut the wait short.
+    /// Submits the queued entries, runs deferred task work, and waits for a completion as `stay` says. A signal may cut
+    /// the wait short.
     pub(super) fn enter(&mut self, stay: Stay) {
         let result = match stay {
             Stay::No => {
@@ -213,7 +212,7 @@ impl Ring {
             }
         };
         match result.map_err(|error| error.raw_os_error().unwrap_or(libc::EIO)) {
-            // Timed out, interrupted, or with completions to be reaped first: whoever wants to wait on does.
+            // After a time-out, an interruption or EBUSY (completions must be reaped first), the caller may wait again.
             Ok(_) | Err(libc::ETIME | libc::EINTR) => self.refused = None,
             Err(libc::EBUSY) => {}
             Err(libc::ENOMEM | libc::EAGAIN) => self.back_off(),
@@ -224,8 +223,8 @@ impl Ring {
         }
     }
 
-    /// The kernel has no memory for what is queued: it stays queued, and asking again at once would only take
-    /// the processor from whoever frees some.
+    /// Pauses after the kernel had no memory for the queued entries, which stay queued. An immediate retry would only
+    /// take the processor from the threads that free memory.
     fn back_off(&mut self) {
         let (since, times) = self.refused.unwrap_or((sys::monotonic(), 0));
         if times == 0 {
@@ -237,26 +236,26 @@ impl Ring {
         sys::pause(BACK_OFF_MIN.saturating_mul(1 << times.min(6)).min(BACK_OFF_MAX));
     }
 
-    /// For how long the kernel has had no memory for what is queued.
+    /// The time for which the kernel has had no memory for the queued entries.
     pub(super) fn refused_for(&self) -> Duration {
         self.refused.map_or(Duration::ZERO, |(since, _)| sys::monotonic().since(since))
     }
 
-    /// All completions at hand, as (user data, result). Give the vector back when done.
+    /// Returns all available completions as (user data, result). Pass the vector to `give_back` afterwards.
     pub(super) fn reap(&mut self) -> Vec<(u64, i32)> {
         let mut reaped = std::mem::take(&mut self.reaped);
         reaped.extend(self.ring.completion().map(|entry| (entry.user_data(), entry.result())));
         reaped
     }
 
-    /// For the next [`Ring::reap`].
+    /// Keeps the vector for reuse by the next [`Ring::reap`].
     pub(super) fn give_back(&mut self, mut reaped: Vec<(u64, i32)>) {
         reaped.clear();
         self.reaped = reaped;
     }
 }
 
-/// The best of what the kernel knows, from the way asked for on down.
+/// Builds a ring with the best task work mode that the kernel supports, from `best` down.
 fn build(
     entries: u32,
     best: TaskWork,
@@ -288,7 +287,7 @@ fn build(
     Err(refusal(last))
 }
 
-/// What a refused io_uring_setup means.
+/// Converts the errno of a failed io_uring_setup to an error.
 fn refusal(errno: Errno) -> BackEndError {
     match errno {
         libc::EPERM | libc::EACCES => {

@@ -14,10 +14,10 @@ use std::path::PathBuf;
 
 use crate::sys::RawAddress;
 
-/// Room for pieces that a free slot keeps.
+/// The capacity for pieces that a free slot keeps.
 const PIECES_KEPT: usize = 256;
 
-/// One operation of the submitter, with all that the kernel may still touch.
+/// One submitted operation, with all memory that the kernel may still touch.
 pub(super) enum Work {
     /// The slot is free.
     None,
@@ -32,7 +32,7 @@ pub(super) enum Work {
         data: Vec<Bytes>,
         bytes: usize,
         durable: bool,
-        /// The first thing that went wrong.
+        /// The first error.
         failed: Option<IoError>,
     },
     Sync {
@@ -86,7 +86,7 @@ impl Work {
     }
 }
 
-/// See the module.
+/// The fixed storage of one operation in flight.
 pub(super) struct Slot {
     pub(super) token: Token,
     pub(super) work: Work,
@@ -125,7 +125,7 @@ impl Slots {
         at
     }
 
-    /// Frees a slot; what it held goes back to the caller.
+    /// Frees a slot and returns its contents.
     pub(super) fn release(&mut self, at: u32) -> (Token, Work) {
         let slot = &mut self.slots[at as usize];
         assert_eq!(slot.awaited, 0, "the kernel is done with a slot before it is freed");
@@ -139,12 +139,12 @@ impl Slots {
         &mut self.slots[at as usize]
     }
 
-    /// Slots in use.
+    /// The number of slots in use.
     pub(super) fn in_use(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// Those in use, with their places.
+    /// The slots in use, with their indexes.
     pub(super) fn occupied(&self) -> impl Iterator<Item = (u32, &Slot)> {
         self.slots
             .iter()

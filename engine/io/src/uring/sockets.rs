@@ -92,8 +92,8 @@ impl UringIo {
             Op::Close { conn: ConnId(id) } => {
                 let conn = self.open_conn("close", id)?;
                 conn.closing = Some(token);
-                // Ends what is in flight. The descriptor is closed behind it, so that its
-                // number names nothing else.
+                // The shutdown ends the operations in flight. The descriptor is closed only after them, so that its
+                // number is not reused meanwhile.
                 sys::shut_down(conn.fd.as_raw_fd());
                 self.close_conn_if_idle(id);
                 return Ok(());
@@ -157,7 +157,7 @@ impl UringIo {
         }
     }
 
-    /// Before the ring goes: everything pending on a socket completes.
+    /// Shuts down all sockets before the ring is dropped, so that their pending operations complete.
     pub(super) fn shut_down_sockets(&self) {
         for conn in self.conns.values() {
             sys::shut_down(conn.fd.as_raw_fd());
@@ -234,12 +234,12 @@ impl UringIo {
             _ => unreachable!("a file's work in a socket's slot"),
         };
         slot.awaited = 1;
-        // SAFETY: what the entry points to is owned by the slot, or by a buffer in it whose memory does not
-        // move; the slot is emptied only when its completion has been reaped.
+        // SAFETY: the entry points to memory that the slot owns, or to a buffer in it whose memory does not move. The
+        // slot is emptied only when its completion has been reaped.
         unsafe { self.ring.push(&[entry.user_data(u64::from(at) << 1)]) };
     }
 
-    /// One completion of a socket operation.
+    /// Handles one completion of a socket operation.
     pub(super) fn settle_socket(&mut self, at: u32, result: i32) {
         let interrupted = matches!(-result, libc::EINTR | libc::EAGAIN);
         match &mut self.slots.get(at).work {
@@ -275,7 +275,7 @@ impl UringIo {
         match work {
             Work::Accept { listener } => {
                 let Some(outcome) = self.accepted(listener, result) else {
-                    return self.start(token, Work::Accept { listener }); // it was gone again: the next one
+                    return self.start(token, Work::Accept { listener }); // already disconnected: accept the next one
                 };
                 self.dials -= 1;
                 self.finish(token, outcome);
@@ -325,7 +325,7 @@ impl UringIo {
         }
     }
 
-    /// What an accept gave; nothing if the connection is gone again.
+    /// The result of an accept, or `None` if the peer has already disconnected.
     fn accepted(&mut self, listener: u64, result: i32) -> Option<Result<Output, IoError>> {
         let listener = self.listeners.get(listener)?;
         let (address, closing) = (listener.address, listener.closing.is_some());
@@ -336,7 +336,7 @@ impl UringIo {
                 socket_error(-result, "accept", address)
             }));
         }
-        // SAFETY: the descriptor is new and nobody else's.
+        // SAFETY: the descriptor is new and has no other owner.
         let fd = unsafe { OwnedFd::from_raw_fd(result) };
         if closing || self.leaving {
             return Some(Err(cancelled("accept", address)));
@@ -352,8 +352,8 @@ impl UringIo {
         fd: OwnedFd,
         peer: SocketAddr,
     ) -> Result<Output, IoError> {
-        // Not registered: a ring's table is emptied some time after its process died, by a kernel worker, and
-        // until then peers and clients would wait for answers on connections that look alive.
+        // Sockets are not registered. A kernel worker empties a ring's table only some time after its process died, and
+        // until then peers and clients would wait for replies on connections that look alive.
         let target = Target::plain(fd.as_raw_fd());
         let conn = Conn { fd, target, peer, sends: false, receives: false, closing: None };
         let Ok(id) = self.conns.insert(conn) else {

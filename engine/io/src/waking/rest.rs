@@ -1,4 +1,4 @@
-//! Whether a poller sleeps, and whether it was woken: one word that it shares with those who wake it.
+//! The sleep state of a poller: one atomic word, shared with its wakers, that says whether it sleeps or was woken.
 //!
 //! `tests/it/wake_ups.rs` compiles this file against the atomics of a model checker.
 
@@ -7,7 +7,7 @@ use super::atomic::{AtomicU32, Ordering};
 const AWAKE: u32 = 0;
 /// The poller waits in the kernel, or is about to: a wake-up must end that wait.
 const ASLEEP: u32 = 1;
-/// Woken since the poller last looked.
+/// The poller was woken since its last check.
 const WOKEN: u32 = 2;
 
 pub(crate) struct Rest(AtomicU32);
@@ -17,12 +17,12 @@ impl Rest {
         Rest(AtomicU32::new(AWAKE))
     }
 
-    /// Whether somebody woke the poller since its last look. What they did before waking is visible afterwards.
+    /// Whether there was a wake-up since the last check. The waker's earlier writes are visible afterwards.
     pub(crate) fn rang(&self) -> bool {
         self.0.load(Ordering::Relaxed) == WOKEN && self.0.swap(AWAKE, Ordering::AcqRel) == WOKEN
     }
 
-    /// Announces a wait. False: there was a wake-up, do not wait.
+    /// Announces a wait. Returns `false` if there was a wake-up, in which case the caller must not wait.
     pub(crate) fn lie_down(&self) -> bool {
         match self.0.compare_exchange(AWAKE, ASLEEP, Ordering::AcqRel, Ordering::Acquire) {
             Ok(_) => true,
@@ -30,12 +30,13 @@ impl Rest {
         }
     }
 
-    /// Ends the announced wait. True: there was a wake-up.
+    /// Ends the announced wait. Returns `true` if there was a wake-up.
     pub(crate) fn get_up(&self) -> bool {
         self.0.swap(AWAKE, Ordering::AcqRel) == WOKEN
     }
 
-    /// Wakes the poller. True: it may wait in the kernel, and the caller has to end that.
+    /// Wakes the poller. Returns `true` if it may be waiting in the kernel, in which case the caller must end that
+    /// wait.
     pub(crate) fn wake(&self) -> bool {
         self.0.swap(WOKEN, Ordering::AcqRel) == ASLEEP
     }

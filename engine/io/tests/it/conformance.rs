@@ -1,4 +1,4 @@
-//! Every back-end of this crate passes the one suite, in each of its ways of syncing.
+//! Every back-end of this crate passes the conformance suite with each sync method.
 
 use crate::scratch::Scratch;
 use tidelog_io::conformance::{Setup, run_all};

@@ -1,21 +1,19 @@
-//! Dialling a port that nobody listens on, on this very host, within the range that outgoing connections take
-//! their own ports from.
+//! TCP self-connection: dialling an unused local port within the ephemeral range.
 //!
-//! The kernel gives a dialling socket the ports of that range in turn, every second one, and once it is the
-//! dialled port itself: the socket meets itself, and looks connected. A node that dials its neighbour's port
-//! so would then hold it.
+//! The kernel gives dialling sockets every second port of that range in turn, and eventually the dialled port itself.
+//! The socket then connects to itself. A node that dials a neighbour's port would thus occupy it.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, open_back_end};
 
-/// The ports of outgoing connections.
+/// The ephemeral port range.
 fn range() -> (u16, u16) {
     let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").expect("the kernel tells");
     let mut ports = text.split_whitespace().map(|port| port.parse().expect("a port"));
     (ports.next().expect("the first"), ports.next().expect("the last"))
 }
 
-/// A port of the range that nobody listens on, of those that the kernel tries first.
+/// An unused port among those of the range that the kernel tries first.
 fn quiet_address() -> SocketAddr {
     let (first, last) = range();
     let tried_first = (first..last).step_by(2).skip(1000);
@@ -50,7 +48,7 @@ fn never_meets_itself(kind: BackEnd) {
     assert_eq!(met, 1, "no socket met itself: this proves nothing on this kernel");
 }
 
-/// One behind the other: each would find the other's listener.
+/// The back-ends run in sequence, because each would find the other's listener.
 #[test]
 fn a_dialling_socket_never_meets_itself() {
     never_meets_itself(BackEnd::Uring);

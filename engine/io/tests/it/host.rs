@@ -100,8 +100,8 @@ fn a_forbidden_ring_says_so_and_what_to_do() {
     }
 }
 
-/// The kernel may be short of memory for a while: that panicked. Then for longer: the write fails, as on a
-/// device that failed, and its shard is fenced.
+/// A short lack of kernel memory used to panic. After a longer one the write fails as on a failed device, which fails
+/// its shard.
 #[test]
 fn a_kernel_without_memory_fails_writes_after_a_while() {
     for errno in [libc::ENOMEM, libc::EAGAIN] {
@@ -125,7 +125,7 @@ fn a_kernel_without_memory_fails_writes_after_a_while() {
             let error = got[0].result.as_ref().expect_err("it was never handed over");
             assert_eq!(error.kind, IoErrorKind::Device, "{error}");
             assert!(error.to_string().contains("memory"), "{error}");
-            // It is told once.
+            // The failure is reported once.
             let soon = io.clock().now.after(core::time::Duration::from_millis(100));
             io.poll(Wait::Until(soon), &mut got);
             assert_eq!(got.len(), 1, "{got:?}");
@@ -151,7 +151,7 @@ fn waits_are_kept_without_epoll_pwait2() {
 
 #[test]
 fn a_full_device_is_told_from_others_and_once() {
-    // It has no direct I/O either: it is opened all the same. (And no flags on its writes, hence fdatasync.)
+    // /dev/full has no direct I/O, but still opens. It takes no write flags either, hence fdatasync.
     for mut io in back_ends(SyncMode::Fdatasync) {
         let file = open(io.as_mut(), Path::new("/dev/full"), OpenMode::ReadWrite);
         let data = page(io.as_ref());
@@ -210,7 +210,7 @@ fn one_holder_per_directory() {
     let holder = Some(std::process::id());
     assert_eq!(refused, LockError::Held { directory: scratch.path().to_path_buf(), holder });
     assert!(refused.to_string().contains("in use by another process (pid "), "{refused}");
-    // People take the file for a leftover.
+    // An operator may remove the file as a leftover.
     std::fs::remove_file(lock.path()).unwrap();
     assert!(matches!(lock_directory(scratch.path()), Err(LockError::Held { .. })));
     drop(lock);
@@ -220,7 +220,7 @@ fn one_holder_per_directory() {
     assert!(matches!(nowhere, LockError::Io(error) if error.kind == IoErrorKind::NotFound));
 }
 
-/// A forked child has the file as well, as if it were another descriptor of this process.
+/// A forked child shares the open file, like a duplicated descriptor of this process.
 #[test]
 fn a_lock_ends_though_somebody_else_has_its_file_open() {
     let scratch = Scratch::new();
@@ -235,7 +235,7 @@ fn a_lock_ends_though_somebody_else_has_its_file_open() {
     lock_directory(scratch.path()).expect_err("held");
     drop(lock);
     let again = lock_directory(scratch.path()).expect("given up");
-    // SAFETY: it is this test's own.
+    // SAFETY: this test owns the descriptor.
     assert_eq!(unsafe { libc::close(other) }, 0);
     lock_directory(scratch.path()).expect_err("the end of a descriptor of before takes nothing away");
     drop(again);

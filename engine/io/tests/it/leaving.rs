@@ -1,5 +1,5 @@
-//! A back-end that is dropped in the middle of things leaves nothing behind. In a process of its
-//! own: descriptors are counted.
+//! A back-end that is dropped with operations in flight leaks nothing. The test counts descriptors, so it runs in its
+//! own process.
 
 use crate::scratch::Scratch;
 use rusty_fork::rusty_fork_test;
@@ -21,7 +21,7 @@ fn run(io: &mut dyn Io, op: Op) -> Output {
     got.remove(0).result.expect("it works")
 }
 
-/// Opens, connects, starts much, and goes.
+/// Opens a file and a connection, starts many operations, and drops the back-end.
 fn leave(kind: BackEnd, dir: &Path, polled: bool) {
     let mut io = open_back_end(kind, &IoOptions::default()).expect("it opens");
     let io = io.as_mut();
@@ -37,12 +37,12 @@ fn leave(kind: BackEnd, dir: &Path, polled: bool) {
     let token = |value| Token { class: TokenClass::Other, value };
     io.submit(token(2), Op::Connect { address: address.into() });
     let Output::Connected { conn, .. } = run(io, Op::Accept { listener }) else { panic!("accepted") };
-    // what never ends by itself
+    // operations that never end by themselves
     io.submit(token(3), Op::Accept { listener });
     io.submit(token(4), Op::Recv { conn, buffer: pool.take(4096), filled: 0 });
     let flood = pool.take_zeroed(8 << 20).freeze();
     io.submit(token(5), Op::Send { conn, data: vec![flood.clone(), flood.clone()] });
-    // what takes a while, more of it than fits in flight
+    // slow operations, more than may be in flight
     for at in 0..400u64 {
         let data = vec![pool.take_zeroed(4096).freeze()];
         let offset = at * 4096;

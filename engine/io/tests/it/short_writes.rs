@@ -1,5 +1,5 @@
-//! A write that is cut short is an error, and so is the sync behind it. In a process of its own: the limit on
-//! the size of files is the process's.
+//! A short write is an error, and so is the sync after it. The test runs in its own process, because the file size
+//! limit is process-wide.
 
 #![allow(unsafe_code)] // sets that limit
 

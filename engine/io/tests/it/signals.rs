@@ -1,4 +1,4 @@
-//! Being asked to stop. In a process of its own: handlers are the process's.
+//! Termination signals. The test runs in its own process, because signal handlers are process-wide.
 
 use rusty_fork::rusty_fork_test;
 use std::sync::mpsc;

@@ -3,7 +3,7 @@
 //! A model checker runs each test under all interleavings, and under all values that the atomics may show. A
 //! wake-up that got lost would be a deadlock, which it reports.
 
-/// What [`rest`] is compiled against here.
+/// The model checker's atomics, against which [`rest`] is compiled here.
 mod atomic {
     pub(crate) use loom::sync::atomic::{AtomicU32, Ordering};
 }
@@ -21,7 +21,7 @@ struct Poller {
 }
 
 impl Poller {
-    /// What another thread does.
+    /// Sends a message from another thread and wakes the poller.
     fn send(&self, message: u32) {
         self.queue.lock().unwrap().push(message);
         if self.rest.wake() {
@@ -47,7 +47,7 @@ impl Poller {
 
 #[test]
 fn no_message_lies_beside_a_sleeper() {
-    // Every way with up to three preemptions: all of them take half a minute.
+    // Check every interleaving with up to three preemptions. An unbounded check takes half a minute.
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(3);
     model.check(|| {
@@ -64,7 +64,7 @@ fn no_message_lies_beside_a_sleeper() {
     });
 }
 
-/// A poller that never sleeps learns of a wake-up as well, and sees what was done before it.
+/// A poller that never sleeps also sees a wake-up, and the writes before it.
 #[test]
 fn a_wake_up_shows_what_came_before_it() {
     loom::model(|| {

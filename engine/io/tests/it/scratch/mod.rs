@@ -1,13 +1,13 @@
-//! Directories that are removed again.
+//! Temporary directories.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// An empty directory of its own.
+/// An empty directory that is removed on drop.
 pub(crate) struct Scratch(PathBuf);
 
 impl Scratch {
-    /// Where the build puts the files of tests.
+    /// Creates the directory under Cargo's directory for test files.
     pub(crate) fn new() -> Scratch {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let name = format!("io-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
