@@ -1,9 +1,9 @@
-//! The cost of a long log: throughput by number of partitions, opening by length, reading all of it, memory of
-//! quiet partitions, moving.
+//! Benchmarks of a long WAL: throughput by number of partitions, opening time by length, a full scan, memory of idle
+//! partitions, and compaction.
 //!
-//! `cargo run --release -p tidelog-wal --example longlog -- DIR partitions|open|scan|memory|moving [GiB]`:
-//! DIR should be on the disk that is meant; what is in it is replaced. `scan` takes the payload's bytes
-//! behind the GiB, `partitions` the records to append in a second instead of as many as there can be.
+//! Run `cargo run --release -p tidelog-wal --example longlog -- DIR partitions|open|scan|memory|moving [GiB]`. DIR
+//! should be on the disk to measure; its contents are replaced. `scan` takes the payload size in bytes after the GiB.
+//! `partitions` takes a rate in records per second, and otherwise runs at full speed.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tidelog_wal::{Options, Replay, Wal, WalEvent};
 
 const GENERATION: Generation = Generation(1);
 
-/// Nothing above the log remembers anything.
+/// A `Replay` that keeps no state.
 struct Nothing;
 
 impl Replay for Nothing {
@@ -163,7 +163,7 @@ fn partitions(dir: &Path, rate: Option<u64>) {
                     log.append(((records + i) % count as u64) as usize, &payload, crc);
                 }
                 records += 256;
-                // What is old is let go, so that the log stays short.
+                // Release old entries, so that the WAL stays short.
                 if records.is_multiple_of(8192) {
                     for partition in
                         (0..count).filter(|p| count <= 100 || (*p as u64 / 256) == records / 8192 % 40)
@@ -216,8 +216,8 @@ fn open(dir: &Path, gib: u64) {
     }
 }
 
-/// Plain direct sequential reading of the log's files, `depth` reads of 1 MiB at once, over the same
-/// back-end: what an opening that reads all of them is measured by. Returns the bytes read.
+/// Reads the WAL's files sequentially with direct I/O, `depth` reads of 1 MiB at once, over the same back-end. This is
+/// the baseline for an opening that reads all of them. Returns the bytes read.
 fn read_files(io: &mut dyn Io, dir: &Path, depth: usize) -> u64 {
     const READ_BYTES: u64 = 1 << 20;
     let token = |value| Token { class: TokenClass::Foreground, value };
@@ -262,8 +262,7 @@ fn read_files(io: &mut dyn Io, dir: &Path, depth: usize) -> u64 {
     total
 }
 
-/// Opening a log that has no checkpoint, so that all of it is read; plain reading of the
-/// same files before and after.
+/// Measures opening a WAL without a checkpoint, which reads all of it, against plain reading of the same files.
 fn scan(dir: &Path, gib: u64, payload: usize) {
     const DEPTH: usize = 4;
     let _ = std::fs::remove_dir_all(dir);

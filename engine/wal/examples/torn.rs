@@ -1,10 +1,10 @@
-//! How often a batch that a power loss tore is *suspect*: its footer arrived, and not all of what it names.
+//! Measures how often a batch torn by a power loss is *suspect*: its footer reached the disk, but not all its records.
 //!
-//! `cargo run --release -p tidelog-wal --example torn -- [TRIALS [ROW]]`: the log writes a batch on the
-//! simulated disk; then, TRIALS times, some of its sectors are put back to what was there before, and the
-//! reader says what it takes the tail for. The table is in `docs/decisions/0033`. Only sectors that differ
-//! from what was there count; a trial in which all or none of them arrive tears nothing and is drawn again.
-//! Of batches of a thousand sectors a tenth of the trials is made. ROW: the first row, from 0.
+//! Run `cargo run --release -p tidelog-wal --example torn -- [TRIALS [ROW]]`. The WAL writes a batch to the simulated
+//! disk. Then, TRIALS times, some of its sectors are reverted to their old content, and the reader gives its verdict on
+//! the tail. The table is in `docs/decisions/0033`. Only sectors that differ from their old content count. A trial in
+//! which all or none of them arrive tears nothing and is drawn again. Batches of over a thousand sectors get a tenth of
+//! the trials. ROW is the first row, counted from 0.
 
 #[path = "../tests/it/common/mod.rs"]
 mod common;
@@ -14,31 +14,31 @@ use std::path::Path;
 use tidelog_sim::{Random, SECTOR_BYTES, SimIo, World};
 use tidelog_wal::{Options, Verdict, inspect};
 
-/// How sectors arrive.
+/// The model of which sectors reach the disk.
 #[derive(Clone, Copy)]
 enum Arrival {
-    /// From the first on, up to any one.
+    /// A prefix of any length arrives.
     InOrder,
-    /// Each by itself, with so many chances in eight.
+    /// Each sector arrives independently, with this probability in eighths.
     Each(u64),
 }
 
 const ARRIVALS: [Arrival; 4] = [Arrival::InOrder, Arrival::Each(1), Arrival::Each(4), Arrival::Each(7)];
 
-/// A batch on the disk, the last of its log.
+/// The last batch of a WAL on the simulated disk.
 struct Batch {
     world: World,
     io: SimIo,
     file: String,
     offset: u64,
     bytes: Vec<u8>,
-    /// Its sectors that are not zero: before it, its place was.
+    /// The batch's non-zero sectors. Before the write, all its sectors were zero.
     sectors: Vec<usize>,
 }
 
 impl Batch {
     fn of(records: u64, payload_bytes: usize, partitions: u64) -> Batch {
-        // The reader looks at every page behind a bad batch: no larger segment than the batch needs.
+        // The reader examines every page after a bad batch, so keep the segment as small as the batch allows.
         let batch_bytes_max =
             (records as usize * (payload_bytes + 256) * 9 / 8 + 131_072).next_multiple_of(4096);
         let segment_bytes = 2 * batch_bytes_max as u64 + 65_536;
@@ -52,7 +52,7 @@ impl Batch {
         let batches = rig.wal().stats().batches;
         let mut random = Random::new(records);
         for n in 0..records {
-            // No sector of it is all zeros.
+            // No sector of the payload is all zeros.
             let payload: Vec<u8> = (0..payload_bytes).map(|_| random.bits() as u8 | 1).collect();
             rig.entry(n % partitions, &payload).expect("there is room");
         }
@@ -77,7 +77,7 @@ impl Batch {
         Batch { world, io, file, offset, bytes, sectors }
     }
 
-    /// Which of its sectors arrive: not all of them, and not none.
+    /// Draws the sectors that arrive: at least one, but not all.
     fn draw(&self, arrival: Arrival, random: &mut Random) -> Vec<bool> {
         let count = self.sectors.len();
         loop {
@@ -94,8 +94,8 @@ impl Batch {
         }
     }
 
-    /// What the tail is taken for with those sectors; none: the batch is accepted,
-    /// because only its footer is torn.
+    /// Returns the verdict on the tail if only these sectors arrived. `None` means that the batch is accepted, because
+    /// only its footer is torn.
     fn verdict(&mut self, arrived: &[bool]) -> Option<Verdict> {
         let mut torn = vec![0; self.bytes.len()];
         for (at, _) in self.sectors.iter().zip(arrived).filter(|(_, arrived)| **arrived) {

@@ -5,45 +5,45 @@ use std::path::PathBuf;
 use tidelog_io::IoError;
 use tidelog_types::{Index, Lsn, PartitionId, Position, RecordError};
 
-/// Nothing was written; try again when `why` is over.
+/// The WAL refused an append and wrote nothing. Retry when the cause in `why` has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the log takes no more now: {why:?}, room for {room} bytes")]
 pub struct Busy {
-    /// What has to end first.
+    /// The cause of the refusal.
     pub why: BusyWhy,
     /// Payload bytes that the growing batch still takes.
     pub room: usize,
 }
 
-/// Why the log takes no more.
+/// The reason why the WAL refuses an append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BusyWhy {
-    /// The growing batch is full: after the next flush. Records that do not even fit an empty batch (more
-    /// than [`crate::Wal::message_bytes_max`], or of thousands of generations) are split by the caller.
+    /// The growing batch is full. Retry after the next flush. The caller must split records that do not even fit an
+    /// empty batch (more than [`crate::Wal::message_bytes_max`], or of thousands of generations).
     Batch,
-    /// The next segment is not prepared yet: after a few completions.
+    /// The next segment is not prepared yet. Retry after a few completions.
     Segment,
-    /// The disk is full: after `SpaceBack`. Control records are still taken.
+    /// The disk is full. Retry after `SpaceBack`. Control records are still accepted.
     Space,
-    /// A write or a sync failed: never; open the log again.
+    /// A write or a sync failed. Do not retry; reopen the WAL.
     Fenced,
 }
 
-/// What fenced the log: the failed operation and its file.
+/// The operation that failed the WAL, and its file.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{}: {what} failed at byte {offset}: {error}", file.display())]
 pub struct WalError {
     /// The file.
     pub file: PathBuf,
-    /// Where in it.
+    /// The byte offset in the file.
     pub offset: u64,
-    /// What was being done.
+    /// The name of the operation.
     pub what: &'static str,
-    /// The back-end's words.
+    /// The back-end's error.
     pub error: IoError,
 }
 
-/// Why a read gave nothing.
+/// The reason why a read failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
     /// The first index asked for is not in the log (not yet, or not any more).
@@ -54,49 +54,49 @@ pub enum ReadError {
         /// The partition's last entry.
         last: Position,
     },
-    /// Entries were cut while they were read, again and again.
+    /// The entries were repeatedly truncated while they were read.
     #[error("the entries were cut while they were read")]
     Cut,
-    /// Too many reads in flight, or the entry lies in a batch that is not submitted yet: later.
+    /// Too many reads are in flight, or the entry's batch is not submitted yet. Retry later.
     #[error("not to be read at this moment")]
     Busy,
-    /// What the disk gave is not what was written.
+    /// The bytes on disk differ from those that were written.
     #[error("{}: damaged at byte {offset}: partition {partition} index {index}: {why}", file.display())]
     Damaged {
         /// The file.
         file: PathBuf,
-        /// Where in it.
+        /// The byte offset in the file.
         offset: u64,
         /// The partition.
         partition: PartitionId,
-        /// The first entry that was asked for and is not to be had.
+        /// The first requested entry that is unreadable.
         index: Index,
-        /// The last one that is not to be had for the same reason: what lies behind a damaged
-        /// header cannot be come by.
+        /// The last entry that is unreadable for the same reason. A damaged header also hides the records after it.
         through: Index,
-        /// In which way.
+        /// A description of the damage.
         why: String,
     },
     /// The back-end failed.
     #[error("read failed: {0}")]
     Io(#[from] IoError),
-    /// The log is fenced or closed.
+    /// The WAL has failed or is closed.
     #[error("the log is closed")]
     Closed,
 }
 
-/// What recovery made of a batch that is not good.
+/// Recovery's verdict on a bad batch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Verdict {
-    /// Never completed: nothing in it was ever acknowledged. Cut.
+    /// The write never completed, so nothing in it was acknowledged. The batch is truncated.
     Torn,
-    /// Not proven durable, but it says what it holds: torn or damaged, undecidable here. Set aside and cut.
+    /// The batch is not proven durable, but its contents are known. This disk alone cannot tell whether it is torn or
+    /// damaged. It is quarantined, and then truncated with a single voter, or treated as damaged otherwise.
     Suspect,
-    /// Proven durable and damaged, but a later cut or the end of its epoch made it worthless.
+    /// The batch is proven durable and damaged, but a later truncation or the end of its epoch made it obsolete.
     Superseded,
-    /// Proven durable and damaged; what it held is known.
+    /// The batch is proven durable and damaged, and its contents are known.
     Damaged,
-    /// Proven durable and damaged (or unreadable); what it held is not known.
+    /// The batch is proven durable and damaged (or unreadable), and its contents are unknown.
     Unknown,
 }
 
@@ -112,20 +112,20 @@ impl core::fmt::Display for Verdict {
     }
 }
 
-/// In which way a batch is not good.
+/// The defect of a bad batch.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BadWhy {
     /// Its header is not valid.
     #[error("batch header: {0}")]
     Header(FormatError),
-    /// A valid header of another place, life, segment or epoch lies there.
+    /// The header is valid, but belongs to another position, incarnation, segment or epoch.
     #[error("a batch of another place or life lies there ({field} is {found}, expected {expected})")]
     Misplaced {
         /// The field that does not match.
         field: &'static str,
-        /// As found.
+        /// The value found.
         found: u64,
-        /// As expected.
+        /// The expected value.
         expected: u64,
     },
     /// A record is not valid.
@@ -133,19 +133,19 @@ pub enum BadWhy {
     Record {
         /// The record's offset in the batch.
         offset: u32,
-        /// In which way.
+        /// The record's defect.
         error: RecordError,
     },
-    /// The records are valid, but not the ones that the header was written over.
+    /// The records are valid, but do not match the batch header's checksum.
     #[error("the records are not those of the header")]
     Records,
-    /// The device did not give the bytes.
+    /// The device could not read the bytes.
     #[error("read error")]
     Unreadable,
-    /// It runs past the end of its segment.
+    /// The batch runs past the end of its segment.
     #[error("it runs past the end of its segment")]
     Length,
-    /// The file ends there.
+    /// The file is shorter than its segment.
     #[error("the file is cut short: its segment has {expected} bytes")]
     Short {
         /// Length of the segment.
@@ -153,10 +153,10 @@ pub enum BadWhy {
     },
 }
 
-/// A batch that is not good: where, what it held, what was made of it.
+/// A bad batch, with its location, its contents and its verdict.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// What recovery made of it.
+    /// Recovery's verdict.
     pub verdict: Verdict,
     /// The file.
     pub file: PathBuf,
@@ -166,13 +166,13 @@ pub struct Finding {
     pub lsn: Lsn,
     /// Its epoch.
     pub epoch: u64,
-    /// Bytes up to the next good batch, or as long as it says it is.
+    /// Bytes up to the next good batch, or the length that the batch states.
     pub bytes: u64,
-    /// In which way it is not good.
+    /// The defect.
     pub why: BadWhy,
-    /// What it held, if that is known.
+    /// The batch's contents, if they are known.
     pub spans: Vec<Span>,
-    /// Where its bytes were copied to.
+    /// The quarantine file that holds a copy of its bytes.
     pub quarantined: Option<PathBuf>,
 }
 
@@ -197,16 +197,16 @@ impl core::fmt::Display for Finding {
     }
 }
 
-/// Why a log cannot be opened.
+/// The reason why a WAL cannot be opened.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
     /// A setting is out of its range.
     #[error("wrong setting: {what}")]
     Options {
-        /// Which, and its range.
+        /// The setting and its range.
         what: &'static str,
     },
-    /// The back-end failed. Nothing is known about the log; it may be tried again.
+    /// The back-end failed. Nothing is known about the WAL, and opening may be retried.
     #[error("{0}")]
     Io(#[from] IoError),
     /// There is no space for a segment, and no spare.
@@ -214,9 +214,9 @@ pub enum OpenError {
     NoSpace {
         /// The directory.
         dir: PathBuf,
-        /// What is needed.
+        /// The bytes that a segment needs.
         segment_bytes: u64,
-        /// The back-end's words.
+        /// The back-end's error.
         error: IoError,
     },
     /// A file of another node, shard or data directory.
@@ -224,27 +224,27 @@ pub enum OpenError {
     Foreign {
         /// The file.
         file: PathBuf,
-        /// What differs.
+        /// The field that differs.
         field: &'static str,
-        /// As found.
+        /// The value found.
         found: u64,
-        /// As expected.
+        /// The expected value.
         expected: u64,
     },
-    /// There was a log, and there is none.
+    /// The WAL existed before, but is missing now.
     #[error("the log is gone from {}: a node without its log must not vote. Restore the directory", dir.display())]
     Gone {
         /// The directory.
         dir: PathBuf,
     },
-    /// The log is older than it has been.
+    /// The WAL was rolled back to an older state.
     #[error("the log in {} is an older state of itself: it ends with epoch {found}, and the directory's identity knows of epoch {known}. Its newest segments were removed, or an older copy was put in its place. It lacks what the node has confirmed since, so it must not vote. Bring the newest state back", dir.display())]
     Older {
         /// The directory.
         dir: PathBuf,
         /// The newest epoch in it.
         found: u64,
-        /// The epoch that it had.
+        /// The newest epoch that the WAL is known to have had.
         known: u64,
     },
     /// Neither copy of a segment's header is valid.
@@ -255,7 +255,7 @@ pub enum OpenError {
         /// The first copy's fault.
         error: FormatError,
     },
-    /// A segment is missing or too short: other segments say that it was there.
+    /// A segment that other segments refer to is missing or too short.
     #[error("a segment that held LSN {lsn} is missing or cut short in {}", dir.display())]
     Missing {
         /// The directory.
@@ -263,38 +263,38 @@ pub enum OpenError {
         /// A position that it held.
         lsn: Lsn,
     },
-    /// The log's older part was given back, and no checkpoint that stands for it is whole.
+    /// The older part of the WAL was reclaimed, and no checkpoint that replaces it is intact.
     #[error("the checkpoint that ends at LSN {lsn} in {} is damaged ({why}), and so is the one before it; what they held is not known: any partition of this shard", dir.display())]
     Checkpoint {
         /// The directory.
         dir: PathBuf,
-        /// The newest one's last batch.
+        /// The position of the newest checkpoint's last batch.
         lsn: Lsn,
-        /// What is wrong with it.
+        /// A description of the damage.
         why: String,
     },
-    /// Written by a newer program: it is not touched.
+    /// A newer program wrote the file, which is left untouched.
     #[error("{}: byte {offset}: {what}: written by a newer version of this program", file.display())]
     Newer {
         /// The file.
         file: PathBuf,
-        /// Where.
+        /// The byte offset in the file.
         offset: u64,
-        /// What is new.
+        /// The part that this version does not understand.
         what: String,
     },
-    /// Damage, or what cannot be told from it, to what may have been acknowledged: the node stays down.
+    /// Data that may have been acknowledged is damaged, or possibly damaged. The node stays down.
     #[error("{0}")]
     Damaged(Box<Finding>),
-    /// A valid batch that does not follow the one before it: batches are lost between them.
+    /// A valid batch does not follow the previous one, so batches between them are lost.
     #[error("{}: batches are lost before byte {offset}; what they held is not known: any partition of this shard", file.display())]
     Lost {
         /// The file.
         file: PathBuf,
-        /// Where the batch lies that does not follow.
+        /// The offset of the batch after the gap.
         offset: u64,
     },
-    /// A valid record that does not follow from what lies before it: a record is lost, or a bug.
+    /// A valid record contradicts the records before it. Either a record is lost, or there is a bug.
     #[error("{}: byte {offset}: partition {partition} index {index}: {what}", file.display())]
     Inconsistent {
         /// The file.
@@ -305,7 +305,7 @@ pub enum OpenError {
         partition: PartitionId,
         /// The record's index.
         index: Index,
-        /// What does not follow.
+        /// A description of the contradiction.
         what: &'static str,
     },
 }

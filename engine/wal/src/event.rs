@@ -1,11 +1,11 @@
-//! Reports of a log to its shard: events, results of reads, counters, and the leavings of a closed log.
+//! The WAL's reports to its shard: events, read results, counters, and the result of closing.
 
 use crate::error::{ReadError, WalError};
 use bytes::Bytes;
 use tidelog_io::Completion;
 use tidelog_types::{Generation, Index, PartitionId, Ticket};
 
-/// The caller's number of a read.
+/// The caller's id for a read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReadId(pub u64);
 
@@ -22,12 +22,12 @@ pub struct Run {
     pub pieces: Vec<Bytes>,
     /// Total length of the pieces.
     pub bytes: usize,
-    /// Bytes that were read from the disk for them: whole pages, with other partitions' records and the ends of
-    /// batches between them. 0: they were in memory.
+    /// Bytes read from the disk for this run, or 0 if it was in memory. They are whole pages, including other
+    /// partitions' records and the ends of batches.
     pub read_bytes: usize,
 }
 
-/// What the log reports.
+/// An event that the WAL reports.
 #[derive(Clone, Debug)]
 pub enum WalEvent {
     /// Everything of this partition up to this ticket is on stable storage.
@@ -39,18 +39,18 @@ pub enum WalEvent {
     },
     /// A read's result.
     Read {
-        /// The caller's number.
+        /// The caller's id for the read.
         read: ReadId,
-        /// Records, at least the first one asked for; or why not.
+        /// The records, including at least the first one requested, or the error.
         result: Result<Run, ReadError>,
     },
-    /// The log is dead: nothing that was not reported durable will be. Drop it (after [`crate::Wal::close`],
-    /// which waits for what is still in flight) and open it again.
+    /// The WAL has failed, and nothing more will be reported durable. Call [`crate::Wal::close`], which waits for the
+    /// operations in flight, then drop the WAL and reopen it.
     Fenced {
-        /// The file, and why.
+        /// The failed operation and its file.
         error: WalError,
     },
-    /// The disk is full: entries are refused from now on, promises and cuts are not.
+    /// The disk is full. Entries are refused from now on; hard state and truncations are still accepted.
     Full,
     /// There is space again.
     SpaceBack,
@@ -64,30 +64,30 @@ pub enum WalEvent {
         last: Index,
         /// Their generation.
         generation: Generation,
-        /// File, place, and in which way.
+        /// The location and kind of the damage.
         error: ReadError,
     },
-    /// The log is over its budget, and a snapshot of this partition (or a higher low-water mark) would let go
-    /// of its oldest segment. After the third time its live entries are moved instead.
+    /// The WAL is over its budget, and a snapshot of this partition (or a higher low-water mark) would free its oldest
+    /// segment. After the third request the live entries are moved instead.
     SnapshotWanted {
         /// The partition.
         partition: PartitionId,
     },
 }
 
-/// What [`crate::Wal::close`] leaves.
+/// The result of [`crate::Wal::close`].
 #[derive(Debug)]
 pub struct Closed {
-    /// Reported while closing.
+    /// The events reported while closing.
     pub events: Vec<WalEvent>,
-    /// Completions of others that arrived meanwhile.
+    /// Completions of other submitters that arrived meanwhile.
     pub others: Vec<Completion>,
     /// Operations that may still change the disk and had not ended in time. Until they end, nobody else may
     /// use the log's directory.
     pub unfinished: usize,
 }
 
-/// Counters since opening, and levels.
+/// Counters since opening, and gauges.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
     /// Batches submitted, seals among them.
@@ -114,32 +114,32 @@ pub struct Stats {
     pub reads: usize,
     /// Memory held by the tail cache.
     pub cache_bytes: usize,
-    /// Checkpoints that were written, read back and named.
+    /// Checkpoints that were written, read back and referenced by a batch header.
     pub checkpoints: u64,
-    /// Bytes of the newest one.
+    /// Bytes of the newest checkpoint.
     pub checkpoint_bytes: u64,
     /// Segments whose live bytes were counted, for compaction.
     pub measured: u64,
     /// Segment summaries written.
     pub summaries: u64,
-    /// Segments given back to the pool or removed.
+    /// Segments recycled or removed.
     pub reclaimed: u64,
-    /// Live records moved out of old segments, and their bytes.
+    /// Live records moved out of old segments.
     pub moved_records: u64,
-    /// See there.
+    /// Bytes of the moved records.
     pub moved_bytes: u64,
 }
 
-/// What a caller knows of the reads beside its own. The log chooses by it whether to read whole blocks or single entries.
+/// A hint about the caller's other reads, by which the WAL chooses between reading whole blocks and single entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sweep {
-    /// Other partitions that are about to be read within [`Sweep::NEAR_BYTES`] of the log.
+    /// The number of other partitions that are about to be read within [`Sweep::NEAR_BYTES`] of the WAL.
     pub others: usize,
-    /// The caller may use only so many [`Run::read_bytes`] in a second.
+    /// Whether the caller's [`Run::read_bytes`] per second are limited.
     pub paced: bool,
 }
 
 impl Sweep {
-    /// Entries within so many bytes of the log are near each other.
+    /// The distance in the WAL, in bytes, within which entries count as near each other.
     pub const NEAR_BYTES: u64 = 1 << 20;
 }

@@ -1,20 +1,19 @@
 //! One shard's write-ahead log, for many partitions.
 //!
-//! Replicas hand over entries, promises and cuts with tickets. The log puts them into a growing batch,
-//! makes one batch after the other durable by one aligned write each, and reports the tickets. It finds
-//! entries by partition and index, serves recent ones from memory and older ones from the disk, and reads
-//! itself back when it is opened.
+//! Replicas submit entries, hard state and truncations with tickets. The WAL puts them into a growing batch, makes the
+//! batches durable in order with one aligned write each, and reports the tickets. It finds entries by partition and
+//! index, serves recent ones from memory and older ones from the disk, and replays itself when it is opened.
 //!
-//! # Promises
+//! # Guarantees
 //!
 //! - A ticket is reported durable only when its batch and all batches before it are on stable storage.
 //! - A payload is copied once, and the bytes of its record are those that travel to peers.
-//! - An opened log has the state after some batch at or behind everything that was reported.
-//! - A batch that was proven durable and is not whole is never taken for a torn tail.
+//! - An opened WAL has the state after some batch that includes everything reported durable.
+//! - A damaged batch that was proven durable is never taken for a torn tail.
 //! - After a failed write or sync nothing more is reported ([`WalEvent::Fenced`]).
 //!
-//! The log does not know elections, quorums, peers, clients or state machines. It does I/O only through the
-//! [`tidelog_io::Io`] that it is handed, whose ring it shares with others by its token class.
+//! The WAL does not know elections, quorums, peers, clients or state machines. It does I/O only through the
+//! [`tidelog_io::Io`] that it is given. Its token class separates its operations from others on that ring.
 //!
 //! # Start reading here
 //!
@@ -29,9 +28,9 @@
 //! | [`batch`], [`segment`] | one write; the files |
 //! | [`scan`] | reading files and judging invalid batches |
 //! | [`state`] | the replayed state, and its bytes in a checkpoint |
-//! | [`wal`] | the running log |
-//! | [`recovery`] | opening a log |
-//! | [`inspect`] | reading a log without changing it, for tools |
+//! | [`wal`] | the running WAL |
+//! | [`recovery`] | opening a WAL |
+//! | [`inspect`] | reading a WAL without changing it, for tools |
 //!
 //! **An append**
 //! 1. [`wal::append`] checks that the entry follows the last one.
@@ -47,8 +46,7 @@
 //!
 //! **An opening**
 //! 1. [`recovery::open`] directs it. [`scan::directory`] lists the files.
-//! 2. [`recovery::find_checkpoint`] finds where to begin;
-//!    [`scan::epochs`] finds which segments are the log.
+//! 2. [`recovery::find_checkpoint`] finds where to begin; [`scan::epochs`] finds which segments belong to the WAL.
 //! 3. [`scan::scanner`] walks over the batches; [`state::log_state`] replays them.
 //! 4. [`scan::verdict`] judges invalid batches; [`scan::salvage`] finds what is left of them.
 //! 5. [`recovery::new_epoch`] writes the unproven end again, through [`wal::epoch`].

@@ -1,4 +1,4 @@
-//! Settings of one shard's log.
+//! Settings of one shard's WAL.
 
 use crate::error::OpenError;
 use crate::format::BATCHES_START;
@@ -7,63 +7,63 @@ use std::path::PathBuf;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES, SEGMENT_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, ShardId};
 
-/// Most batches that may be in flight at once.
+/// Maximum batches in flight at once.
 pub const IN_FLIGHT_LIMIT: usize = 4;
-/// Smallest largest batch: what the footer and the room for control records need.
+/// The minimum of `batch_bytes_max`, which the footer and the reserve for control records need.
 pub const BATCH_BYTES_MIN: usize = 64 << 10;
-/// At most one part in so many of what is written is checkpoints.
+/// Checkpoints make up at most one part in this many of the bytes written.
 pub const CHECKPOINT_SHARE: u64 = 16;
-/// Most spares.
+/// Maximum spare segments.
 pub const SPARES_LIMIT: usize = 64;
 
-/// Settings of one shard's log.
+/// Settings of one shard's WAL.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The directory of this shard's WAL files; created if it is not there.
     pub dir: PathBuf,
-    /// This node: another node's files are refused.
+    /// This node's id. Another node's files are refused.
     pub node: NodeId,
-    /// This shard: another shard's files are refused.
+    /// This shard's id. Another shard's files are refused.
     pub shard: ShardId,
-    /// The data directory's life: files of another life are refused.
+    /// The incarnation of the data directory. Files of another incarnation are refused.
     pub store: Incarnation,
-    /// [`tidelog_types::ClusterId::tag`]: what control records carry.
+    /// The [`tidelog_types::ClusterId::tag`] that control records carry.
     pub cluster_tag: u32,
     /// Length of a new segment. Multiple of the page, at least two of the largest batches.
     pub segment_bytes: u64,
-    /// Largest batch: what one sync makes durable at most.
+    /// Maximum bytes of a batch, and so of what one sync makes durable.
     pub batch_bytes_max: usize,
-    /// Most batches in flight at once, 1 to [`IN_FLIGHT_LIMIT`]. More than one makes more of a crash's tail
-    /// undecidable.
+    /// Maximum batches in flight at once, 1 to [`IN_FLIGHT_LIMIT`]. With more than one, more of the tail is undecidable
+    /// after a crash.
     pub in_flight_max: usize,
-    /// Zero-filled files kept ready behind the next segment, at least 1.
+    /// The number of zero-filled files kept ready beyond the next segment, at least 1.
     pub spares: usize,
-    /// Idle time after which a seal proves what was written last.
+    /// Idle time after which a seal is written to prove the last batch durable.
     pub seal_after: Duration,
-    /// Most bytes of recent batches kept in memory for readers and peers. Batches in
-    /// flight are kept above it.
+    /// Maximum bytes of recent batches kept in memory for readers and peers. Batches in flight are kept even above this
+    /// limit.
     pub cache_bytes_max: usize,
-    /// Bytes of log between two base checkpoints, at least; more if a checkpoint is
-    /// large ([`CHECKPOINT_SHARE`]).
+    /// Minimum bytes of WAL between two base checkpoints. The distance is larger if a checkpoint is large
+    /// ([`CHECKPOINT_SHARE`]).
     pub checkpoint_every: u64,
-    /// Bytes of segments that the log is kept at: above it live records of the oldest ones are moved, and
-    /// snapshots asked for. A soft bound: nothing is refused because of it.
+    /// Target size of the segments in bytes. Above it, live records of the oldest segments are moved and snapshots are
+    /// requested. This is a soft bound: nothing is refused because of it.
     pub log_bytes_target: u64,
-    /// Whether space is given back as soon as that is cheap. Otherwise live records are moved only above
-    /// `log_bytes_target`, and no checkpoint comes early for a segment that waits for it: for tests and
-    /// measurements to which a log has to stay as it is.
+    /// Whether space is reclaimed as soon as that is cheap. Otherwise live records are moved only above
+    /// `log_bytes_target`, and no checkpoint is written early to free a segment. That is for tests and measurements
+    /// that need the WAL to stay as it is.
     pub steady: bool,
-    /// Bytes that scrubbing reads in a second; 0: nothing is scrubbed.
+    /// Bytes per second that scrubbing reads. 0 disables scrubbing.
     pub scrub_rate: u64,
-    /// Least time from the beginning of one pass over the log to that of the next.
+    /// Minimum time between the starts of two scrubbing passes.
     pub scrub_every: Duration,
-    /// Whether this node's partitions have no other voter: a verdict then has no peers to ask.
+    /// Whether this node's partitions have no other voter, and so no peers from which to repair entries.
     pub single_voter: bool,
-    /// Whether this log may be an older copy of itself. The opening then raises the generation of every partition by four
-    /// [eras](tidelog_types::Generation::ERA): one more than a recovery that the copy does not know of.
+    /// Whether this WAL may be an older copy of itself. The opening then raises the generation of every partition by
+    /// four [eras](tidelog_types::Generation::ERA), which is one more than a recovery that the copy does not know of.
     pub restored: bool,
-    /// An epoch that the log is known to have begun; 0: there may be none yet. A log without that epoch has
-    /// lost it, or an older copy of it was put in its place: it is refused.
+    /// An epoch that the WAL is known to have begun, or 0 if there may be none yet. A WAL without that epoch is
+    /// refused, because it has lost the epoch or was replaced by an older copy.
     pub epoch_min: u64,
 }
 

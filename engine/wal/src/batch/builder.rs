@@ -1,8 +1,8 @@
 //! The growing batch, to which records are added.
 //!
-//! Records are copied once, into aligned chunks that go to the disk and to the peers as they are. A record
-//! never lies across two chunks: where one does not fit, the chunk ends at its page and a padding record
-//! fills it up. The first chunk is as large as recent batches were, later ones double. `spans` has the lists
+//! Records are copied once, into aligned chunks that go unchanged to the disk and to the peers. A record never crosses
+//! two chunks. If one does not fit, a padding record fills the chunk up to the next page boundary, where it ends. The
+//! first chunk is as large as recent batches were, and later ones double. `spans` has the lists for the footer.
 //! for the footer.
 
 use crate::batch::frozen::{Frozen, Identity, Link};
@@ -17,15 +17,15 @@ use tidelog_types::limits::{APPEND_BYTES_MAX, BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Lsn, PartitionId, RecordHeader, RecordKind, Ticket, copy_and_check};
 
-/// Most bytes of a batch that are kept for control records.
+/// Maximum bytes of a batch that are reserved for control records.
 const CONTROL_BYTES_MAX: usize = 256 << 10;
 const CHUNK_DOUBLING_MAX: usize = 1 << 20;
 const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
-/// A place for records, promised by [`Growing::plan`].
+/// A placement of records that [`Growing::plan`] has found to fit.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
-    /// A new chunk of at least this many bytes comes first.
+    /// The minimum size of a new chunk that must be added first, if any.
     chunk: Option<usize>,
 }
 
@@ -47,19 +47,19 @@ pub(crate) struct Growing {
     pub(crate) lsn: Lsn,
     pub(crate) seq: u64,
     pool: BufferPool,
-    /// Most bytes of this batch, footer included.
+    /// Maximum bytes of this batch, footer included.
     limit: usize,
     /// Bytes at the end that entries may not use.
     reserve: usize,
     chunks: Vec<Chunk>,
-    /// Where the next record goes; 0: nothing begun.
+    /// The offset of the next record, or 0 while the batch is empty.
     at: usize,
     records: u32,
     records_crc: u32,
     payload_bytes: u64,
     spans: BatchSpans,
     tickets: Vec<(PartitionId, Ticket)>,
-    /// Emptied lists of earlier batches.
+    /// Empty ticket lists of earlier batches, kept for reuse.
     ticket_lists: Vec<Vec<(PartitionId, Ticket)>>,
     footer: Vec<u8>,
     predicted: usize,
@@ -92,7 +92,7 @@ impl Growing {
         self.at == 0
     }
 
-    /// Its bytes so far, without a footer.
+    /// The batch's length so far, without a footer.
     pub(crate) fn bytes(&self) -> usize {
         self.at
     }
@@ -116,7 +116,7 @@ impl Growing {
             && end.next_multiple_of(PAGE_BYTES) + footer + reserve <= self.limit
     }
 
-    /// Finds a place for records of these shapes that make at most `spans` new spans; all of them or none.
+    /// Plans the placement of records of these shapes, which add at most `spans` spans. Returns `None` unless all fit.
     pub(crate) fn plan(
         &self,
         shapes: impl Iterator<Item = Shape> + Clone,
@@ -136,7 +136,7 @@ impl Growing {
         }
     }
 
-    /// Payload bytes of one record that certainly fits.
+    /// The payload size of one record that is guaranteed to fit.
     pub(crate) fn room(&self) -> usize {
         let used = self.at.next_multiple_of(PAGE_BYTES)
             + self.spans.footer_bytes(1).next_multiple_of(PAGE_BYTES)
@@ -145,8 +145,8 @@ impl Growing {
         if self.spans.own().len() < ENTRY_SPANS_MAX { self.limit.saturating_sub(used) } else { 0 }
     }
 
-    /// Record bytes that an empty batch of `limit` bytes takes for certain: the batch before it may have had
-    /// as many spans as there can be.
+    /// The record bytes that are guaranteed to fit an empty batch of `limit` bytes, even if the previous batch had the
+    /// maximum number of spans.
     pub(crate) const fn room_of_empty(limit: usize) -> usize {
         let most = limit / (HEADER_BYTES + SPAN_BYTES);
         let spans = if most < SPANS_MAX { most } else { SPANS_MAX };
@@ -164,7 +164,7 @@ impl Growing {
         self.fits(PAGE_BYTES, 0, Class::Control)
     }
 
-    /// Makes the plan's chunk. Every record of the plan is to be put next.
+    /// Allocates the plan's chunk. The caller must put all records of the plan next.
     pub(crate) fn begin(&mut self, plan: Plan) {
         let Some(need) = plan.chunk else { return };
         if self.at == 0 {
@@ -179,7 +179,7 @@ impl Growing {
     }
 
     fn add_chunk(&mut self, start: usize, bytes: usize) {
-        // Whole classes of the pool: what it would keep for us anyway.
+        // Use a whole size class of the pool, which would allocate that much anyway.
         let buffer = self.pool.take(bytes.next_power_of_two());
         self.held += buffer.len();
         self.chunks.push(Chunk { start, buffer });
@@ -226,8 +226,7 @@ impl Growing {
         self.count(head);
     }
 
-    /// Puts a record that is to be encoded; returns its offset. The payload's
-    /// checksum is verified in the copy.
+    /// Encodes a record into the batch and returns its offset. The payload's checksum is verified during the copy.
     pub(crate) fn put(&mut self, header: &RecordHeader, payload: &[u8]) -> usize {
         let shape = Shape::of(header);
         self.pad(shape.gap(self.at));
@@ -249,7 +248,7 @@ impl Growing {
         offset
     }
 
-    /// Puts a record as it came; returns its offset.
+    /// Copies an already encoded record and returns its offset.
     pub(crate) fn put_encoded(&mut self, record: &[u8], shape: Shape) -> usize {
         self.pad(shape.gap(self.at));
         let offset = self.at;
@@ -270,7 +269,7 @@ impl Growing {
         self.put_local(header, &[]);
     }
 
-    /// Puts a record of this log's own, with its span; returns its offset.
+    /// Puts a record that is local to this WAL, with its span, and returns its offset.
     pub(crate) fn put_local(&mut self, header: &RecordHeader, payload: &[u8]) -> usize {
         let offset = self.put(header, payload);
         self.not_the_clients(payload.len());
@@ -278,7 +277,7 @@ impl Growing {
         offset
     }
 
-    /// What was put last is no payload on its first way to the disk.
+    /// Excludes `bytes` of the last record from the payload count, because they are not new client data.
     pub(crate) fn not_the_clients(&mut self, bytes: usize) {
         self.payload_bytes -= bytes as u64;
     }
@@ -303,7 +302,7 @@ impl Growing {
         self.tickets.iter().map(|t| t.0)
     }
 
-    /// Finishes the batch and begins the next one behind it (without a place yet: see [`Self::place_at`]).
+    /// Finishes the batch and begins the next one, which has no position until [`Self::place_at`] is called.
     pub(crate) fn freeze(&mut self, identity: &Identity, prev: Link, flags: u32) -> Frozen {
         if self.at == 0 {
             let need = PAGE_BYTES + self.spans.footer_bytes(0);
@@ -311,8 +310,7 @@ impl Growing {
         }
         let records_end = self.at;
         let footer_len = self.spans.footer_bytes(0);
-        // Never in the first page: a page that the device does not give must not be all that
-        // says that there was a batch.
+        // The footer is never in the first page, so that one unreadable page cannot erase all evidence of a batch.
         let mut footer_offset = records_end.max(PAGE_BYTES);
         let chunk_end = self.chunks.last().map_or(0, Chunk::end);
         if footer_offset + footer_len > chunk_end {
@@ -482,7 +480,7 @@ mod tests {
         all
     }
 
-    /// What `docs/formats/batch.md` shows is what is written.
+    /// The encoder writes exactly the example in `docs/formats/batch.md`.
     #[test]
     fn the_documents_example() {
         let document = include_str!("../../../../docs/formats/batch.md");
@@ -538,7 +536,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is put comes out in order, whole, large payloads on pages, and never more than the limit.
+        /// Records come out whole and in order, large payloads are page-aligned, and the batch keeps its limit.
         #[test]
         fn batches_are_what_was_put(
             lens in proptest::collection::vec((0usize..3000, 0u8..20, any::<bool>()), 1..60),

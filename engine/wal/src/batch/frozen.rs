@@ -1,9 +1,9 @@
-//! A finished batch: its bytes on their way to the disk, and the link by which the next batch names it.
+//! A finished batch, and the link by which the next batch refers to it.
 
 use bytes::Bytes;
 use tidelog_types::{Incarnation, Lsn, PartitionId, Ticket, WallMs};
 
-/// Identity of the batch before.
+/// The identity of a batch, as the next batch refers to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Link {
     pub(crate) lsn: Lsn,
@@ -11,7 +11,7 @@ pub(crate) struct Link {
     pub(crate) seq: u64,
 }
 
-/// What a batch's header says beyond what the batch itself knows.
+/// The header fields of a batch that come from the WAL and not from the batch's content.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Identity {
     pub(crate) store: Incarnation,
@@ -32,7 +32,7 @@ pub(crate) struct Frozen {
     pub(crate) held: usize,
     pub(crate) payload_bytes: u64,
     pub(crate) records: u32,
-    /// (offset in the batch, bytes), one behind the other.
+    /// The consecutive pieces, as (offset in the batch, bytes).
     pub(crate) pieces: Vec<(usize, Bytes)>,
     pub(crate) tickets: Vec<(PartitionId, Ticket)>,
 }

@@ -1,4 +1,4 @@
-//! One write of the log: records, and the footer that lists them.
+//! A batch: the records of one WAL write, and the footer that lists them.
 
 pub(crate) mod builder;
 pub(crate) mod frozen;

@@ -9,12 +9,12 @@ use crate::format::{Span, footer_bytes};
 use crate::index::partition::PartitionLog;
 use tidelog_types::{PartitionId, RecordHeader, RecordKind};
 
-/// Most spans of a batch that entries may use; control records get the rest up to [`SPANS_MAX`].
+/// Maximum spans of a batch that entries may use. Control records get the rest up to [`SPANS_MAX`].
 pub(crate) const ENTRY_SPANS_MAX: usize = 6144;
-/// Most spans of a batch.
+/// Maximum spans of a batch.
 pub(crate) const SPANS_MAX: usize = 8192;
 
-/// What the footer needs of an entry.
+/// The fields of an entry that the footer needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EntrySpan {
     pub(crate) partition: PartitionId,
@@ -24,7 +24,7 @@ pub(crate) struct EntrySpan {
     pub(crate) kind: RecordKind,
 }
 
-/// Entries that a control record's span counts: one that tells of damaged ones has their number for its time.
+/// The `count` of a control record's span. A record that reports lost entries keeps their number in its timestamp.
 fn damaged_count(header: &RecordHeader) -> u32 {
     match header.kind {
         RecordKind::Lost | RecordKind::LostCopies | RecordKind::LostConfiguration => {
@@ -43,17 +43,17 @@ pub(crate) struct BatchSpans {
 }
 
 impl BatchSpans {
-    /// This batch's.
+    /// The spans of this batch.
     pub(crate) fn own(&self) -> &[Span] {
         &self.own
     }
 
-    /// Those of the batch before.
+    /// The spans of the previous batch.
     pub(crate) fn echo(&self) -> &[Span] {
         &self.echo
     }
 
-    /// The number of the batch before; 0: none.
+    /// The number of the previous batch, or 0 if there is none.
     pub(crate) const fn echo_seq(&self) -> u64 {
         self.echo_seq
     }
@@ -76,7 +76,7 @@ impl BatchSpans {
             span.count += 1;
             return;
         }
-        // At most SPANS_MAX. One that changes the members is not extended.
+        // The index is at most SPANS_MAX. The span of a membership change is never extended.
         log.footer_span = if changes { (0, 0) } else { (seq, self.own.len() as u32) };
         self.own.push(Span {
             partition: entry.partition,
@@ -100,7 +100,7 @@ impl BatchSpans {
         });
     }
 
-    /// The batch, with number `seq`, is finished: the next one echoes it.
+    /// Finishes batch number `seq`, whose spans become the echo of the next batch.
     pub(crate) fn next_batch(&mut self, seq: u64) {
         std::mem::swap(&mut self.own, &mut self.echo);
         self.own.clear();

@@ -12,41 +12,41 @@ pub const BATCH_VERSION: u16 = 1;
 pub const BATCH_HEADER_BYTES: usize = 128;
 /// Smallest offset of a footer: not in the header's sector, so that one torn sector cannot take both.
 pub const FOOTER_OFFSET_MIN: usize = 512;
-/// Written while opening: the epoch is not in use yet.
+/// The batch was written during opening, before the epoch was in use.
 pub const FLAG_OPEN: u32 = 1;
-/// The last batch written while opening: from here on the epoch counts.
+/// The last batch written during opening. The epoch is in use from here on.
 pub const FLAG_DONE: u32 = 2;
-/// Written in an idle moment to prove what lies before it; holds no entry, promise or cut.
+/// The batch was written while idle, to prove earlier batches durable. It holds no entry, hard state or truncation.
 pub const FLAG_SEAL: u32 = 4;
 const FLAGS_KNOWN: u32 = FLAG_OPEN | FLAG_DONE | FLAG_SEAL;
 
 const _: () = assert!(BATCH_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));
 const _: () = assert!(FOOTER_OFFSET_MIN >= BATCH_HEADER_BYTES && FOOTER_OFFSET_MIN < PAGE_BYTES);
 
-/// What a batch says of itself.
+/// The header of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchHeader {
-    /// CRC32C of the header as stored: the next batch names it.
+    /// CRC32C of the header as stored. The next batch repeats it.
     pub crc: u32,
     /// `FLAG_*`.
     pub flags: u32,
-    /// The data directory's life.
+    /// The incarnation of the data directory.
     pub store: Incarnation,
-    /// The segment that it lies in.
+    /// The segment that holds the batch.
     pub segment_seq: u64,
-    /// The opening that wrote it.
+    /// The epoch that wrote the batch.
     pub epoch: u64,
-    /// Its position.
+    /// The batch's position.
     pub lsn: Lsn,
-    /// Its number, dense over segments and epochs.
+    /// The batch's number, without gaps across segments and epochs.
     pub batch_seq: u64,
-    /// Position of the batch before it; 0: none.
+    /// Position of the previous batch, or 0 if there is none.
     pub prev: Lsn,
     /// Everything of this epoch before this position was durable when this batch was submitted.
     pub durable: Lsn,
-    /// Position of the batch that ends the newest base checkpoint; 0: none.
+    /// Position of the batch that ends the newest base checkpoint, or 0 if there is none.
     pub checkpoint: Lsn,
-    /// Position of the batch that ends the one before it, which is kept as well; 0: none.
+    /// Position of the batch that ends the previous checkpoint, which is kept as well, or 0 if there is none.
     pub older_checkpoint: Lsn,
     /// Length, a multiple of the page.
     pub total_len: u32,
@@ -56,14 +56,14 @@ pub struct BatchHeader {
     pub record_count: u32,
     /// CRC32C of the 64-byte headers of all records, in order.
     pub records_crc: u32,
-    /// `crc` of the batch before it; 0: none.
+    /// `crc` of the previous batch, or 0 if there is none.
     pub prev_crc: u32,
-    /// The node's wall clock, for people.
+    /// The node's wall clock, for diagnostics.
     pub wall: WallMs,
 }
 
 impl BatchHeader {
-    /// Encodes it; the stored checksum is computed, whatever `crc` says, and returned.
+    /// Encodes the header and returns its checksum. The field `crc` is ignored.
     pub fn encode(&self, out: &mut [u8; BATCH_HEADER_BYTES]) -> u32 {
         let mut b = Vec::with_capacity(BATCH_HEADER_BYTES);
         b.extend_from_slice(&BATCH_MAGIC);
@@ -97,18 +97,17 @@ impl BatchHeader {
         crc
     }
 
-    /// Reads and verifies a header from the start of `bytes`. Whether it belongs there
-    /// is the caller's question.
+    /// Decodes and verifies a header at the start of `bytes`. The caller checks that it belongs at this position.
     ///
     /// # Errors
-    /// Says in which way the bytes are not a batch header.
+    /// If the bytes are not a valid batch header.
     pub fn decode(bytes: &[u8]) -> Result<BatchHeader, FormatError> {
         let mut prefix = Fields::new(bytes);
         prefix.take::<8>()?;
         let version = prefix.u16()?;
         let header_len = usize::from(prefix.u16()?);
         if !(BATCH_HEADER_BYTES..=PAGE_BYTES).contains(&header_len) {
-            // Still say "no magic" first: most of what is looked at is not a header at all.
+            // Report a missing magic first, because most scanned bytes are not a header at all.
             return Err(if bytes.starts_with(&BATCH_MAGIC) {
                 FormatError::Field("header_len")
             } else {
@@ -166,7 +165,7 @@ impl BatchHeader {
         Ok(header)
     }
 
-    /// LSN behind it.
+    /// The LSN just past the batch.
     pub const fn end(&self) -> Lsn {
         Lsn(self.lsn.0 + self.total_len as u64)
     }

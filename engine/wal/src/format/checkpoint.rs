@@ -1,14 +1,15 @@
-//! The end of a base checkpoint: what it is of, and where its chunks lie. `docs/formats/checkpoint.md`.
+//! The end record of a base checkpoint, with its identity and the positions of its chunks.
+//! `docs/formats/checkpoint.md`.
 
 use super::{Fields, FormatError};
 use tidelog_types::{Incarnation, Lsn};
 
 /// The checkpoint format written now.
 pub const CHECKPOINT_END_VERSION: u32 = 1;
-/// Most chunks of a checkpoint.
+/// Maximum chunks of a checkpoint.
 const CHUNKS_MAX: usize = 1 << 16;
 
-/// Where a chunk's record lies.
+/// The location of a chunk's record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChunkPlace {
     /// Position of the record.
@@ -20,24 +21,24 @@ pub struct ChunkPlace {
 /// The end of a checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckpointEnd {
-    /// The data directory's life.
+    /// The incarnation of the data directory.
     pub store: Incarnation,
-    /// The opening that wrote it.
+    /// The epoch that wrote the checkpoint.
     pub epoch: u64,
-    /// It holds everything that lies before this position, and nothing of what lies behind it.
+    /// The checkpoint covers everything before this position, and nothing after it.
     pub at: Lsn,
     /// Position of the batch that this record lies in.
     pub batch: Lsn,
     /// Total length of the chunks' payloads.
     pub bytes: u64,
-    /// CRC32C over the chunks' payloads, one behind the other.
+    /// CRC32C over the concatenated payloads of the chunks.
     pub crc: u32,
     /// Its chunks, in order.
     pub chunks: Vec<ChunkPlace>,
 }
 
 impl CheckpointEnd {
-    /// Encodes it.
+    /// Encodes the record's payload.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(56 + self.chunks.len() * 12);
         out.extend_from_slice(&CHECKPOINT_END_VERSION.to_le_bytes());
@@ -54,10 +55,10 @@ impl CheckpointEnd {
         out
     }
 
-    /// Reads it from a record's payload. Whether it belongs there is the caller's question.
+    /// Decodes a record's payload. The caller checks that it belongs at this position.
     ///
     /// # Errors
-    /// Says in which way the bytes are not the end of a checkpoint.
+    /// If the bytes are not a valid end of a checkpoint.
     pub fn decode(payload: &[u8]) -> Result<CheckpointEnd, FormatError> {
         let mut fields = Fields::new(payload);
         let version = fields.u32()?;

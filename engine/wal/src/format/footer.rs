@@ -1,4 +1,4 @@
-//! The footer: what a batch holds, and what the batch before it held. `docs/formats/batch.md`.
+//! The footer, which lists the contents of its batch and of the previous batch. `docs/formats/batch.md`.
 
 use super::{Fields, FormatError, check};
 use tidelog_types::limits::BATCH_BYTES_MAX;
@@ -16,28 +16,28 @@ pub const fn footer_bytes(spans: usize) -> usize {
     FOOTER_BYTES + spans * SPAN_BYTES
 }
 
-/// What a batch holds of one partition: a run of entries of one generation and consecutive indexes, or one
-/// control record, which it repeats in full.
+/// An item of a footer. It describes a run of one partition's entries with one generation and consecutive indexes, or
+/// repeats one control record in full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
     /// The partition.
     pub partition: PartitionId,
     /// The generation of the entries; otherwise the record's.
     pub generation: Generation,
-    /// First index of the run; otherwise the record's `index` field (a promise: the
-    /// vote; a cut: the last kept).
+    /// First index of the run; otherwise the record's `index` field, which is the vote of a hard state or the last
+    /// index that a truncation keeps.
     pub a: Index,
     /// Number of entries; 1 for a control record.
     pub count: u32,
-    /// Offset of the first record of it in the batch.
+    /// Offset of the span's first record in the batch.
     pub offset: u32,
-    /// [`RecordKind::Data`] for a run of entries of any kind but one; otherwise the record's kind. An entry
-    /// that changes the members has a span of its own, so that it is known whether damage may hold one.
+    /// [`RecordKind::Data`] for a run of entries other than membership changes; otherwise the record's kind. A
+    /// membership change has its own span, so that recovery knows whether damage may include one.
     pub kind: RecordKind,
 }
 
 impl Span {
-    /// Whether it is of entries, and not of a control record.
+    /// Whether the span describes entries and not a control record.
     pub const fn is_of_entries(&self) -> bool {
         self.kind.is_entry()
     }
@@ -79,21 +79,21 @@ impl Span {
 /// A decoded footer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Footer {
-    /// The data directory's life.
+    /// The incarnation of the data directory.
     pub store: Incarnation,
-    /// The segment that it lies in.
+    /// The segment that holds the batch.
     pub segment_seq: u64,
     /// Its batch's position.
     pub lsn: Lsn,
     /// Its batch's number.
     pub batch_seq: u64,
-    /// Number of the batch that `echo` describes; 0: none.
+    /// Number of the batch that `echo` describes, or 0 if there is none.
     pub echo_batch_seq: u64,
     /// Checksum of its batch's header.
     pub header_crc: u32,
-    /// What its batch holds.
+    /// The spans of its batch.
     pub own: Vec<Span>,
-    /// What the batch before it held.
+    /// The spans of the previous batch.
     pub echo: Vec<Span>,
 }
 
@@ -120,11 +120,10 @@ impl Footer {
         out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// Reads and verifies a footer from the start of `bytes`. Whether it belongs there
-    /// is the caller's question.
+    /// Decodes and verifies a footer at the start of `bytes`. The caller checks that it belongs at this position.
     ///
     /// # Errors
-    /// Says in which way the bytes are not a footer.
+    /// If the bytes are not a valid footer.
     pub fn decode(bytes: &[u8]) -> Result<Footer, FormatError> {
         if !bytes.starts_with(&FOOTER_MAGIC) {
             return Err(if bytes.len() < 4 { FormatError::Short } else { FormatError::Magic });

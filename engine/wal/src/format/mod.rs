@@ -1,5 +1,4 @@
-//! The bytes of the log's files: segment header, batch header, footer. Records are in
-//! [`tidelog_types::record`].
+//! The on-disk format of the WAL: segment header, batch header, footer. Records are in [`tidelog_types::record`].
 //!
 //! `docs/formats` describes each field; a test there compares these encoders with the worked examples.
 //! Decoders take any bytes and answer with a typed error. Nothing here does I/O or knows where bytes came
@@ -24,21 +23,21 @@ pub use summary::{
 };
 pub(crate) use summary::{summary_groups, visit_group};
 
-/// Why bytes are not the structure asked for.
+/// The reason why bytes cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FormatError {
-    /// Fewer bytes than it has.
+    /// The input is too short.
     #[error("cut short")]
     Short,
-    /// It does not begin with the structure's magic.
+    /// The input does not begin with the structure's magic.
     #[error("no magic")]
     Magic,
     /// The checksum does not match.
     #[error("checksum is {found:#010x}, computed {computed:#010x}")]
     Checksum {
-        /// As stored.
+        /// The stored checksum.
         found: u32,
-        /// Over the bytes at hand.
+        /// The computed checksum.
         computed: u32,
     },
     /// The checksum is right and the version is not known: written by a newer program.
@@ -50,8 +49,7 @@ pub enum FormatError {
 }
 
 impl FormatError {
-    /// Whether the bytes are whole and this program is too old for them: then they are
-    /// neither torn nor damaged.
+    /// Whether the bytes are intact but too new for this program. Such bytes are neither torn nor damaged.
     pub const fn is_newer(&self) -> bool {
         matches!(self, FormatError::Version(_))
     }

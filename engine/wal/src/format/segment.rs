@@ -11,12 +11,12 @@ pub const SEGMENT_VERSION: u32 = 2;
 /// Offset of a segment's first batch.
 pub const BATCHES_START: u64 = 2 * PAGE_BYTES as u64;
 
-/// What a segment says of itself.
+/// The header of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentHeader {
-    /// The shard whose log it is.
+    /// The shard that owns the WAL.
     pub shard: ShardId,
-    /// The data directory's life.
+    /// The incarnation of the data directory.
     pub store: Incarnation,
     /// The node.
     pub node: NodeId,
@@ -26,20 +26,20 @@ pub struct SegmentHeader {
     pub base: Lsn,
     /// Length of the file.
     pub bytes: u64,
-    /// Number of the opening that wrote it.
+    /// The epoch that wrote the segment.
     pub epoch: u64,
-    /// Where the log of all earlier epochs ends: everything before it is proven, nothing behind it counts.
-    /// 0: there is none.
+    /// The end of all earlier epochs, or 0 if there are none. Their data before it is proven durable, and their data
+    /// after it is void.
     pub prev_epoch_end: Lsn,
-    /// The file was a segment before: what lies behind the last batch is of an earlier use, not zeros.
+    /// Whether the file was a segment before. If so, stale data instead of zeros follows the last batch.
     pub recycled: bool,
-    /// The epoch was in use when this was written, and everything of it before this position was durable. 0:
-    /// it may not have been in use yet.
+    /// Everything of this epoch before this position was durable when the header was written. 0 means that the epoch
+    /// may not have been in use yet.
     pub durable: Lsn,
 }
 
 impl SegmentHeader {
-    /// The header's page.
+    /// Encodes the header into `page`.
     pub fn encode(&self, page: &mut [u8; PAGE_BYTES]) {
         page.fill(0);
         let mut out = Vec::with_capacity(72);
@@ -68,7 +68,7 @@ impl SegmentHeader {
     /// Reads and verifies one copy from the start of `bytes`.
     ///
     /// # Errors
-    /// Says in which way the bytes are not a segment header.
+    /// If the bytes are not a valid segment header.
     pub fn decode(bytes: &[u8]) -> Result<SegmentHeader, FormatError> {
         let page: &[u8; PAGE_BYTES] = bytes.first_chunk().ok_or(FormatError::Short)?;
         let (_, covered) = page.split_at(8);
@@ -120,7 +120,7 @@ impl SegmentHeader {
     /// Reads the header of a file from its first two pages: the first valid copy.
     ///
     /// # Errors
-    /// The first copy's, if neither is valid (the second's if that one says that the version is newer).
+    /// If neither copy is valid. The error is the first copy's, unless the second reports a newer version.
     pub fn decode_either(bytes: &[u8]) -> Result<SegmentHeader, FormatError> {
         match SegmentHeader::decode(bytes) {
             Ok(header) => Ok(header),
@@ -137,7 +137,7 @@ impl SegmentHeader {
         self.base.plus(BATCHES_START)
     }
 
-    /// LSN behind the last byte.
+    /// The LSN just past the last byte.
     pub const fn end(&self) -> Lsn {
         self.base.plus(self.bytes)
     }

@@ -8,7 +8,7 @@ use tidelog_types::{Generation, Incarnation, Index, Lsn, PartitionId};
 pub const SUMMARY_VERSION: u32 = 1;
 /// Length of a piece's head, in front of its groups.
 pub const SUMMARY_HEAD_BYTES: usize = 40;
-/// Most bytes that a span takes.
+/// Maximum encoded bytes of a span.
 const SPAN_BYTES_MAX: usize = 6 * 10;
 const UNIT: u64 = RECORD_ALIGN as u64;
 
@@ -25,20 +25,20 @@ pub struct SummarySpan {
     pub offset: u64,
     /// Bytes from there to the last record's end.
     pub bytes: u32,
-    /// Bytes of the records themselves, about.
+    /// Approximate bytes of the records themselves.
     pub held: u32,
-    /// Whether nothing else lies between.
+    /// Whether no other records lie between them.
     pub pure: bool,
 }
 
 /// The head of a summary's piece.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SummaryHead {
-    /// The data directory's life.
+    /// The incarnation of the data directory.
     pub store: Incarnation,
-    /// The segment that is summed up.
+    /// The summarised segment.
     pub segment_seq: u64,
-    /// Its base.
+    /// The segment's base LSN.
     pub base: Lsn,
     /// This piece's number, from 0.
     pub piece: u32,
@@ -63,7 +63,7 @@ impl SummaryHead {
     /// Reads the head of a piece.
     ///
     /// # Errors
-    /// Says in which way the bytes are not a summary's piece.
+    /// If the bytes are not a valid piece of a summary.
     pub fn decode(payload: &[u8]) -> Result<SummaryHead, FormatError> {
         let mut fields = Fields::new(payload);
         let version = fields.u32()?;
@@ -85,8 +85,8 @@ impl SummaryHead {
     }
 }
 
-/// Encodes a segment's spans, `groups` in the order of partitions and each in the order of indexes, as pieces
-/// of at most `piece_bytes_max`. Each comes with the partition that it begins with. There is at least one.
+/// Encodes a segment's spans as one or more pieces of at most `piece_bytes_max` bytes, each returned with its first
+/// partition. `groups` must be sorted by partition, and each group by index.
 pub fn encode_summary<'a>(
     head: &SummaryHead,
     groups: impl Iterator<Item = (PartitionId, &'a [SummarySpan])>,
@@ -148,7 +148,7 @@ pub fn encode_summary<'a>(
 /// Visits the spans of a piece, in order.
 ///
 /// # Errors
-/// Says in which way the bytes are not a summary's piece; some spans may have been visited then.
+/// If the bytes are not a valid piece of a summary. Some spans may have been visited already.
 pub fn visit_summary(
     payload: &[u8],
     visit: &mut dyn FnMut(PartitionId, SummarySpan),
@@ -186,7 +186,7 @@ fn each_group(
     Ok(head)
 }
 
-/// Takes the spans of one partition.
+/// Decodes the spans of one partition.
 fn group(fields: &mut Fields<'_>, mut visit: impl FnMut(SummarySpan)) -> Result<(), FormatError> {
     let spans = fields.count()?;
     let (mut index, mut generation, mut offset) = (0u64, 0, 0);

@@ -1,5 +1,5 @@
-//! Numbers of one to ten bytes: seven bits each, the lowest first, the high bit says that more follow. Signed
-//! ones are folded (0, −1, 1, −2 …). Of a number's encodings only the shortest is valid.
+//! Varints of one to ten bytes, with seven bits per byte, lowest first. The high bit says that more bytes follow.
+//! Signed values are zigzag-encoded (0, −1, 1, −2 …). Only the shortest encoding is valid.
 
 use super::{Fields, FormatError};
 
@@ -12,14 +12,14 @@ pub(crate) fn put(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8); // below 0x80
 }
 
-/// Appends the difference of two numbers, in either direction.
+/// Appends the signed difference `value - from`.
 pub(crate) fn put_delta(out: &mut Vec<u8>, value: u64, from: u64) {
     let delta = value.wrapping_sub(from).cast_signed();
     put(out, (delta.wrapping_shl(1) ^ (delta >> 63)).cast_unsigned());
 }
 
 impl Fields<'_> {
-    /// Takes a number.
+    /// Decodes a varint.
     pub(crate) fn varint(&mut self) -> Result<u64, FormatError> {
         let mut value = 0u64;
         for at in 0..10 {
@@ -36,14 +36,14 @@ impl Fields<'_> {
         Err(FormatError::Field("varint"))
     }
 
-    /// Takes a difference and adds it to `from`.
+    /// Decodes a signed difference and adds it to `from`.
     pub(crate) fn delta(&mut self, from: u64) -> Result<u64, FormatError> {
         let folded = self.varint()?;
         let delta = (folded >> 1).cast_signed() ^ -(folded & 1).cast_signed();
         from.checked_add_signed(delta).ok_or(FormatError::Field("delta"))
     }
 
-    /// Takes a number of things that each take at least one byte of what is left.
+    /// Decodes a count of items, each of which takes at least one of the remaining bytes.
     pub(crate) fn count(&mut self) -> Result<usize, FormatError> {
         let count = self.varint()?;
         let count = usize::try_from(count).map_err(|_| FormatError::Field("count"))?;

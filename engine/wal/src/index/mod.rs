@@ -1,4 +1,5 @@
-//! Where entries lie: by partition and index, in memory for new segments and in summaries for old ones.
+//! The index from partition and entry index to WAL position. It is in memory for new segments, and in summaries for old
+//! ones.
 
 pub(crate) mod partition;
 pub(crate) mod partitions;

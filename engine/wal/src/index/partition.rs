@@ -1,27 +1,26 @@
 //! The index of one partition: where its entries lie, and which generation each has.
 //!
-//! Entries of the newest segments are found by *spans* in memory, sorted by index. A span has entries of one
-//! generation and consecutive indexes within one batch, over at most [`SPAN_RANGE_MAX`] bytes, so that
-//! finding an entry inside means walking a bounded range. Records of other partitions may lie between; a
-//! `pure` span has none, and is taken whole without a walk. Of older segments only *refs* stay in memory:
-//! from this index on, entries lie in that segment, whose summary has the spans. A span is always newer than
-//! a ref that covers the same index.
+//! Entries of the newest segments are found by *spans* in memory, sorted by index. A span has entries of one generation
+//! and consecutive indexes within one batch, over at most [`SPAN_RANGE_MAX`] bytes, so finding an entry walks a bounded
+//! range. Records of other partitions may lie between them; a `pure` span has none, and is read whole without a walk.
+//! For older segments only *refs* stay in memory. A ref says that the entries from some index on lie in a segment,
+//! whose summary has the spans. A span is always newer than a ref that covers the same index.
 //!
-//! Every span and every ref holds its segment: [`Holds`] counts them, and a segment that nothing holds has
-//! nothing live in it. The index follows what was sequenced, and says nothing about durability.
+//! Every span and every ref holds a reference to its segment, which [`Holds`] counts. A segment without references has
+//! no live entries. The index follows what was sequenced, and says nothing about durability.
 
 use crate::index::span::{GenerationRun, LookupSpan, Place, Ref};
 use std::collections::VecDeque;
 use tidelog_types::{Generation, Index, Lsn, NodeId, Position, Ticket};
 
-/// Most bytes that a span grows to by taking in one more record.
+/// Maximum bytes to which a span may grow when a record is added.
 pub(crate) const SPAN_RANGE_MAX: u64 = 64 << 10;
 
-/// Counts what is live in each segment.
+/// The reference counts of segments.
 pub(crate) trait Holds {
-    /// One more span or ref in the segment that holds `lsn`.
+    /// Counts one more span or ref in the segment that contains `lsn`.
     fn hold(&mut self, lsn: Lsn);
-    /// One less.
+    /// Counts one span or ref less in the segment that contains `lsn`.
     fn let_go(&mut self, lsn: Lsn);
 }
 
@@ -32,16 +31,16 @@ pub(crate) struct PartitionLog {
     pub(crate) last: Position,
     /// Last index that is in a submitted batch.
     pub(crate) sequenced: Index,
-    /// Highest mark told; and the one last written.
+    /// The highest high-water mark reported. The next field has the last one written.
     pub(crate) high_water: Index,
     pub(crate) high_water_written: Index,
     /// Whether the partition is in the list of marks to be written.
     pub(crate) high_water_dirty: bool,
-    /// A cut came: the last span's range may hold dead records behind it, and must not grow over them.
+    /// Whether the last span must not grow, because a truncation may have left dead records after its range.
     pub(crate) closed: bool,
     pub(crate) generation: Generation,
     pub(crate) vote: Option<NodeId>,
-    /// First index still kept; 0 and 1 both mean: everything.
+    /// First index still kept. Both 0 and 1 mean that everything is kept.
     pub(crate) low_water: Index,
     /// The last entry that a durable snapshot covers.
     pub(crate) snapshot: Position,
@@ -59,7 +58,7 @@ pub(crate) struct PartitionLog {
 }
 
 impl PartitionLog {
-    /// Notes an entry of `bytes` bytes at `lsn`, in the batch at `batch`; indexes come in order.
+    /// Adds an entry of `bytes` bytes at `lsn`, in the batch at `batch`. Indexes must arrive in order.
     pub(crate) fn note(
         &mut self,
         position: Position,
@@ -70,7 +69,7 @@ impl PartitionLog {
     ) {
         if position.generation != self.last.generation || self.runs.is_empty() {
             if self.runs.capacity() == 0 {
-                // Most partitions have one leader for long.
+                // Most partitions keep one leader for a long time.
                 self.runs.reserve_exact(1);
             }
             self.runs.push(GenerationRun { first: position.index, generation: position.generation });
@@ -85,7 +84,7 @@ impl PartitionLog {
         holds.hold(lsn);
     }
 
-    /// Notes entries behind the last one whose bytes are damaged; the batch at `lsn` held them.
+    /// Appends entries whose bytes are damaged. The batch at `lsn` held them.
     pub(crate) fn note_damaged(&mut self, first: Index, last: Position, lsn: Lsn, holds: &mut impl Holds) {
         if last.generation != self.last.generation || self.runs.is_empty() {
             self.runs.push(GenerationRun { first, generation: last.generation });
@@ -98,17 +97,17 @@ impl PartitionLog {
         self.last = last;
     }
 
-    /// The newest copy of an entry of this log is damaged.
+    /// Marks the newest copy of an entry as damaged.
     pub(crate) fn mark_damaged(&mut self, position: Position, lsn: Lsn, holds: &mut impl Holds) {
         self.relocate(position, lsn, 0, Lsn(u64::MAX), holds);
     }
 
-    /// The last span's range must not grow: what lies behind it cannot be walked over.
+    /// Stops the last span from growing, because the bytes after it cannot be walked.
     pub(crate) fn close(&mut self) {
         self.closed = true;
     }
 
-    /// Lets the span in front of position `at` of the list take in the entry, if it may.
+    /// Extends the span before list position `at` with the entry, if allowed. Returns whether it did.
     fn grow(&mut self, at: usize, position: Position, lsn: Lsn, bytes: u32, batch: Lsn) -> bool {
         if let Some(span) = at.checked_sub(1).and_then(|at| self.spans.get_mut(at))
             && span.generation == position.generation
@@ -128,8 +127,7 @@ impl PartitionLog {
         false
     }
 
-    /// An entry of this log now lies at `lsn`: the same bytes at a newer place. Never
-    /// changes which entries there are.
+    /// Records that an entry was copied to `lsn`. This never changes which entries the log has.
     pub(crate) fn relocate(
         &mut self,
         position: Position,
@@ -142,9 +140,8 @@ impl PartitionLog {
         if let Some(Place::Span(at)) = self.find(index)
             && let Some(span) = self.spans.remove(at)
         {
-            // What lies before and behind it in the span stays where it is, unless it is not wanted any more:
-            // the span may have begun below the first entry kept, and what is left there would hold its
-            // segment until that moves on.
+            // The entries before and after it in the span stay where they are, except those below the low-water mark.
+            // Such a remainder would hold its segment until the mark moves on.
             let mut parts = 0;
             if index < span.last() {
                 self.spans.insert(at, span.clipped(index.next(), span.last()));
@@ -197,11 +194,11 @@ impl PartitionLog {
         if let Some(at) = self.refs.len().checked_sub(1) {
             self.tighten(at, holds);
         }
-        // What is left of a span may be below the first entry kept.
+        // The remainder of a span may lie below the first entry kept.
         self.trim(self.low_water, holds);
     }
 
-    /// Forgets all entries and marks. The promise stays.
+    /// Forgets all entries and marks. The hard state stays.
     pub(crate) fn clear(&mut self, holds: &mut impl Holds) {
         self.low_water = Index::ZERO;
         self.cut(Position::ZERO, holds);
@@ -210,8 +207,7 @@ impl PartitionLog {
         self.runs.clear();
     }
 
-    /// The log begins anew behind an entry that it does not have. The promise stays, and so
-    /// does the snapshot's mark.
+    /// Restarts the log after `base`, an entry that it does not have. The hard state and the snapshot mark stay.
     pub(crate) fn begin_behind(&mut self, base: Position, holds: &mut impl Holds) {
         let snapshot = self.snapshot;
         self.clear(holds);
@@ -220,13 +216,13 @@ impl PartitionLog {
         (self.high_water, self.high_water_written) = (base.index, base.index);
     }
 
-    /// The log, which has this entry, begins behind it. All up to there is committed.
+    /// Makes the log start after `base`, an entry that it has. All entries up to `base` are committed.
     pub(crate) fn begin_behind_own(&mut self, base: Index, holds: &mut impl Holds) {
         self.high_water = self.high_water.max(base);
         self.trim(base.next(), holds);
     }
 
-    /// Entries below `first` are not wanted any more.
+    /// Releases the entries below `first`.
     pub(crate) fn trim(&mut self, first: Index, holds: &mut impl Holds) {
         self.low_water = self.low_water.max(first);
         let first = self.low_water;
@@ -247,8 +243,7 @@ impl PartitionLog {
         self.runs.drain(..runs);
     }
 
-    /// Moves the start of the ref at `at` to the first entry that it still says something about;
-    /// drops it if there is none.
+    /// Advances the ref at `at` to the first entry that it still covers, or drops it if there is none.
     fn tighten(&mut self, at: usize, holds: &mut impl Holds) {
         let Some(found) = self.refs.get(at).copied() else { return };
         let first = self.uncovered(found.first.max(self.low_water));
@@ -273,18 +268,18 @@ impl PartitionLog {
         index
     }
 
-    /// The segment at `base .. end` has a durable summary: its spans here become refs.
+    /// Replaces the spans in the segment at `base .. end` by refs, now that the segment has a durable summary.
     pub(crate) fn demote(&mut self, base: Lsn, end: Lsn, holds: &mut impl Holds) {
         let inside = |s: &LookupSpan| base <= s.lsn && s.lsn < end;
         if !self.spans.iter().any(inside) {
             return;
         }
-        // Runs of indexes, however many spans they have.
+        // Merge adjacent spans into ranges of indexes.
         let mut ranges: Vec<(Index, Index)> = Vec::new();
         for span in self.spans.iter().filter(|s| inside(s)) {
             holds.let_go(span.lsn);
-            // A ref that began below what is kept would outlive the entries above it, and
-            // hold its segment for nothing.
+            // A ref that began below the low-water mark would outlive the entries above it, and hold its segment
+            // needlessly.
             let first = span.first.max(self.low_water);
             match ranges.last_mut() {
                 Some(range) if range.1.next() == first => range.1 = span.last(),
@@ -301,8 +296,8 @@ impl PartitionLog {
         self.refs.shrink_to_fit();
     }
 
-    /// Entries `first ..= last` lie in `segment`; where the ref that covered them went
-    /// on, it goes on behind them.
+    /// Points entries `first ..= last` at `segment`. If the ref that covered them reached further, it resumes after
+    /// them.
     fn assign(&mut self, first: Index, last: Index, segment: Lsn, holds: &mut impl Holds) {
         let from = self.refs.partition_point(|r| r.first < first);
         let to = self.refs.partition_point(|r| r.first <= last);
@@ -313,7 +308,7 @@ impl PartitionLog {
         let mut at = from;
         if let Some(previous) = at.checked_sub(1).and_then(|at| self.refs.get(at)).copied() {
             if previous.segment == segment {
-                // It goes on here, unless it means indexes in between that something else covers: a read that
+                // The previous ref extends to these entries. If something newer covers indexes in between, a read that
                 // begins there finds the newer one first.
                 at -= 1;
             } else {
@@ -339,7 +334,7 @@ impl PartitionLog {
         }
     }
 
-    /// Where the entry at `index` lies; none if it is not in the log, or not any more.
+    /// Locates the entry at `index`. Returns `None` if it is not in the log.
     pub(crate) fn find(&self, index: Index) -> Option<Place> {
         if index < self.low_water || index > self.last.index || index == Index::ZERO {
             return None;
@@ -371,8 +366,8 @@ impl PartitionLog {
         self.spans.get(at)
     }
 
-    /// The generation of the entry at `index`; zero before the first; none above the last, and none of one
-    /// below the entry before the first one kept.
+    /// The generation of the entry at `index`, or zero for index 0. Returns `None` above the last entry, and below the
+    /// predecessor of the first entry kept.
     pub(crate) fn generation_at(&self, index: Index) -> Option<Generation> {
         if index == Index::ZERO {
             return Some(Generation::ZERO);
@@ -391,7 +386,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    /// Segments of this length, so that a position's is easily told.
+    /// A fixed segment length, so that a position's segment is easy to compute.
     const SEGMENT: u64 = 1 << 20;
 
     #[derive(Default, PartialEq, Eq, Debug)]
@@ -467,8 +462,8 @@ mod tests {
         assert!(log.refs.is_empty(), "{:?}", log.refs);
     }
 
-    /// Simulation, seed 35: what a move left of a span below the low-water mark held its segment; once that
-    /// had been given back, the log did not open.
+    /// Regression test (simulation seed 35). After a move, the remainder of a span below the low-water mark held its
+    /// segment. Once that segment was reclaimed, the WAL did not open.
     #[test]
     fn what_a_move_leaves_below_the_low_water_mark_is_let_go() {
         let (mut log, mut holds) = (PartitionLog::default(), Counts::default());
@@ -496,7 +491,8 @@ mod tests {
     }
 
     proptest! {
-        /// Against a plain map from index to (generation, lsn), whatever is cut, trimmed, moved and demoted.
+        /// The index agrees with a plain map from index to (generation, lsn) under truncation, trimming, moves and
+        /// demotion.
         #[test]
         fn finds_what_a_map_finds(script in proptest::collection::vec((0u8..10, 1u64..2000, 0u64..40), 1..160)) {
             let (mut log, mut holds) = (PartitionLog::default(), Counts::default());
@@ -523,7 +519,7 @@ mod tests {
                         log.trim(Index(low_water), &mut holds);
                     }
                     5 => {
-                        // A segment that is not written any more.
+                        // A segment that is no longer written.
                         let segment = (lsn / SEGMENT).saturating_sub(keep % 3 + 1);
                         log.demote(Lsn(segment * SEGMENT), Lsn((segment + 1) * SEGMENT), &mut holds);
                         demoted.insert(segment);

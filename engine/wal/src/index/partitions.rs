@@ -1,9 +1,9 @@
 //! The indexes of all partitions of a shard, by number.
 //!
-//! Partitions are numbered densely from 0, at most [`PARTITIONS_MAX`] of them, so a list finds each at once:
-//! with thousands of them a search would cost more than the work that follows. A larger number is that of the
-//! consistent core, or comes from a disk that says so. Such partitions are kept aside, so that no number can ask for
-//! memory.
+//! Partitions are numbered densely from 0, at most [`PARTITIONS_MAX`] of them, so a vector finds each directly. With
+//! thousands of partitions a search would cost more than the work that follows. A larger number is that of the
+//! consistent core, or was read from disk. Such partitions are kept in a map, so that no number can cause a large
+//! allocation.
 
 use crate::index::partition::PartitionLog;
 use std::collections::BTreeMap;
@@ -12,14 +12,14 @@ use tidelog_types::PartitionId;
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::memory::Prefetch;
 
-/// See the module.
+/// The index of each partition, by partition number.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Partitions {
     dense: Vec<Option<Box<PartitionLog>>>,
     others: BTreeMap<PartitionId, PartitionLog>,
 }
 
-/// Its place in the list, if it has one there.
+/// The partition's position in the vector, if it has one.
 fn slot(id: PartitionId) -> Option<usize> {
     (id.0 < PARTITIONS_MAX).then_some(id.0 as usize)
 }
@@ -48,7 +48,7 @@ impl Partitions {
         }
     }
 
-    /// The log of `id`, which begins now if there was none.
+    /// The log of `id`, which is created if it is missing.
     pub(crate) fn of(&mut self, id: PartitionId) -> &mut PartitionLog {
         let Some(at) = slot(id) else { return self.others.entry(id).or_default() };
         if self.dense.len() <= at {
@@ -61,12 +61,12 @@ impl Partitions {
         *self.of(id) = log;
     }
 
-    /// All of them, in the order of their numbers.
+    /// Iterates over all partitions in ascending order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionLog)> {
         self.iter_from(PartitionId(0))
     }
 
-    /// Those from number `first` on.
+    /// Iterates over the partitions from `first` on.
     pub(crate) fn iter_from(&self, first: PartitionId) -> impl Iterator<Item = (PartitionId, &PartitionLog)> {
         let from = slot(first).unwrap_or(self.dense.len());
         let numbered = self.dense.iter().enumerate().skip(from);
@@ -74,7 +74,6 @@ impl Partitions {
         dense.chain(self.others.range(first..).map(|(id, log)| (*id, log)))
     }
 
-    /// The same, to be changed.
     pub(crate) fn iter_mut_from(
         &mut self,
         first: PartitionId,
@@ -85,12 +84,11 @@ impl Partitions {
         dense.chain(self.others.range_mut(first..).map(|(id, log)| (*id, log)))
     }
 
-    /// Their numbers, ascending.
+    /// The partition numbers, ascending.
     pub(crate) fn ids(&self) -> impl Iterator<Item = PartitionId> {
         self.iter().map(|(id, _)| id)
     }
 
-    /// All of them, to be changed.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut PartitionLog> {
         self.iter_mut_from(PartitionId(0)).map(|(_, log)| log)
     }

@@ -9,12 +9,12 @@ use tidelog_types::{Generation, Index, Lsn};
 pub(crate) struct LookupSpan {
     pub(crate) first: Index,
     pub(crate) generation: Generation,
-    /// Where the first record starts (or one before it, of a run that was split).
+    /// The start of the first record, or of an earlier one if the run was split.
     pub(crate) lsn: Lsn,
     pub(crate) count: u32,
-    /// From `lsn` to the last record's end.
+    /// Bytes from `lsn` to the last record's end.
     pub(crate) bytes: u32,
-    /// Bytes of these records themselves; after a cut or a split an estimate.
+    /// Bytes of these records themselves. After a truncation or a split this is an estimate.
     pub(crate) held: u32,
     /// Whether the range holds these records and nothing else.
     pub(crate) pure: bool,
@@ -31,7 +31,7 @@ impl LookupSpan {
     pub(crate) fn end(&self) -> Lsn {
         self.lsn.plus(u64::from(self.bytes))
     }
-    /// The part of it from `first` to `last`, which overlap it.
+    /// The part of the span within `first ..= last`, which must overlap it.
     pub(crate) fn clipped(&self, first: Index, last: Index) -> LookupSpan {
         let (from, to) = (self.first.max(first), self.last().min(last));
         if (from, to) == (self.first, self.last()) {
@@ -43,25 +43,25 @@ impl LookupSpan {
     }
 }
 
-/// From `first` on, as far as nothing newer says otherwise, entries lie in the segment at `segment`.
+/// A pointer to an old segment. Entries from `first` on lie in it, unless something newer covers them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Ref {
     pub(crate) first: Index,
     pub(crate) segment: Lsn,
 }
 
-/// From `first` on entries are of this generation.
+/// A run of entries of one generation, starting at `first`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct GenerationRun {
     pub(crate) first: Index,
     pub(crate) generation: Generation,
 }
 
-/// Where an entry lies.
+/// The location of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
     /// In the span at this position of the list.
     Span(usize),
-    /// Somewhere in the segment at `segment`; the entries up to `last` as well.
+    /// Somewhere in the segment at `segment`, which also has the entries up to `last`.
     Segment { segment: Lsn, last: Index },
 }

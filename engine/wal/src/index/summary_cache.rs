@@ -9,10 +9,10 @@ use tidelog_types::{FixedMap, Lsn, PartitionId};
 use crate::format::{SummarySpan, summary_groups, visit_group};
 use crate::index::span::LookupSpan;
 
-/// Most bytes kept.
+/// Maximum bytes cached.
 const CACHE_BYTES_MAX: usize = 4 << 20;
 
-/// Spans of a whole segment, as reading it gave them.
+/// The spans of a whole segment, as a scan found them.
 pub(crate) type SegmentSpans = FixedMap<PartitionId, Vec<LookupSpan>>;
 
 /// A part of an old segment's spans.
@@ -20,7 +20,7 @@ pub(crate) type SegmentSpans = FixedMap<PartitionId, Vec<LookupSpan>>;
 pub(crate) enum Block {
     /// A piece of its summary, verified.
     Piece(Arc<Grouped>),
-    /// All of it, because its summary is not to be had.
+    /// All spans, from a scan, because the summary is unavailable.
     SegmentSpans(Arc<SegmentSpans>),
 }
 
@@ -42,7 +42,7 @@ impl Grouped {
 }
 
 impl Block {
-    /// Of a piece that was verified.
+    /// Wraps a verified piece.
     pub(crate) fn piece(bytes: Bytes) -> Block {
         Block::Piece(Arc::new(Grouped { groups: summary_groups(&bytes).into(), bytes }))
     }
@@ -55,10 +55,10 @@ impl Block {
     }
 }
 
-/// The cache, by position of the piece, or base of the segment.
+/// An LRU cache of blocks, keyed by the position of the piece or the base of the segment.
 #[derive(Debug, Default)]
 pub(crate) struct SummaryCache {
-    /// The one used last at the end.
+    /// The blocks, the most recently used last.
     kept: VecDeque<(Lsn, Block)>,
     bytes: usize,
 }
@@ -72,7 +72,7 @@ impl SummaryCache {
         Some(block)
     }
 
-    /// Takes in a block; the newest one stays whatever its size.
+    /// Inserts a block. The newest block stays whatever its size.
     pub(crate) fn insert(&mut self, at: Lsn, block: Block) {
         self.remove_if(|lsn| lsn == at);
         self.bytes += block.bytes();
@@ -84,7 +84,7 @@ impl SummaryCache {
         }
     }
 
-    /// A segment is gone, and the pieces in it.
+    /// Drops the blocks whose position lies in a reclaimed segment.
     pub(crate) fn forget(&mut self, base: Lsn, end: Lsn) {
         self.remove_if(|lsn| base <= lsn && lsn < end);
     }

@@ -1,9 +1,9 @@
-//! Damage before the position from which an opening reads, and whether it counts.
+//! Judges damage before the position from which an opening reads.
 //!
-//! An opening does not read there. The replayed state (spans in memory, and refs) says which entries are live
-//! in a segment. A segment with an invalid batch is scanned as a whole, as a reader without a summary would
-//! scan it; live entries that the scan does not find are damaged. So the definition of an entry is that of
-//! the readers, and an invalid batch without live entries is no damage.
+//! An opening does not read there. The replayed state (spans in memory, and refs) says which entries are live in a
+//! segment. A segment with an invalid batch is scanned as a whole, as a reader without a summary would scan it; live
+//! entries that the scan does not find are damaged. So an entry counts as present exactly if a reader would find it,
+//! and an invalid batch without live entries is no damage.
 
 use crate::error::{BadWhy, Finding, OpenError, Verdict};
 use crate::format::Span;
@@ -20,15 +20,15 @@ use std::collections::BTreeMap;
 use tidelog_io::OpenMode;
 use tidelog_types::{Generation, Index, Lsn, PartitionId, RecordKind};
 
-/// All that is damaged in a log that opens.
+/// All damage in a WAL that can be opened.
 pub(crate) struct OldDamage {
-    /// In the order of the log.
+    /// The findings, in WAL order.
     pub(crate) findings: Vec<Finding>,
-    /// Entries damaged before the position from which an opening reads.
+    /// The number of entries damaged before the position from which an opening reads.
     pub(crate) damaged: u64,
 }
 
-/// A run of entries of which no good copy is where the index says.
+/// A run of entries that have no good copy where the index points.
 #[derive(Clone, Copy, Debug)]
 struct Missing {
     partition: PartitionId,
@@ -57,7 +57,8 @@ impl Missing {
     }
 }
 
-/// `old`: what is damaged before the position from which an opening reads; `new`: what the opening found.
+/// Gives the findings their final verdicts. `old` has those before the position from which an opening reads, and `new`
+/// those of the opening.
 pub(crate) fn judge(
     disk: &mut Disk<'_>,
     options: &Options,
@@ -73,7 +74,7 @@ pub(crate) fn judge(
         match state.files.holding(finding.lsn) {
             Some((base, _)) => by_segment.entry(base).or_default().push(finding),
             None => {
-                // No part of the log any more.
+                // The position is no longer part of the WAL.
                 finding.verdict = Verdict::Superseded;
                 findings.push(finding);
             }
@@ -89,7 +90,7 @@ pub(crate) fn judge(
             unnamed.retain(|run| !finding.spans.iter().any(|span| run.is_in(span)));
             finding.verdict = if hit { Verdict::Damaged } else { Verdict::Superseded };
         }
-        // What nothing in the log names, the index does.
+        // Missing entries that no finding names are added from the index.
         let blind = invalid.iter().position(|f| f.spans.is_empty()).unwrap_or(0);
         if let Some(finding) = invalid.get_mut(blind).filter(|_| !unnamed.is_empty()) {
             finding.verdict = Verdict::Damaged;
@@ -102,7 +103,7 @@ pub(crate) fn judge(
     Ok(OldDamage { findings, damaged })
 }
 
-/// What is live in the segment at `base` and not to be found there.
+/// Returns the live entries of the segment at `base` that a scan does not find.
 fn missing(
     disk: &mut Disk<'_>,
     options: &Options,
@@ -120,7 +121,7 @@ fn missing(
     loop {
         let (at, len) = scan.extent();
         let mut bytes = window.view(disk, at.0 - base.0, len)?.to_vec();
-        bytes.resize(len, 0); // where the file is cut short, nothing is
+        bytes.resize(len, 0); // the missing part of a short file reads as zeros
         if len == 0 || !scan.take(&bytes) {
             break;
         }

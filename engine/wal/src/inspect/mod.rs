@@ -32,7 +32,7 @@ use tidelog_types::{
     ShardId,
 };
 
-/// What a walk comes by.
+/// An item that a walk visits.
 #[derive(Debug)]
 pub enum Item<'a> {
     /// A segment of the log; its batches follow.
@@ -46,7 +46,7 @@ pub enum Item<'a> {
     Batch {
         /// The file.
         file: &'a Path,
-        /// Where in it.
+        /// The byte offset in the file.
         offset: u64,
         /// Its header.
         header: &'a BatchHeader,
@@ -57,7 +57,7 @@ pub enum Item<'a> {
     Record {
         /// The file.
         file: &'a Path,
-        /// Where in it.
+        /// The byte offset in the file.
         offset: u64,
         /// Its position.
         lsn: Lsn,
@@ -66,34 +66,33 @@ pub enum Item<'a> {
         /// Its payload.
         payload: &'a [u8],
     },
-    /// A batch that is not good. Whether damage is superseded is only known at the end:
-    /// see [`Report::findings`].
+    /// A bad batch. Whether its damage is superseded is known only at the end: see [`Report::findings`].
     Bad(&'a Finding),
 }
 
-/// What a partition's log is at the end.
+/// The state of a partition's log at the end of the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PartitionEnd {
-    /// First entry that is kept; 0: there is none.
+    /// First entry that is kept, or 0 if there is none.
     pub first: Index,
     /// Last entry.
     pub last: Position,
-    /// Generation promised.
+    /// The generation of the hard state.
     pub generation: Generation,
-    /// Vote given in it.
+    /// The vote of the hard state.
     pub vote: Option<NodeId>,
     /// High-water hint.
     pub high_water: Index,
-    /// First index still kept; 0: everything.
+    /// First index still kept. 0 means that everything is kept.
     pub low_water: Index,
     /// The last entry that a snapshot covers.
     pub snapshot: Position,
 }
 
-/// What a walk found.
+/// The findings of a walk.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The newest epoch in use; 0: none.
+    /// The newest epoch in use, or 0 if there is none.
     pub epoch: u64,
     /// Segments of the log.
     pub segments: usize,
@@ -105,24 +104,23 @@ pub struct Report {
     pub bytes: u64,
     /// The partitions.
     pub partitions: BTreeMap<PartitionId, PartitionEnd>,
-    /// Batches that are not good, with their final verdicts.
+    /// Bad batches, with their final verdicts.
     pub findings: Vec<Finding>,
     /// Entries of the log whose bytes are damaged and were not written again.
     pub lost: u64,
-    /// The same of the end that nothing proves: they may never have been whole.
+    /// Entries with bad bytes in the unproven tail. They may never have been completely written.
     pub suspect: u64,
     /// The first entry of each partition that is damaged or suspect, as an opening would find it.
     pub first_lost: BTreeMap<PartitionId, Index>,
-    /// Why the log would not be opened, if it would not. What `partitions` says is then as far as
-    /// an opening would have come.
+    /// The error with which opening would fail, if any. `partitions` then shows how far an opening would have come.
     pub stopped: Option<OpenError>,
     /// The newest good checkpoint: an opening would begin there.
     pub checkpoint: Option<Lsn>,
-    /// Checkpoints that should be good and are not: where each ends, and what is wrong with it.
+    /// Damaged checkpoints: the position where each ends, and its defect.
     pub bad_checkpoints: Vec<(Lsn, String)>,
     /// Segments that are not part of the log: leftovers of openings and of tails that were written again.
     pub left_over: Vec<PathBuf>,
-    /// Spares.
+    /// The number of spare segments.
     pub spares: usize,
 }
 
@@ -132,7 +130,7 @@ impl Report {
         self.findings.iter().any(|f| f.verdict == Verdict::Suspect)
     }
 
-    /// Whether anything that may have been acknowledged is not whole.
+    /// Whether anything that may have been acknowledged is damaged.
     pub fn is_damaged(&self) -> bool {
         self.stopped.is_some()
             || self.lost > 0
@@ -140,12 +138,12 @@ impl Report {
     }
 }
 
-/// As whom a log is looked at: what an opening does depends on it.
+/// The node's settings that affect what an opening would do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Eyes {
-    /// Its partitions have no other voter ([`Options::single_voter`]).
+    /// Whether its partitions have no other voter ([`Options::single_voter`]).
     pub single_voter: bool,
-    /// The cluster's tag; none: that of the first record.
+    /// The cluster's tag. If `None`, the tag of the first record is used.
     pub cluster_tag: Option<u32>,
     /// The epoch that its directory's identity knows of ([`Options::epoch_min`]).
     pub epoch_min: u64,
@@ -158,7 +156,7 @@ pub struct Eyes {
 pub fn verify(io: &mut dyn Io, dir: &Path, eyes: Eyes) -> Result<Report, OpenError> {
     for _ in 1..VERIFY_TRIES {
         match walk(io, dir, eyes, &mut |_| {}) {
-            // A running node gave a segment back meanwhile.
+            // A running node reclaimed a segment meanwhile.
             Err(OpenError::Io(error)) if error.kind == IoErrorKind::NotFound => {}
             result => return result,
         }
@@ -166,10 +164,10 @@ pub fn verify(io: &mut dyn Io, dir: &Path, eyes: Eyes) -> Result<Report, OpenErr
     walk(io, dir, eyes, &mut |_| {})
 }
 
-/// Walks over the files of a running node before one of them that is gone is called an error.
+/// The number of walks before a missing file counts as an error. A running node may remove files.
 const VERIFY_TRIES: usize = 3;
 
-/// Visits everything in the log of a directory, and says what an opening would make of it.
+/// Visits everything in a WAL directory, and reports what an opening would find.
 ///
 /// # Errors
 /// If the files cannot be read, or a segment's header is not valid.
@@ -182,20 +180,20 @@ pub fn walk(
     let mut disk = Disk::new(io);
     let mut walk = Walk { visit, report: Report::default(), cluster: eyes.cluster_tag };
     let result = walk.run(&mut disk, dir, eyes);
-    // A tool has its own ring: nobody else's completions are on it.
+    // A tool has its own ring, so there are no completions of other submitters.
     drop(disk.finish());
     result.map(|()| walk.report)
 }
 
-/// Entries without their bytes, as a replica is told of them while its log is opened.
+/// The damaged entries, as a replica would learn of them during an opening.
 #[derive(Default)]
 struct DamagedEntries {
-    /// First, last, and whether it is only suspected.
+    /// For each partition, the runs as (first, last, suspect).
     runs: BTreeMap<PartitionId, Vec<(Index, Index, bool)>>,
 }
 
 impl DamagedEntries {
-    /// They are whole, or not wanted.
+    /// Removes entries that were repaired or are no longer needed.
     fn without(&mut self, partition: PartitionId, first: Index, last: Index) {
         let Some(runs) = self.runs.get_mut(&partition) else { return };
         for (from, to, suspect) in std::mem::take(runs) {
@@ -244,7 +242,7 @@ impl Replay for DamagedEntries {
 struct Walk<'v> {
     visit: &'v mut dyn FnMut(Item<'_>),
     report: Report,
-    /// The tag of the cluster, as the first record says it if nobody else does.
+    /// The cluster's tag, taken from the first record unless the caller gave one.
     cluster: Option<u32>,
 }
 
@@ -291,15 +289,15 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Visits what is there, whatever an opening would make of it. Returns what is damaged.
+    /// Visits all segments, batches and records, regardless of what an opening would do. Returns the bad batches.
     fn visit_all(&mut self, disk: &mut Disk<'_>, sources: &[Source]) -> Result<Vec<Finding>, OpenError> {
         let newest = newest_in_use(disk, sources)?;
         self.report.epoch = newest;
         let headers: Vec<_> = sources.iter().map(|s| s.header).collect();
-        // Whatever is kept is looked at, also what lies before a checkpoint.
+        // Visit every segment that is kept, including those before a checkpoint.
         let Ok(chain) = chain(&headers, newest, From::Kept) else { return Ok(Vec::new()) };
         let mut seen = Vec::new();
-        // What lies before the first segment that is kept is not known.
+        // The batch before the first segment that is kept is unknown.
         let mut link: Option<Link> = None;
         for part in &chain.parts {
             let mut scanner = Scanner::new(sources, part, link);
@@ -308,7 +306,7 @@ impl Walk<'_> {
                 let found = match scanner.next(disk) {
                     Ok(found) => found,
                     Err(OpenError::Lost { file, offset }) => {
-                        // Behind batches that are lost the next one is a first one.
+                        // After lost batches, the chain restarts at the next batch.
                         scanner.link = None;
                         let lsn = scanner.lsn;
                         seen.push(Finding {
@@ -324,7 +322,7 @@ impl Walk<'_> {
                         });
                         continue;
                     }
-                    // An opening says so, if it comes there.
+                    // An opening reports this if it gets this far.
                     Err(OpenError::Newer { .. }) => break,
                     Err(error) => return Err(error),
                 };
@@ -391,10 +389,10 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// What an opening that succeeds comes to.
+    /// Fills in the report after a successful opening.
     fn conclude(&mut self, state: &State, old_damage: OldDamage, damaged: &DamagedEntries) {
         let OldDamage { mut findings, damaged: before } = old_damage;
-        // What records report as damaged was suspect when they were written: it is no more than a fact now.
+        // Entries that *Lost* records mark as suspect were so when the records were written. By now they count as lost.
         let tail: u64 = match findings.iter().any(|finding| finding.verdict == Verdict::Suspect) {
             true => damaged.count(true),
             false => 0,
@@ -404,9 +402,9 @@ impl Walk<'_> {
         self.report.first_lost =
             damaged.runs.iter().filter_map(|(id, runs)| Some((*id, first(runs)?))).collect();
         self.report.lost = before + damaged.count(false) + damaged.count(true) - tail;
-        // Damage to what a later record made worthless is not damage any more: damaged entries that were cut,
-        // written again, or are not wanted; a promise that another one followed. Cuts and marks are known
-        // from the spans, and that is enough.
+        // Damage no longer counts once a later record has made it obsolete: entries that were truncated, rewritten or
+        // released, or a hard state that a newer one replaced. Truncations and marks are known from the spans, which is
+        // enough.
         for finding in &mut findings {
             let promised =
                 |span: &Span| span.kind == RecordKind::Promise && state.adopted.contains(&span.partition);
@@ -421,7 +419,7 @@ impl Walk<'_> {
     }
 }
 
-/// The options of an opening, as far as the files say them.
+/// The options for an opening, as far as the files reveal them.
 fn options(dir: &Path, sources: &[Source], cluster_tag: u32, eyes: Eyes) -> Options {
     let header = sources.last().map(|source| source.header);
     let (node, shard, store) =
@@ -430,7 +428,7 @@ fn options(dir: &Path, sources: &[Source], cluster_tag: u32, eyes: Eyes) -> Opti
     Options { cluster_tag, single_voter, epoch_min, ..Options::new(dir, node, shard, store) }
 }
 
-/// What the partitions' logs are.
+/// The final state of each partition's log.
 fn ends(state: &State) -> BTreeMap<PartitionId, PartitionEnd> {
     let end = |log: &crate::index::partition::PartitionLog| {
         let first = log.low_water.max(Index(1));

@@ -1,13 +1,13 @@
 //! Finding the checkpoint that an opening begins with.
 //!
-//! Every batch names the two newest checkpoints that had been read back when it was written. The search first
-//! asks the batches of the newest segment that has one, as far as they lie close to each other: the first one
-//! may name a checkpoint that begins before a range that cannot be read any more, and the last ones two that
-//! were begun behind it. If that leads to no good checkpoint, it asks every batch of the newest segments.
+//! Every batch names the two newest checkpoints that had been read back when it was written. The search first reads the
+//! batch headers of the newest written segment, up to the first large gap. One header is not enough: the first may name
+//! a checkpoint that begins before an unreadable range, and the last ones may name two that were begun after it. If
+//! this yields no good checkpoint, the search reads every batch header of the newest segments.
 //!
-//! A checkpoint is good if its end and all its chunks are whole and belong together. A named checkpoint was
-//! durable and was read back once, so if none is good, that is damage. The caller decides whether the log can
-//! do without.
+//! A checkpoint is good if its end and all its chunks are intact and belong together. A named checkpoint was durable
+//! and was read back once, so if none is good, that is damage. The caller decides whether the WAL can be opened without
+//! one.
 
 use crate::error::OpenError;
 use crate::format::{BatchHeader, CheckpointEnd, SegmentHeader};
@@ -25,25 +25,24 @@ use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Incarnation, Lsn, RecordHeader, RecordKind};
 
 const PAGE: u64 = PAGE_BYTES as u64;
-/// Newest written segments whose batches are all looked at if the newest one's do not help.
+/// The number of newest written segments that are searched completely if the first search fails.
 const SEARCHED_SEGMENTS: usize = 3;
-/// Bytes without a batch behind which the newest segment is taken to be over at first: more than two invalid
-/// batches in a row.
+/// The gap without a batch at which the first search stops. It is longer than two invalid batches in a row.
 const GAP_MAX: u64 = 2 * BATCH_BYTES_MAX as u64 + PAGE;
 
-/// A checkpoint and where it lies.
+/// A checkpoint and its location.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) kept: Kept,
     pub(crate) content: Content,
 }
 
-/// What batches name.
+/// The result of the search for a checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
     /// The newest good checkpoint.
     pub(crate) loaded: Option<Loaded>,
-    /// Checkpoints that are named and not good, newest first, and why.
+    /// Named checkpoints that are damaged, newest first, with the reason.
     pub(crate) damaged: Vec<(Lsn, String)>,
 }
 
@@ -73,7 +72,7 @@ pub(crate) fn search(disk: &mut Disk<'_>, names: &[Named], store: Incarnation) -
 }
 
 impl Search {
-    /// Tries those that are named, the newest first, until one is good.
+    /// Tries the named checkpoints, newest first, until one is good.
     fn attempt_all(
         &mut self,
         disk: &mut Disk<'_>,
@@ -115,7 +114,7 @@ impl Search {
 }
 
 impl Search {
-    /// An error of reading the log without the checkpoints that it should have.
+    /// Attributes an error about missing data to the newest damaged checkpoint, if there is one.
     pub(crate) fn blame(&self, dir: &Path, error: OpenError) -> OpenError {
         match (error, self.damaged.first()) {
             (OpenError::Missing { .. } | OpenError::Lost { .. }, Some((lsn, why))) => {
@@ -142,8 +141,8 @@ fn newest_written<'n>(disk: &mut Disk<'_>, names: &'n [Named]) -> Result<Option<
     Ok(None)
 }
 
-/// Adds what the batches of a segment name, until there is none in `gap` bytes.
-/// Whether there is a batch in it.
+/// Collects the checkpoints that a segment's batches name, until `gap` bytes pass without a batch. Returns whether the
+/// segment has a batch.
 fn gather(disk: &mut Disk<'_>, name: &Named, gap: u64, named: &mut BTreeSet<Lsn>) -> Result<bool, OpenError> {
     let header = read_header(disk, name)?;
     let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
@@ -171,7 +170,7 @@ fn holder(names: &[Named], lsn: Lsn) -> Option<&Named> {
     names.get(names.partition_point(|n| n.base <= lsn).checked_sub(1)?)
 }
 
-/// Bytes of the log; fewer if they are not there.
+/// Reads `len` bytes at `lsn`, or fewer if they do not exist.
 fn bytes_at(disk: &mut Disk<'_>, names: &[Named], lsn: Lsn, len: usize) -> Result<Vec<u8>, OpenError> {
     let Some(name) = holder(names, lsn) else { return Ok(Vec::new()) };
     let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
@@ -183,13 +182,12 @@ fn bytes_at(disk: &mut Disk<'_>, names: &[Named], lsn: Lsn, len: usize) -> Resul
     Ok(got)
 }
 
-/// Whether a position lies in what was given back. A checkpoint that ends or begins there has
-/// two newer ones behind it.
+/// Whether a position lies in a reclaimed segment. A checkpoint that ends or begins there has two newer ones after it.
 fn is_gone(names: &[Named], lsn: Lsn) -> bool {
     names.first().is_none_or(|oldest| lsn < oldest.base)
 }
 
-/// Reads the checkpoint that ends in the batch at `batch`; none if it begins in what was given back.
+/// Reads the checkpoint that ends in the batch at `batch`. Returns `None` if it begins in a reclaimed segment.
 fn load(
     disk: &mut Disk<'_>,
     names: &[Named],
@@ -221,7 +219,7 @@ fn load(
         Some(Ok(_)) => return no("its end is another one's"),
         None => return no("its last batch has no end of a checkpoint"),
     };
-    // Its chunks may have gone, too: that is no damage.
+    // Its chunks may have been reclaimed too, which is not damage.
     if is_gone(names, end.at) {
         return Ok(Ok(None));
     }
@@ -259,8 +257,8 @@ fn load(
     Ok(Ok(Some(Loaded { kept, content })))
 }
 
-/// Which files an opening from a checkpoint looks into: those from the one that holds the position on. The
-/// others are known from the checkpoint, or are left over.
+/// The index of the first file that an opening from the checkpoint at `at` reads. Earlier files are known from the
+/// checkpoint, or are left over.
 pub(crate) fn floor(names: &[Named], at: Lsn) -> usize {
     names.partition_point(|n| n.base < at).saturating_sub(1)
 }

@@ -1,4 +1,4 @@
-//! Opening a log: reading it, judging its end, and beginning a new epoch.
+//! Opening a WAL: reading it, judging its end, and beginning a new epoch.
 
 pub(crate) mod find_checkpoint;
 pub(crate) mod new_epoch;

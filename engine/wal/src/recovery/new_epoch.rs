@@ -1,4 +1,4 @@
-//! Beginning a new epoch: its first segment, and in it the unproven end of the epoch before.
+//! Beginning a new epoch: creating its first segment, and rewriting the previous epoch's unproven tail into it.
 
 use crate::batch::builder::Growing;
 use crate::error::{Finding, OpenError, Verdict};
@@ -23,8 +23,7 @@ enum Again {
     Invalid(Vec<Part>),
 }
 
-/// For each partition with a record of these kinds within the batches: where the last one is, by batch and by record
-/// in it.
+/// For each partition, the position (batch, record) of its last record of one of these kinds.
 fn last_of(batches: &[(Vec<u8>, Again)], kinds: &[RecordKind]) -> BTreeMap<PartitionId, (usize, usize)> {
     let is_reset = |kind| kinds.contains(&kind);
     let mut resets = BTreeMap::new();
@@ -47,7 +46,7 @@ fn last_of(batches: &[(Vec<u8>, Again)], kinds: &[RecordKind]) -> BTreeMap<Parti
 }
 
 impl Opening<'_, '_> {
-    /// Makes the new epoch's first segment, and the log on it.
+    /// Creates the new epoch's first segment and the running WAL on it.
     pub(crate) fn begin_epoch(
         &mut self,
         disk: &mut Disk<'_>,
@@ -66,7 +65,7 @@ impl Opening<'_, '_> {
             store: self.options.store,
             node: self.options.node,
             segment_seq: 1 + headers().map(|h| h.segment_seq).max().unwrap_or(0),
-            // Behind what is left over, too: it is still there.
+            // Start after the left-over segments too, which still exist.
             base: ends.max().unwrap_or(Lsn(0)),
             bytes: self.options.segment_bytes,
             epoch,
@@ -82,7 +81,7 @@ impl Opening<'_, '_> {
             let (file, bytes) = disk.open(&path, OpenMode::ReadWrite)?;
             if bytes == self.options.segment_bytes && free.len() <= self.options.spares.max(RESERVED_SEGMENTS)
             {
-                // A segment's header is left in a file that was one.
+                // A recycled file still has its old segment header.
                 let mut window = ReadAhead::new(file, bytes);
                 let recycled = window.view(disk, 0, PAGE_BYTES)?.iter().any(|b| *b != 0);
                 free.push_back(Spare { file, path, recycled });
@@ -111,8 +110,7 @@ impl Opening<'_, '_> {
         Ok(Wal::new(self.options.clone(), epoch, growing, active, segments, judged.link, clock))
     }
 
-    /// Runs the making of segments to completion: of the next one only, or of all. Returns the error if
-    /// there is no space for all.
+    /// Prepares segments synchronously: only the next one, or all. Returns the error if there is not enough space.
     pub(crate) fn make_all(
         &mut self,
         disk: &mut Disk<'_>,
@@ -136,7 +134,7 @@ impl Opening<'_, '_> {
         Ok(full.filter(|_| !(next_only && segments.next.is_some())))
     }
 
-    /// Writes the accepted window and the adopted promises to the new epoch, and DONE.
+    /// Rewrites the accepted unproven tail and the adopted hard state to the new epoch, and ends with the DONE batch.
     pub(crate) fn rewrite(
         &mut self,
         disk: &mut Disk<'_>,
@@ -172,17 +170,18 @@ impl Opening<'_, '_> {
             }
             batches.push((bytes, Again::Good(header)));
         }
-        // Of a replica that gave way to another within the window only the promises are written again.
-        // A base begins the log anew, but the replica stays the one that had joined.
+        // If a replica was replaced within the unproven tail, only its hard state is rewritten. A base restarts the
+        // log, but the replica remains the one that had joined.
         let resets = last_of(&batches, &[RecordKind::Joined, RecordKind::Left, RecordKind::Base]);
         let members = last_of(&batches, &[RecordKind::Joined, RecordKind::Left]);
-        // The log goes on saying which replica it was that has left.
+        // Keep the last `Joined` record, so that the WAL still says which replica has left.
         let joins = last_of(&batches, &[RecordKind::Joined]);
         let is_past = |batch: usize, record: usize, partition: PartitionId| {
             resets.get(&partition).is_some_and(|reset| (batch, record) < *reset)
                 && [&members, &joins].iter().all(|kept| kept.get(&partition) != Some(&(batch, record)))
         };
-        // Entries are forgotten from where the window begins to say something about them, and noted again.
+        // Rewind each partition's index to the first entry that the tail affects. The rewrite indexes the entries
+        // again.
         let mut before = Vec::new();
         let mut rewound = BTreeSet::new();
         for (at, (bytes, again)) in batches.iter().enumerate() {
@@ -275,7 +274,7 @@ impl Opening<'_, '_> {
             for (nth, (_, record, _, whole)) in records_of(bytes, header).enumerate() {
                 let past = is_past(at, nth, record.partition);
                 match record.kind {
-                    // Written again when it is time.
+                    // These are written afresh when they are next due.
                     RecordKind::Pad
                     | RecordKind::Summary
                     | RecordKind::CheckpointChunk
@@ -326,7 +325,7 @@ impl Opening<'_, '_> {
             self.replay.promise(partition, generation, vote);
             judged.adopted.insert(partition);
         }
-        // What rests on an invalid batch's spans does so no longer.
+        // Write out the state that was known only from the spans of an invalid batch.
         for partition in std::mem::take(&mut judged.adopted) {
             for record in wal.state_records(partition) {
                 self.put_control(disk, wal, &record)?;
@@ -338,7 +337,7 @@ impl Opening<'_, '_> {
         Ok(())
     }
 
-    /// A part of an invalid batch.
+    /// Rewrites one salvaged part of an invalid batch.
     fn put_part(
         &mut self,
         disk: &mut Disk<'_>,
@@ -347,7 +346,7 @@ impl Opening<'_, '_> {
         part: &Part,
     ) -> Result<(), OpenError> {
         match &part.what {
-            // Copies get markers of their own; checkpoints and summaries are written again when it is time.
+            // Copies get their own markers. Checkpoints and summaries are written afresh when they are next due.
             What::Control(record)
                 if matches!(
                     record.kind,
@@ -360,7 +359,7 @@ impl Opening<'_, '_> {
                 Ok(())
             }
             What::Control(record) => self.put_control(disk, wal, record),
-            // Its payload may be damaged: then the record says no more than its position.
+            // If the payload is damaged, the record carries only its position.
             What::Base { offset, record } if record.payload_len > 0 => {
                 let whole = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
                 self.put_again(disk, wal, record, whole)
@@ -381,7 +380,7 @@ impl Opening<'_, '_> {
                 }
                 self.put_control(disk, wal, &record)
             }
-            // Copies: where an older one is left, it counts; the others are damaged for the next life, too.
+            // A damaged copy falls back to an older copy. Without one, record the damage for the next opening too.
             What::Damaged { first, last, generation, moved: true, .. } => {
                 for index in first.0..=last.0 {
                     let index = Index(index);
@@ -419,7 +418,7 @@ impl Opening<'_, '_> {
         self.put(disk, wal, |wal| wal.put_again(record, whole))
     }
 
-    /// Records that the window had moved are moved again.
+    /// Rewrites the moved copies of the unproven tail, again as moves.
     fn move_again(
         &mut self,
         disk: &mut Disk<'_>,

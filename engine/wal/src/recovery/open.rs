@@ -1,19 +1,18 @@
-//! Opening a log: which segments belong to it, what they hold, and what becomes of its unproven end.
+//! Opening a WAL: which segments belong to it, what they hold, and what becomes of its unproven tail.
 //!
-//! The log is read in order and told to a [`Replay`]. The proven part of the newest epoch stays where it
-//! lies. Valid batches behind it are accepted, but not trusted where they lie: their sync may never have
-//! happened, and a late write of the earlier epoch may still reach them. They are written again to the new
-//! epoch's first segment, in batches flagged OPEN, the last one DONE. The new epoch counts only when that is
-//! durable. A crash before leaves an epoch without DONE, which the next opening discards, and the same end to
-//! be judged again.
+//! The WAL is read in order and passed to a [`Replay`]. The proven part of the newest epoch stays in place. Valid
+//! batches after it (the *window*) are accepted, but not trusted in place: their sync may never have happened, and a
+//! late write of the earlier epoch may still reach them. They are rewritten to the new epoch's first segment, in
+//! batches flagged OPEN, the last one DONE. The new epoch counts only when that batch is durable. An earlier crash
+//! leaves an epoch without DONE, which the next opening discards before it judges the same tail again.
 //!
 //! The verdict on an invalid batch decides how the opening goes on:
-//! - *torn*: the log is cut there.
-//! - *damaged*: the log goes on behind it. Its good entries are kept, its control records are known from its
-//!   spans, and its other entries are reported as damaged.
+//! - *torn*: the WAL is truncated there.
+//! - *damaged*: the WAL continues after it. Its good entries are kept, its control records are known from its spans,
+//!   and its other entries are reported as damaged.
 //! - *suspect*, with other voters: like damaged, and everything that it held is written again.
-//! - *suspect*, with a single voter: a copy is set aside, its promises are kept (they only raise), and the
-//!   log is cut.
+//! - *suspect*, with a single voter: a copy is quarantined, its hard state is kept (which can only rise), and the WAL
+//!   is truncated.
 //! - *unknown*: the opening ends with an error, and the files stay as they are.
 
 use crate::batch::frozen::Link;
@@ -38,15 +37,15 @@ use std::path::{Path, PathBuf};
 use tidelog_io::{Completion, Io, IoErrorKind, Op, OpenMode};
 use tidelog_types::{Lsn, PartitionId, RecordKind};
 
-/// What an opening found and did.
+/// The report of an opening.
 #[derive(Clone, Debug, Default)]
 pub struct RecoveryReport {
-    /// No earlier opening had been completed: there was no log. A directory that should have one has lost it.
+    /// Whether no earlier opening had completed, so that there was no WAL. If the directory should have one, it has
+    /// lost it.
     pub fresh: bool,
-    /// The number of this opening.
+    /// The epoch that this opening began.
     pub epoch: u64,
-    /// The opening before that was completed, and the last batch of it that this one has
-    /// taken over. 0: there is none.
+    /// The previous completed epoch, and the number of its last batch that this opening took over. 0 if there is none.
     pub taken: (u64, u64),
     /// Segments that make up the log.
     pub segments: usize,
@@ -58,48 +57,48 @@ pub struct RecoveryReport {
     pub bytes: u64,
     /// Time taken.
     pub duration: Duration,
-    /// The part of it in which `bytes` were read and judged; the rest is finding the checkpoint, making
+    /// The part of `duration` in which `bytes` were read and judged. The rest went to finding the checkpoint, preparing
     /// segments, and the new epoch.
     pub reading: Duration,
-    /// Batches that were not good, and what was made of them.
+    /// Bad batches and their verdicts.
     pub findings: Vec<Finding>,
-    /// Records of the last life's unproven end that were written again.
+    /// Records of the previous epoch's unproven tail that were rewritten.
     pub rewritten: u64,
-    /// Promises and marks that were known from the spans of invalid batches only, and were written again.
+    /// Hard states and marks that were known only from the spans of invalid batches, and were rewritten.
     pub adopted: u64,
-    /// Files removed: leftovers of earlier lives.
+    /// Leftover files of earlier epochs that were removed.
     pub removed: usize,
     /// The disk was too full for all spares.
     pub no_space: bool,
-    /// The checkpoint that it began with: everything before this position was not read.
+    /// The position of the checkpoint that the opening began with. Nothing before it was read.
     pub checkpoint: Option<Lsn>,
-    /// Checkpoints that should have been good and are not: where each ends, and what is wrong with it.
+    /// Damaged checkpoints: the position where each ends, and its defect.
     pub bad_checkpoints: Vec<(Lsn, String)>,
 }
 
-/// Most bytes of a newest epoch that is written again as a whole, so that its segment is given back: a start
-/// that adds little costs no segment.
+/// The newest epoch is rewritten whole if it has at most this many bytes, so that its segment is reclaimed. A start
+/// that adds little then costs no segment.
 const FOLD_BYTES_MAX: u64 = 1 << 20;
 
-/// What reading the log gives.
+/// The result of reading the WAL.
 #[derive(Default)]
 pub(crate) struct Judged {
     pub(crate) state: State,
-    /// Where the log of the earlier epochs ends from now on.
+    /// The new end of the earlier epochs.
     pub(crate) end: Lsn,
-    /// The batch before that.
+    /// The last batch before `end`.
     pub(crate) link: Link,
-    /// Batches behind the proven end.
+    /// The batches after the proven end.
     pub(crate) window: Vec<Held>,
-    /// Promises of a suspect batch that was cut.
+    /// The hard states of a suspect batch that was truncated.
     pub(crate) promises: Vec<Span>,
-    /// Partitions of which that batch had entries.
+    /// Partitions that had entries in the truncated suspect batch.
     pub(crate) shortened: BTreeSet<PartitionId>,
-    /// Partitions whose promise or marks are known from the spans of an invalid batch only.
+    /// Partitions whose hard state or marks are known only from the spans of an invalid batch.
     pub(crate) adopted: BTreeSet<PartitionId>,
     /// Segments at the end in which nothing was ever written.
     pub(crate) blank: Vec<PathBuf>,
-    /// The first epoch is written again as well, if it holds little.
+    /// Whether even the first epoch is rewritten whole if it is small.
     pub(crate) fold: bool,
     /// Bytes of the good batches.
     pub(crate) bytes: u64,
@@ -107,20 +106,20 @@ pub(crate) struct Judged {
 
 /// A batch of the newest epoch that is not proven yet.
 pub(crate) struct Held {
-    /// It may be left where it lies once everything before this is proven: itself, and, where
-    /// only an echo says what it held, the batch with the echo. An echo behind the epoch's end is
-    /// gone for the next opening.
+    /// The batch may stay in place once everything before this position is proven. That covers the batch itself and, if
+    /// only an echo gives its contents, the batch with the echo. The next opening cannot see an echo after the epoch's
+    /// end.
     until: Lsn,
     link: Link,
-    /// Whether there is anything in it.
+    /// Whether the batch has any records.
     holds: bool,
     pub(crate) what: Tail,
 }
 
 pub(crate) enum Tail {
-    /// Good: read again when it is written again.
+    /// A good batch, which is read again for the rewrite.
     Good(Source, BatchHeader),
-    /// Not good: its bytes as they were found, and what it is known to have held.
+    /// An invalid batch: its bytes as they were found, and its known contents.
     Invalid { lsn: Lsn, bytes: Vec<u8>, parts: Vec<Part> },
 }
 
@@ -137,8 +136,7 @@ pub(crate) struct Opening<'o, 'r> {
     pub(crate) options: &'o Options,
     pub(crate) replay: &'r mut dyn Replay,
     pub(crate) report: RecoveryReport,
-    /// Only to say what an opening would come to, of files that may be in use: nothing is changed, and what
-    /// looks damaged is looked at again.
+    /// A dry run, on files that may be in use. Nothing is changed, and a batch that looks damaged is read again.
     pub(crate) looks_only: bool,
 }
 
@@ -147,15 +145,15 @@ pub(crate) struct Read {
     pub(crate) directory: Directory,
     pub(crate) sources: Vec<Source>,
     pub(crate) chain: Chain,
-    /// The newest epoch in use; 0: none.
+    /// The newest epoch in use, or 0 if there is none.
     pub(crate) newest: u64,
-    /// Checkpoints that are named and not good, by their last batch.
+    /// The last batches of the named checkpoints that are damaged.
     invalid: BTreeSet<Lsn>,
-    /// Old files that are no part of the log.
+    /// Old files that are not part of the WAL.
     unknown: Vec<PathBuf>,
 }
 
-/// Opens the log of `options.dir`; see [`Wal::open`].
+/// Opens the WAL in `options.dir`; see [`Wal::open`].
 pub(crate) fn open(
     io: &mut dyn Io,
     options: Options,
@@ -190,8 +188,8 @@ pub(crate) fn open(
 }
 
 impl Opening<'_, '_> {
-    /// Reads the log and judges it, and changes nothing but for copies in quarantine. What it comes to is in
-    /// `judged`, as far as it came.
+    /// Reads and judges the WAL, and writes nothing except quarantine copies. `judged` holds the result, which is
+    /// partial after an error.
     pub(crate) fn read(&mut self, disk: &mut Disk<'_>, judged: &mut Judged) -> Result<Read, OpenError> {
         let dir = self.options.dir.clone();
         let gone = || OpenError::Gone { dir: dir.clone() };
@@ -219,7 +217,7 @@ impl Opening<'_, '_> {
         let newest = newest_in_use(disk, &sources)?;
         let chain = chain_of(&dir, &sources, newest, from).map_err(|e| search.blame(&dir, e))?;
         self.report.fresh = newest == 0;
-        // Before anything is made: the next attempt is to find what this one found.
+        // Check before anything is created, so that the next attempt finds the same state.
         if newest < self.options.epoch_min {
             let (found, known) = (newest, self.options.epoch_min);
             return Err(if newest == 0 { gone() } else { OpenError::Older { dir, found, known } });
@@ -227,8 +225,7 @@ impl Opening<'_, '_> {
         let invalid: BTreeSet<Lsn> = search.damaged.iter().map(|b| b.0).collect();
         let unknown = self.begin(judged, old, &sources, &chain, search.loaded);
         let search = Search { loaded: None, damaged: search.damaged };
-        // A life that could not have all its spares: its disk is full. Otherwise the
-        // first epoch stays where it is.
+        // Missing spares mean that the disk was full in the last run. Otherwise the first epoch stays in place.
         judged.fold = directory.spares.len() < RESERVED_SEGMENTS;
         let began = disk.clock().now;
         self.judge(disk, &sources, &chain, judged).map_err(|e| search.blame(&dir, e))?;
@@ -252,26 +249,26 @@ impl Opening<'_, '_> {
         }
         let mut judged = Judged::default();
         let Read { directory, sources, chain, newest, invalid, unknown } = self.read(disk, &mut judged)?;
-        // From here on files change. Leftovers go first: they may be what fills the disk.
+        // From here on files change. Leftovers are removed first, because they may be what fills the disk.
         for path in &directory.unfinished {
             self.remove(disk, path)?;
         }
-        // But not what the newest epoch has cut from older ones: what it says may be there to be read and not
-        // be durable, because its opening failed, or died, before the device had confirmed it. Then that tail
-        // is the only copy.
+        // Keep for now the tails that the newest epoch has truncated from older ones. That epoch may be readable but
+        // not durable, if its opening failed or crashed before the device confirmed it. The old tail is then the only
+        // copy.
         let left_over = || chain.left_over.iter().filter_map(|&at| sources.get(at));
         let (cut, begun): (Vec<_>, Vec<_>) = left_over().partition(|source| source.header.epoch < newest);
         for path in begun.iter().map(|source| &source.path).chain(&unknown) {
             self.remove(disk, path)?;
         }
-        // From the highest down, each durably before the next: a gap among them would look like a missing
+        // Remove from the highest down, each durably before the next. A gap among them would look like a missing
         // segment to every later opening.
         for path in judged.blank.iter().rev() {
             self.remove(disk, path)?;
             disk.run(Op::SyncDir { path: dir.clone() })?;
         }
         if self.report.removed > 0 {
-            // Their positions are used again.
+            // The removals must be durable, because their positions are reused.
             disk.run(Op::SyncDir { path: dir.clone() })?;
         }
         let mut state = std::mem::take(&mut judged.state);
@@ -293,7 +290,7 @@ impl Opening<'_, '_> {
             }
         }
         if self.report.removed > before {
-            // Their space may be free only then, and may be all that there is.
+            // Their space may be freed only by the sync, and may be the only space available.
             disk.run(Op::SyncDir { path: dir.clone() })?;
         }
         let made = self.make_all(disk, wal.segments(), false)?;
@@ -306,8 +303,8 @@ impl Opening<'_, '_> {
         Ok(wal)
     }
 
-    /// What is known before anything is read: the segments, and the checkpoint. Returns old files that are no
-    /// part of the log.
+    /// Seeds the state with the segments and the checkpoint before the replay. Returns old files that are not part of
+    /// the WAL.
     fn begin(
         &mut self,
         judged: &mut Judged,
@@ -343,8 +340,8 @@ impl Opening<'_, '_> {
         unknown.into_iter().map(|name| name.path).collect()
     }
 
-    /// Old segments that are not there any more had been given back, and nothing live was
-    /// in them; or they are lost.
+    /// Forgets old segments that no longer exist. A missing segment without live entries was reclaimed; one with live
+    /// entries is lost, which is an error.
     fn absent(&self, old: &[Named], floor: Lsn, state: &mut State) -> Result<(), OpenError> {
         let there: BTreeSet<Lsn> = old.iter().map(|name| name.base).collect();
         let gone: Vec<_> = state
@@ -362,8 +359,8 @@ impl Opening<'_, '_> {
         Ok(())
     }
 
-    /// Old segments whose files end before they do: what lies behind is damaged, like bytes that the device
-    /// does not give. It is found by who reads it, but said at once.
+    /// Reports old segments whose files are too short. The missing part counts as damaged, like unreadable bytes. Its
+    /// entries are found to be damaged only when they are read.
     fn cut_short(&mut self, disk: &mut Disk<'_>, old: &[Named], state: &mut State) -> Result<(), OpenError> {
         for name in old {
             let Some(known) = state.files.peek(name.base).filter(|file| file.holds > 0) else { continue };
@@ -399,7 +396,7 @@ impl Opening<'_, '_> {
         Ok(())
     }
 
-    /// Refuses what is not this shard's.
+    /// Refuses a segment of another data directory, node or shard.
     fn own(&self, source: &Source) -> Result<(), OpenError> {
         let pairs = [
             ("data directory", source.header.store.0, self.options.store.0),
@@ -421,7 +418,7 @@ impl Opening<'_, '_> {
         Ok(())
     }
 
-    /// Reads the log and judges its tail.
+    /// Replays the WAL and judges its tail.
     fn judge(
         &mut self,
         disk: &mut Disk<'_>,
@@ -429,7 +426,7 @@ impl Opening<'_, '_> {
         chain: &Chain,
         judged: &mut Judged,
     ) -> Result<(), OpenError> {
-        // The batch before is known unless an invalid one lies there.
+        // The previous batch is known unless it is invalid.
         let mut link = Some(judged.link);
         // What lies before a checkpoint is proven.
         let checkpoint = judged.end;
@@ -478,16 +475,16 @@ impl Opening<'_, '_> {
                             && damaged
                             && again.replace(invalid.lsn).is_none_or(|at| at != invalid.lsn)
                         {
-                            // It was durable before this look at it: what is damaged now
-                            // was not just being written.
+                            // The batch was already durable, so read it again: damage that is still there is not a
+                            // write in progress.
                             scanner.finish(disk)?;
                             continue;
                         }
                         let Some(mut finding) = finding(&scanner, &invalid, &evidence, part.epoch) else {
                             break;
                         };
-                        // With other voters, what cannot be told from a torn write counts as damage: present,
-                        // and absent.
+                        // With other voters, a batch that cannot be told from a torn write counts as damaged: its
+                        // entries keep their places, but cannot be read.
                         let goes_on = match finding.verdict {
                             Verdict::Damaged => true,
                             Verdict::Suspect => !self.options.single_voter,
@@ -523,7 +520,7 @@ impl Opening<'_, '_> {
                             }
                             Verdict::Superseded => {
                                 foldable = false;
-                                // Not to the next good one: another invalid one may lie between.
+                                // Do not skip to the next good batch, because another invalid one may lie between.
                                 match evidence.end {
                                     Some((end, link)) => scanner.step_over(end, link, evidence.next),
                                     None => scanner.skip(evidence.next),
@@ -563,12 +560,12 @@ impl Opening<'_, '_> {
             if part.end.is_some()
                 && let Some(last) = batches.drain(..).next_back()
             {
-                // An invalid one at the end of an epoch that the next one names.
+                // The epoch ends with an invalid batch, which the next epoch links to.
                 last_proven = Some(last.link);
             }
             if part.end.is_none() {
-                // An epoch that proved nothing worth keeping is dropped whole; then the one before it ends
-                // where it has ended since.
+                // An epoch without proven records is dropped whole. The previous epoch then keeps the end that it
+                // already had.
                 if proven_records > 0 || checkpoint > part.prev_epoch_end {
                     judged.end = batches.front().map_or(proven, |held| proven.min(held.what.lsn()));
                     judged.link = last_proven.unwrap_or(before);
@@ -595,13 +592,13 @@ fn live<'s>(sources: &'s [Source], chain: &'s Chain) -> impl Iterator<Item = &'s
 }
 
 impl Wal {
-    /// Opens the log in `options.dir`, or makes one: reads it from its newest checkpoint on, tells it to
-    /// `replay`, and begins a new epoch whose first batch is durable when this returns. Runs to completion;
-    /// completions of others that arrive meanwhile are handed back.
+    /// Opens the WAL in `options.dir`, or creates one. It replays the WAL from its newest checkpoint into `replay`, and
+    /// begins a new epoch whose first batch is durable when this returns. The call blocks, and returns the completions
+    /// of other submitters that arrive meanwhile.
     ///
     /// # Errors
-    /// See [`OpenError`]. After [`OpenError::Io`] and [`OpenError::NoSpace`] it may be tried again; the
-    /// others are for people, and nothing was changed.
+    /// See [`OpenError`]. After [`OpenError::Io`] and [`OpenError::NoSpace`] the call may be retried. The other errors
+    /// need an operator, and nothing was changed.
     pub fn open(
         io: &mut dyn Io,
         options: Options,
@@ -612,8 +609,8 @@ impl Wal {
         Ok((wal, report, others))
     }
 
-    /// The same, and completions of others are handed back also if the log cannot be opened: for who goes on
-    /// without it.
+    /// Opens the WAL like `open`, but puts the completions of other submitters into `others` even on failure. This is
+    /// for callers that continue without the WAL.
     ///
     /// # Errors
     /// As [`Wal::open`].

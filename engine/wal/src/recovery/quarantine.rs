@@ -1,4 +1,4 @@
-//! Copies of suspect batches, made before the log is cut: a person may still need the bytes.
+//! Copies of suspect batches, made before the WAL is truncated, because an operator may still need the bytes.
 
 use crate::error::OpenError;
 use crate::options::Options;
@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use tidelog_io::{IoError, IoErrorKind, Op, OpenMode};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 
-/// Most files kept: the oldest goes for a new one.
+/// Maximum files kept. A new one replaces the oldest.
 const FILES_MAX: usize = 16;
 
-/// Copies a suspect batch, and what lies behind it, to a file of the quarantine directory, durably. None if
-/// there is no space for it: the cut is safe without the copy.
+/// Durably copies a suspect batch, and what follows it, to a file in the quarantine directory. Returns `None` if there
+/// is no space; the truncation is safe without the copy.
 pub(crate) fn keep(
     disk: &mut Disk<'_>,
     options: &Options,
@@ -51,7 +51,7 @@ fn copy(
     }
     match disk.run(Op::Remove { path: path.clone() }) {
         Err(e) if e.kind != IoErrorKind::NotFound => return Err(e),
-        _ => {} // an earlier opening that did not end had copied it
+        _ => {} // an interrupted opening may have left a copy
     }
     let (target, _) = disk.open(&path, OpenMode::Create)?;
     let result = fill(disk, scanner, evidence, target);

@@ -23,7 +23,7 @@ pub(crate) struct Named {
     pub(crate) path: PathBuf,
 }
 
-/// What lies in a WAL directory.
+/// The files of a WAL directory.
 pub(crate) struct Directory {
     /// Ascending by base.
     pub(crate) names: Vec<Named>,
@@ -55,8 +55,8 @@ pub(crate) fn sources(disk: &mut Disk<'_>, names: &[Named]) -> Result<Vec<Source
         .collect()
 }
 
-/// The same for a look at whatever is there: a file that was cut short is one of them, and those behind the
-/// last header that is damaged. An opening may need neither, and says so if it does.
+/// Reads segment headers tolerantly, for inspection. Files that are too short are included, but only the segments after
+/// the last damaged header are returned. An opening may not need the bad files, and reports them if it does.
 pub(crate) fn sources_as_they_are(
     disk: &mut Disk<'_>,
     names: &[Named],
@@ -110,8 +110,7 @@ fn read_header_of(disk: &mut Disk<'_>, name: &Named) -> Result<(SegmentHeader, u
         Err(error) if error.is_newer() => {
             Err(OpenError::Newer { file, offset: 0, what: format!("segment header: {error}") })
         }
-        // Nothing is known about bytes that the device does not give: they are not
-        // damaged, and may come back.
+        // Unreadable bytes do not count as damaged: nothing is known about them, and they may become readable again.
         Err(_) if unreadable => Err(OpenError::Io(IoError {
             kind: IoErrorKind::Device,
             operation: "read the segment header of",
@@ -126,7 +125,7 @@ pub(crate) fn foreign(file: &Path, field: &'static str, found: u64, expected: u6
     OpenError::Foreign { file: file.to_path_buf(), field, found, expected }
 }
 
-/// The newest epoch whose opening was completed; 0: none.
+/// The newest epoch whose opening was completed, or 0 if there is none.
 pub(crate) fn newest_in_use(disk: &mut Disk<'_>, sources: &[Source]) -> Result<u64, OpenError> {
     let headers: Vec<_> = sources.iter().map(|s| s.header).collect();
     let mut epochs: Vec<u64> = headers.iter().map(|h| h.epoch).collect();
@@ -134,7 +133,7 @@ pub(crate) fn newest_in_use(disk: &mut Disk<'_>, sources: &[Source]) -> Result<u
     epochs.dedup();
     for epoch in epochs.into_iter().rev() {
         let only: Vec<_> = headers.iter().filter(|h| h.epoch == epoch).copied().collect();
-        // Prepared when the epoch was in use: whatever has become of what lies before it.
+        // Such a segment was prepared while the epoch was in use, whatever has become of the earlier segments.
         if only.iter().any(|h| h.durable > Lsn(0)) {
             return Ok(epoch);
         }
@@ -169,7 +168,7 @@ pub(crate) fn newest_in_use(disk: &mut Disk<'_>, sources: &[Source]) -> Result<u
     Ok(0)
 }
 
-/// Turns a fault of the chain into an error that names a file.
+/// Builds the chain of epochs, and converts its errors into ones that name a file.
 pub(crate) fn chain_of(dir: &Path, sources: &[Source], newest: u64, from: From) -> Result<Chain, OpenError> {
     let headers: Vec<_> = sources.iter().map(|s| s.header).collect();
     chain(&headers, newest, from).map_err(|e| match e {

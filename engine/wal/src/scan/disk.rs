@@ -8,7 +8,7 @@ use tidelog_io::{
 };
 use tidelog_types::Clock;
 
-/// Blocking disk operations over the seam.
+/// Blocking disk operations over the I/O interface.
 pub(crate) struct Disk<'a> {
     foreground: Foreground<'a>,
     open: BTreeSet<FileId>,
@@ -23,12 +23,12 @@ impl<'a> Disk<'a> {
         self.foreground.run(op)
     }
 
-    /// Begins an operation; [`Self::result_of`] waits for it.
+    /// Starts an operation; [`Self::result_of`] waits for it.
     pub(crate) fn begin(&mut self, op: Op) -> Begun {
         self.foreground.begin(op)
     }
 
-    /// Lets the device have what was begun, and takes in what has completed.
+    /// Submits the started operations to the device and collects completions.
     pub(crate) fn hand_over(&mut self) {
         self.foreground.hand_over();
     }
@@ -37,7 +37,7 @@ impl<'a> Disk<'a> {
         self.foreground.result_of(begun)
     }
 
-    /// Whether it has ended well, as far as is known.
+    /// Whether the operation had succeeded as of the last poll.
     pub(crate) fn has_succeeded(&self, begun: &Begun) -> bool {
         self.foreground.has_succeeded(begun)
     }
@@ -59,7 +59,7 @@ impl<'a> Disk<'a> {
         self.run(Op::CloseFile { file }).map(|_| ())
     }
 
-    /// A file opened by [`Self::run`] is closed at the end, too.
+    /// Registers a file that was opened through [`Self::run`], so that it is closed at the end too.
     pub(crate) fn adopt(&mut self, file: FileId) {
         self.open.insert(file);
     }
@@ -85,12 +85,12 @@ impl<'a> Disk<'a> {
         self.foreground.io().clock()
     }
 
-    /// Closes what is open; returns the completions of others.
+    /// Closes the open files, and returns the completions of other submitters.
     pub(crate) fn finish(mut self) -> Vec<Completion> {
-        // Reads ahead that an error left behind.
+        // An error may have left read-aheads in flight.
         self.foreground.settle();
         for file in std::mem::take(&mut self.open) {
-            // A file that was only read, or belongs to an opening that failed: nothing to lose.
+            // The file was only read, or belongs to a failed opening, so an error loses nothing.
             let _ = self.run(Op::CloseFile { file });
         }
         self.foreground.finish()

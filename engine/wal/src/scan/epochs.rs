@@ -1,37 +1,37 @@
-//! The segments that make up the log: the newest epoch in use, and the proven part of each epoch before it.
+//! The segments that make up the WAL: the newest epoch in use, and the proven part of each epoch before it.
 //!
-//! Each epoch's segments say where the one before it ends. All other segments are left over: epochs whose
-//! opening did not end, and tails behind a proven end. There is no I/O here: headers in, lists out.
+//! Each epoch's segments say where the previous epoch ends. All other segments are left over: epochs whose opening did
+//! not finish, and tails after a proven end. This module does no I/O; it turns headers into lists.
 
 use crate::format::SegmentHeader;
 use tidelog_types::Lsn;
 
-/// An epoch's part of the log.
+/// An epoch's part of the WAL.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct EpochPart {
     pub(crate) epoch: u64,
     /// Its segments, as positions in the list of headers, ascending and contiguous.
     pub(crate) segments: Vec<usize>,
-    /// Where its first batch lies.
+    /// The position of its first batch.
     pub(crate) start: Lsn,
-    /// Where its proven part ends; none for the newest epoch.
+    /// The end of its proven part, or `None` for the newest epoch.
     pub(crate) end: Option<Lsn>,
-    /// What its segments say of the epoch before it.
+    /// The end of the previous epoch, according to this epoch's segments.
     pub(crate) prev_epoch_end: Lsn,
-    /// Its segments say that it was durable up to there; 0: none says so.
+    /// The position up to which its segment headers say that it was durable, or 0 if none says so.
     pub(crate) durable: Lsn,
 }
 
-/// The log and what is left over.
+/// The epochs of the WAL, and the left-over segments.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Chain {
     /// Oldest first.
     pub(crate) parts: Vec<EpochPart>,
-    /// Positions in the list of headers.
+    /// The left-over segments, as positions in the list of headers.
     pub(crate) left_over: Vec<usize>,
 }
 
-/// Why headers are not a log.
+/// The reason why segment headers do not form a WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChainError {
     /// No segment holds this position, and one should.
@@ -40,18 +40,18 @@ pub(crate) enum ChainError {
     Contradiction(usize),
 }
 
-/// Where the log is to be read from.
+/// The position from which the WAL is read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum From {
-    /// From its first batch ever: nothing was given back.
+    /// From its very first batch. Nothing was reclaimed.
     Beginning,
     /// From a checkpoint's position, which the first of the headers holds.
     Checkpoint(Lsn),
-    /// From whatever is kept: older segments may have been given back.
+    /// From the oldest segment kept. Older segments may have been reclaimed.
     Kept,
 }
 
-/// The log that ends with epoch `newest` (0: with none at all). `headers` ascend by base.
+/// Builds the chain that ends with epoch `newest`, or an empty one for 0. `headers` ascend by base.
 pub(crate) fn chain(headers: &[SegmentHeader], newest: u64, from: From) -> Result<Chain, ChainError> {
     let mut parts = Vec::new();
     let mut used = vec![false; headers.len()];
@@ -68,7 +68,7 @@ pub(crate) fn chain(headers: &[SegmentHeader], newest: u64, from: From) -> Resul
         let oldest = part.segments.first().copied().unwrap_or_default();
         epoch = 0;
         if let (From::Checkpoint(at), 0) = (from, oldest) {
-            // It lies in this epoch: what is before it is not read.
+            // The checkpoint lies in this epoch, so nothing before it is read.
             if part.end.is_some_and(|end| end < at) {
                 return Err(ChainError::Missing(at));
             }
@@ -82,7 +82,7 @@ pub(crate) fn chain(headers: &[SegmentHeader], newest: u64, from: From) -> Resul
             let holder = headers.iter().find(|h| h.base <= last && last < h.end());
             match (holder, from) {
                 (Some(holder), _) => epoch = holder.epoch,
-                // Given back, and all that lay before it.
+                // That segment was reclaimed, with all before it.
                 (None, From::Kept) if headers.first().is_none_or(|h| h.base > last) => {}
                 (None, _) => return Err(ChainError::Missing(last)),
             }
@@ -94,8 +94,8 @@ pub(crate) fn chain(headers: &[SegmentHeader], newest: u64, from: From) -> Resul
     Ok(Chain { parts, left_over })
 }
 
-/// What a segment's header says was durable lay in a segment of its epoch, which is there: nothing that was
-/// in use goes before what lies behind it, but for what a checkpoint stands for.
+/// Checks that the durable position in each segment header lies in an existing segment of the same epoch. A segment
+/// that was in use is never removed before later ones, unless a checkpoint replaces it.
 fn witnesses(headers: &[SegmentHeader], part: &EpochPart, from: From) -> Result<(), ChainError> {
     let begins = match from {
         From::Beginning => Lsn(0),
@@ -235,8 +235,8 @@ mod tests {
         assert_eq!(cut_off, Err(ChainError::Missing(Lsn(end1 + 4096))));
     }
 
-    /// The second segment of an epoch is prepared when the first is in use. With the first one gone it looked
-    /// like what an opening that did not end leaves behind.
+    /// The second segment of an epoch is prepared while the first is in use. With the first one missing, it used to
+    /// look like the leftover of an unfinished opening.
     #[test]
     fn a_prepared_segment_tells_of_the_written_one_before_it() {
         let end1 = MIB + 12288;

@@ -1,4 +1,4 @@
-//! Reading the log's files and judging them. Nothing here writes.
+//! Reading the WAL's files and judging them. Nothing here writes.
 
 pub(crate) mod directory;
 pub(crate) mod disk;

@@ -1,35 +1,33 @@
-//! Sequential reading of one file, ahead and in large pieces; and what could not be read.
+//! Sequential reading of one file with read-ahead in large pieces, and a record of unreadable pages.
 //!
-//! Pieces lie where the device put them; only a view across the border of two is copied. The further the
-//! reading goes on, the more of the file is asked for in front of it: a short look (is there a batch at all?)
-//! does not pay for long reads. A window made by [`ReadAhead::ahead`] returns while they are under way, so
-//! that the device works while its owner does;
-//! [`ReadAhead::end`] waits for what is left of them.
+//! Pieces stay in the buffers that the device filled; only a view across two pieces is copied. The read-ahead grows as
+//! reading continues, so a short probe (is there a batch at all?) does not pay for long reads. A reader made by
+//! [`ReadAhead::ahead`] returns while reads are in flight, so that the device and the caller work in parallel.
+//! [`ReadAhead::end`] waits for the remaining reads.
 //!
-//! Of what is asked for only a part is under way: a device may tell of reads that it does one after the other
-//! only when it has done all that it was given, and would then idle until the first of them has been looked
-//! at. What has come makes room for the next reads before anybody looks at it.
+//! Only a part of the read-ahead is in flight at once. A device that serves reads in sequence may report them only when
+//! it has finished all of them, and would then idle until the first has been consumed. A completed read makes room for
+//! the next one even before it is consumed.
 //!
-//! A device error does not end it: the pages are read again one by one, and those that fail again are
-//! remembered as unreadable (and are zeros). Any other error does, once what it is of is needed.
+//! A device error does not end the reading: the pages are read again one by one, and those that fail again are recorded
+//! as unreadable and read as zeros. Any other error ends it once the affected bytes are needed.
 
 use crate::scan::disk::Disk;
 use std::collections::{BTreeSet, VecDeque};
 use tidelog_io::{AlignedBuf, Begun, FileId, IoError, IoErrorKind, Op, Output};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 
-/// Bytes of one read, at most; those that are under way at once; and those that are asked for in front of
-/// what is needed.
+/// The maximum bytes of one read, of the reads in flight, and of the read-ahead.
 const READ_BYTES: u64 = 2 << 20;
 const FLYING_MAX: u64 = 8 << 20;
 const AHEAD_MAX: u64 = 16 << 20;
-/// The same at the beginning.
+/// The initial read-ahead.
 const AHEAD_MIN: u64 = 64 << 10;
-/// Bytes that are kept behind what is needed.
+/// Bytes kept before the current position.
 const KEPT_BYTES: u64 = BATCH_BYTES_MAX as u64;
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// Bytes of the file.
+/// A range of the file that has been read.
 #[derive(Debug)]
 struct Piece {
     start: u64,
@@ -41,14 +39,14 @@ impl Piece {
         self.start + self.bytes.len() as u64
     }
 
-    /// Its part of `from .. to`.
+    /// The piece's part of `from .. to`.
     fn part(&self, from: u64, to: u64) -> &[u8] {
         let at = |offset: u64| offset.clamp(self.start, self.end()) - self.start;
         self.bytes.get(at(from) as usize..at(to) as usize).unwrap_or_default()
     }
 }
 
-/// A read under way.
+/// A read in flight.
 #[derive(Debug)]
 struct Flight {
     start: u64,
@@ -61,23 +59,23 @@ struct Flight {
 pub(crate) struct ReadAhead {
     file: FileId,
     file_bytes: u64,
-    /// What has been read, in order and without a gap.
+    /// The completed reads, in order and without gaps.
     pieces: VecDeque<Piece>,
-    /// What comes behind them.
+    /// The reads in flight, which follow `pieces`.
     flights: VecDeque<Flight>,
-    /// Where the first of them begins, and where the next read does.
+    /// The offsets of the first piece and of the next read.
     start: u64,
     next: u64,
-    /// Where the last view began.
+    /// The start of the last view.
     needed: u64,
-    /// How far that was when completions were looked for last, in reads.
+    /// The position at the last check for completions, in units of `READ_BYTES`.
     looked_at: u64,
     /// The last view across pieces, and where it begins.
     joined: Vec<u8>,
     joined_at: u64,
-    /// Bytes to have in front of what is needed: doubles while the reading goes on.
+    /// The current read-ahead in bytes. It doubles as reading continues.
     ahead: u64,
-    /// A view waits for nothing but itself.
+    /// Whether a view waits only for its own bytes, and not for the read-ahead.
     returns_early: bool,
     unreadable: BTreeSet<u64>,
     /// Bytes read so far.
@@ -104,14 +102,14 @@ impl ReadAhead {
         }
     }
 
-    /// One that goes on reading beside its owner, as far ahead as `before`, which it follows, had come.
+    /// A reader that reads ahead in the background. It continues with the read-ahead that `before` had reached.
     pub(crate) fn ahead(file: FileId, file_bytes: u64, before: Option<&ReadAhead>) -> ReadAhead {
         let ahead = before.map_or(AHEAD_MIN, |window| window.ahead);
         ReadAhead { ahead, returns_early: true, ..ReadAhead::new(file, file_bytes) }
     }
 
-    /// Asks for bytes from `offset` on, as far as `before`, all of which has been asked for and which is
-    /// still looked at, leaves room for them.
+    /// Starts reading at `offset`, within the read-ahead budget that `before` leaves. `before` is the previous file's
+    /// reader, which has issued all its reads and is still in use.
     pub(crate) fn prepare(&mut self, disk: &mut Disk<'_>, offset: u64, before: &ReadAhead) {
         if self.next < offset {
             self.restart(disk, offset);
@@ -122,7 +120,7 @@ impl ReadAhead {
         self.ask(disk, (offset, offset), ahead, before.flying());
     }
 
-    /// Forgets everything; reading begins at `offset`.
+    /// Discards all buffered bytes and restarts at `offset`.
     fn restart(&mut self, disk: &mut Disk<'_>, offset: u64) {
         self.end(disk);
         self.pieces.clear();
@@ -131,13 +129,13 @@ impl ReadAhead {
         self.needed = self.start;
     }
 
-    /// Bytes under way.
+    /// Bytes in flight.
     fn flying(&self) -> u64 {
         self.next - self.read_to()
     }
 
-    /// Takes in what has come, once a read's length of what is looked at, which is at `at` now. One that
-    /// failed stays until it is needed.
+    /// Collects completed reads, at most once per `READ_BYTES` of progress of the position `at`. A failed read stays
+    /// queued until it is needed.
     fn look(&mut self, disk: &mut Disk<'_>, at: u64) {
         if self.flights.is_empty() || self.looked_at == at / READ_BYTES {
             return;
@@ -149,17 +147,17 @@ impl ReadAhead {
 
     fn take_in(&mut self, disk: &mut Disk<'_>) {
         while self.flights.front().is_some_and(|flight| disk.has_succeeded(&flight.begun)) {
-            // It has succeeded.
+            // This read has succeeded, so there is no error.
             let _ = self.land(disk);
         }
     }
 
-    /// Up to where it has been read.
+    /// The end of the completed reads.
     fn read_to(&self) -> u64 {
         self.pieces.back().map_or(self.start, Piece::end)
     }
 
-    /// Whether all of the file has been asked for.
+    /// Whether reads have been issued for the whole file.
     pub(crate) fn is_through(&self) -> bool {
         self.next >= self.file_bytes
     }
@@ -167,7 +165,7 @@ impl ReadAhead {
     /// Waits for the reads that are under way. The file may be closed then.
     pub(crate) fn end(&mut self, disk: &mut Disk<'_>) {
         for flight in self.flights.drain(..) {
-            // Nobody needs it.
+            // The result is not needed.
             let _ = disk.result_of(flight.begun);
         }
     }
@@ -180,8 +178,8 @@ impl ReadAhead {
             self.restart(disk, offset);
             self.ahead = AHEAD_MIN;
         }
-        // A batch behind is looked at again where it is not good: as it was, should a late write of an
-        // earlier life reach it meanwhile.
+        // Keep one batch's length before the position. An invalid batch is examined again, and must show the same bytes
+        // even if a late write of an earlier process reaches it meanwhile.
         while self.pieces.front().is_some_and(|piece| piece.end() + KEPT_BYTES <= offset)
             && let Some(piece) = self.pieces.pop_front()
         {
@@ -207,7 +205,7 @@ impl ReadAhead {
         self.at(offset, end)
     }
 
-    /// What lies at `offset .. end`, which has been read.
+    /// The bytes at `offset .. end`, which must have been read.
     fn at(&mut self, offset: u64, end: u64) -> Result<&[u8], IoError> {
         if let Some(piece) = self.pieces.iter().find(|piece| piece.start <= offset && end <= piece.end()) {
             return Ok(piece.part(offset, end));
@@ -224,18 +222,17 @@ impl ReadAhead {
         Ok(self.joined.get(from..from + (end - offset) as usize).unwrap_or_default())
     }
 
-    /// Whether a page of `offset .. offset + len` could not be read. Only for what was viewed.
+    /// Whether a page of `offset .. offset + len` could not be read. This is valid only for ranges that were viewed.
     pub(crate) fn unreadable(&self, offset: u64, len: u64) -> bool {
         self.unreadable.range(offset / PAGE * PAGE..offset.saturating_add(len)).next().is_some()
     }
 
-    /// Asks for what is needed and not under way yet, and for what may be needed next, up to `ahead` bytes of
-    /// it; of another window's `flying` bytes are under way.
+    /// Issues reads for the needed range, and for up to `ahead` bytes of read-ahead. `flying` is the number of bytes
+    /// that another reader has in flight.
     fn ask(&mut self, disk: &mut Disk<'_>, (needed, end): (u64, u64), ahead: u64, flying: u64) {
         let from = self.next;
         let to = end.max(needed.saturating_add(ahead)).min(self.file_bytes);
-        // Few large reads instead of many small ones; not more than a part of what lies ahead, so that some
-        // are on their way always.
+        // Prefer few large reads, but keep each to a part of the read-ahead, so that some are always in flight.
         let most = READ_BYTES.min(self.ahead / 2).max(PAGE);
         while self.next < to {
             let bytes = most.min(self.file_bytes - self.next);
@@ -261,7 +258,7 @@ impl ReadAhead {
         let Some(Flight { start, bytes, begun }) = self.flights.pop_front() else { return Ok(()) };
         let bytes = match disk.result_of(begun) {
             Ok(Output::Read { mut buffer, bytes }) => {
-                // A file that is shorter than it was at its opening: nothing is there.
+                // The file has shrunk since it was opened. The missing bytes read as zeros.
                 if let Some(missing) = buffer.get_mut(bytes..) {
                     missing.fill(0);
                 }
@@ -341,7 +338,7 @@ mod tests {
             };
             let (mut at, mut good) = (0, 0);
             for _ in 0..150 {
-                // Mostly on, sometimes back a little, now and then anywhere.
+                // Mostly forward, sometimes back a little, now and then anywhere.
                 at = match random.below(20) {
                     0 => random.below(FILE_BYTES),
                     1 | 2 => at.saturating_sub(random.below(BATCH_BYTES_MAX as u64)),
@@ -367,8 +364,8 @@ mod tests {
         }
     }
 
-    /// An owner that gives up leaves reads under way; they end before its files are closed, and nobody else
-    /// is told of them.
+    /// A reader that is dropped leaves reads in flight. They finish before the files are closed, and their completions
+    /// reach no other submitter.
     #[test]
     fn reads_that_are_left_behind_are_waited_for() {
         let path = "/data/f";

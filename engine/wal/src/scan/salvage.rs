@@ -1,13 +1,12 @@
-//! The records that are left of an invalid batch.
+//! Salvaging the intact records of an invalid batch.
 //!
-//! The spans of the batch (from its footer, or from the echo in the next batch) say what it held. A control
-//! record is in its span in full. An entry is taken where a valid record of its partition, index and
-//! generation lies; otherwise it is damaged. Records are walked from known starts only, the batch's first
-//! record and those that spans point at, and never found by searching: a payload may hold the image of a
-//! record.
+//! The spans of the batch (from its footer, or from the echo in the next batch) list its contents. A span repeats a
+//! control record in full. An entry is salvaged if a valid record of its partition, index and generation is found;
+//! otherwise it is damaged. Records are walked only from known starts: the batch's first record and those that spans
+//! point at. They are never searched for, because a payload may contain the image of a record.
 //!
-//! The pieces come in the order of the spans, in which a partition's log can be replayed, because a run of
-//! entries is not extended over a cut.
+//! The pieces come in the order of the spans. A partition's log can be replayed in that order, because a run of entries
+//! never extends over a truncation.
 
 use crate::format::{BATCH_HEADER_BYTES, Span};
 use std::collections::BTreeMap;
@@ -23,13 +22,13 @@ pub struct Lost {
     pub last: Index,
     /// Their generation.
     pub generation: Generation,
-    /// Their write was never proven durable; it may not have been complete.
+    /// Whether their write was never proven durable, and so may have been incomplete.
     pub suspect: bool,
-    /// It is one entry, which changes the members.
+    /// Whether this is a single entry that changes the membership.
     pub changes: bool,
 }
 
-/// A part of what a batch holds.
+/// One salvaged item of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Piece {
     pub(crate) partition: PartitionId,
@@ -38,19 +37,18 @@ pub(crate) struct Piece {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum What {
-    /// A control record, as far as spans tell it.
+    /// A control record, rebuilt from its span.
     Control(RecordHeader),
-    /// A log's base, at `offset` in the batch. It has no payload if that is damaged.
+    /// A log's base, at `offset` in the batch. The record has no payload if the payload is damaged.
     Base { offset: usize, record: RecordHeader },
-    /// An entry at `offset` in the batch. Moved: it is in the log already, and this is its newest copy.
+    /// An entry at `offset` in the batch. If `moved`, it is the newest copy of an entry that is already in the log.
     Entry { offset: usize, record: RecordHeader, moved: bool },
-    /// The bytes of entries are damaged; or of newer copies of them.
-    /// `changes`: it is one that changes the members.
+    /// Damaged entries, or with `moved` their damaged newer copies. `changes` marks a membership change.
     Damaged { first: Index, last: Index, generation: Generation, moved: bool, changes: bool },
 }
 
 impl What {
-    /// The payload of a base in the batch `bytes`; empty if it is damaged, or the piece is something else.
+    /// The payload of a base in the batch `bytes`. It is empty if it is damaged, or if the piece is not a base.
     pub(crate) fn payload<'b>(&self, bytes: &'b [u8]) -> &'b [u8] {
         let What::Base { offset, record } = self else { return &[] };
         let from = offset + record.head_bytes();
@@ -58,8 +56,8 @@ impl What {
     }
 }
 
-/// The pieces of an invalid batch of this cluster that is known to have held `spans`.
-/// Without a cluster, entries of any are taken: for tools, which are not told.
+/// Salvages the pieces of an invalid batch that is known to have held `spans`. Without `cluster`, entries of any
+/// cluster are accepted, for tools that do not know the tag.
 pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Vec<Piece> {
     let found = good_entries(bytes, spans, cluster);
     let mut pieces: Vec<Piece> = Vec::new();
@@ -119,12 +117,12 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
     pieces
 }
 
-/// Whether such a record tells of damaged entries, of which it has the number for its time.
+/// Whether a record of this kind reports lost entries. Its timestamp holds their number.
 const fn is_of_lost(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::Lost | RecordKind::LostCopies | RecordKind::LostConfiguration)
 }
 
-/// Valid entries that the spans name, with their offsets; by the span's position in the list, and index.
+/// Finds the valid entries that the spans name, with their offsets, keyed by (position of the span, index).
 fn good_entries(
     bytes: &[u8],
     spans: &[Span],
@@ -137,7 +135,7 @@ fn good_entries(
     let mut found = BTreeMap::new();
     let mut walked = 0;
     for start in starts {
-        // A walk that came through here found the same records.
+        // Skip a start that an earlier walk has passed, because it found the same records.
         let mut at = start.max(BATCH_HEADER_BYTES);
         if at < walked {
             continue;
@@ -147,8 +145,8 @@ fn good_entries(
         {
             let len = record.record_bytes();
             let Position { index, generation } = record.position();
-            // The run that it is in began last among its partition's before it: behind a
-            // cut an index comes again.
+            // A record belongs to the latest span of its partition that starts at or before it, because an index recurs
+            // after a truncation.
             let of = |span: &&Span| {
                 span.is_of_entries() && span.partition == record.partition && span.offset as usize <= at
             };
@@ -171,7 +169,7 @@ fn good_entries(
     found
 }
 
-/// Entries of which no copy is left, for the log of a next epoch.
+/// The record that tells the next epoch that no copy of these entries is left.
 pub(crate) fn damaged_copies_record(
     partition: PartitionId,
     first: Index,
@@ -183,8 +181,7 @@ pub(crate) fn damaged_copies_record(
     RecordHeader { kind: RecordKind::LostCopies, ..record }
 }
 
-/// The record of a damaged run, for the log of a next epoch: as many entries from
-/// `index` on as its time says.
+/// The record that reports a damaged run to the next epoch. `index` is its first entry, and the timestamp its length.
 pub(crate) fn damaged_record(
     partition: PartitionId,
     first: Index,
@@ -201,7 +198,7 @@ pub(crate) fn damaged_record(
     }
 }
 
-/// The entries that such a record tells of; none if there can be no such.
+/// The range of entries that a *Lost* record reports, or `None` if the range is invalid.
 pub(crate) fn damaged_range(record: &RecordHeader) -> Option<(Index, Index)> {
     let last = record.index.0.checked_add(record.timestamp.0.checked_sub(1)?)?;
     Some((record.index, Index(last)))
@@ -289,7 +286,7 @@ mod tests {
         bytes.extend(record(1, 5, &image));
         bytes.extend(record(1, 6, b"true"));
         bytes.resize(4096, 0);
-        bytes[128 + 5] ^= 1; // whose length is not known then
+        bytes[128 + 5] ^= 1; // so the record's length is unknown
         assert_eq!(lost(&bytes, &[span(1, 5, 2, 128)]), [(1, 5, 6)]);
     }
 

@@ -1,8 +1,8 @@
 //! Walking over the batches of one epoch.
 //!
-//! A batch is valid if its header belongs where it lies, its records are whole, and they are the ones that
-//! the header was written over. `docs/formats/batch.md` has the algorithm. `verdict` says what an invalid
-//! batch means. Opening and inspecting both use this; neither writes through it.
+//! A batch is valid if its header belongs at its position, and its records are intact and match the header's checksum.
+//! `docs/formats/batch.md` has the algorithm. `verdict` says what an invalid batch means. Opening and inspecting both
+//! use the scanner, which never writes.
 
 use crate::batch::frozen::Link;
 use crate::error::{BadWhy, OpenError};
@@ -34,23 +34,23 @@ impl Source {
     }
 }
 
-/// What lies at the walk's position.
+/// The result of one step of the scan.
 #[derive(Debug)]
 pub(crate) enum Found {
-    /// A good batch: [`Scanner::bytes`] has it.
+    /// A good batch. [`Scanner::bytes`] returns its bytes.
     Good(BatchHeader),
-    /// Something else.
+    /// Anything but a good batch.
     Invalid(Invalid),
-    /// The epoch's end: where it is said to be, or nothing more follows.
+    /// The epoch's recorded end, or the end of its last segment.
     End,
 }
 
-/// A batch that is not good.
+/// A batch that failed its checks.
 #[derive(Clone, Debug)]
 pub(crate) struct Invalid {
     pub(crate) lsn: Lsn,
     pub(crate) why: BadWhy,
-    /// Its header, if that is whole and belongs there.
+    /// Its header, if that is valid and belongs at this position.
     pub(crate) header: Option<BatchHeader>,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct Scanner<'a> {
     /// Position in the part's list of segments.
     pub(crate) at: usize,
     pub(crate) lsn: Lsn,
-    /// The batch before; none if it is not known, after an invalid one.
+    /// The previous batch, or `None` if it is unknown after an invalid one.
     pub(crate) link: Option<Link>,
     window: Option<Opened>,
     /// Another segment, mostly the next one, which is read ahead.
@@ -69,7 +69,7 @@ pub(crate) struct Scanner<'a> {
     read: u64,
 }
 
-/// A segment that is read.
+/// A segment that is open for reading.
 #[derive(Debug)]
 struct Opened {
     /// Its position in the part's list.
@@ -93,7 +93,7 @@ impl<'a> Scanner<'a> {
         self.source(self.at)
     }
 
-    /// The part's segments behind the current one, with their positions in its list.
+    /// The part's segments after the current one, with their positions in its list.
     pub(crate) fn behind(&self) -> impl Iterator<Item = (usize, &'a Source)> {
         (self.at + 1..self.part.segments.len()).filter_map(|at| Some((at, self.source(at)?)))
     }
@@ -104,7 +104,7 @@ impl<'a> Scanner<'a> {
         self.read + opened.map(|opened| opened.window.read).sum::<u64>()
     }
 
-    /// Closes what is open.
+    /// Closes the open segments.
     pub(crate) fn finish(&mut self, disk: &mut Disk<'_>) -> Result<(), OpenError> {
         for opened in [self.window.take(), self.prepared.take()].into_iter().flatten() {
             self.close(disk, opened)?;
@@ -121,14 +121,14 @@ impl<'a> Scanner<'a> {
     fn open(&self, disk: &mut Disk<'_>, at: usize) -> Result<Opened, OpenError> {
         let source = self.source(at).ok_or(NO_SEGMENT)?;
         let (file, bytes) = disk.open(&source.path, OpenMode::Read)?;
-        // A look at what lies behind, before the walk comes there, is a short one.
+        // Inherit the read-ahead only if the scan is about to enter this segment. An earlier probe is short.
         let before = self.window.as_ref().filter(|before| before.at + 1 == at && before.window.is_through());
         let before = before.map(|before| &before.window);
         let window = ReadAhead::ahead(file, bytes.min(source.header.bytes), before);
         Ok(Opened { at, file, window })
     }
 
-    /// Opens a segment beside the one that the walk is at.
+    /// Opens a second segment beside the current one.
     fn open_beside(&mut self, disk: &mut Disk<'_>, at: usize) -> Result<(), OpenError> {
         if self.prepared.as_ref().is_some_and(|prepared| prepared.at == at) {
             return Ok(());
@@ -153,7 +153,7 @@ impl<'a> Scanner<'a> {
                 self.close(disk, before)?;
             }
         }
-        // The device goes on with the next segment while the rest of this one is walked over.
+        // Read ahead in the next segment while the rest of this one is scanned.
         if self.window.as_ref().is_some_and(|w| w.window.is_through())
             && let Some(next) = self.source(at + 1)
         {
@@ -203,14 +203,14 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    /// Whether the batch of `header` follows the one before; true if that one is not known.
+    /// Whether the batch of `header` follows the previous one. True if the previous one is unknown.
     fn follows(&self, header: &BatchHeader) -> bool {
         self.link.is_none_or(|link| {
             header.prev == link.lsn && header.prev_crc == link.crc && header.batch_seq == link.seq + 1
         })
     }
 
-    /// Looks at the current position. A good batch is stepped over.
+    /// Examines the current position, and advances past a good batch.
     pub(crate) fn next(&mut self, disk: &mut Disk<'_>) -> Result<Found, OpenError> {
         loop {
             if let Some(end) = self.part.end
@@ -231,16 +231,15 @@ impl<'a> Scanner<'a> {
                 }
                 Err(why) => why,
             };
-            // Either the log goes on in the next segment, or something is wrong here, or in the next segment.
+            // Either the WAL continues in the next segment, or a batch is bad here or at the start of the next segment.
             let Some(next) = self.source(self.at + 1) else {
                 return if full { Ok(Found::End) } else { Ok(self.invalid(why, None)) };
             };
             let start = next.header.start();
             let follower = self.header(disk, self.at + 1, start)?;
             let rolled = follower.as_ref().is_ok_and(|header| self.link.is_some() && self.follows(header));
-            // A whole batch there that does not follow says that one is missing here. Anything else there,
-            // or a batch behind it that names it, and nothing here: the log had gone on there, unless it is
-            // a later one than the next.
+            // A valid header there that does not follow means that a batch is missing here. If this position is vacant
+            // and a batch was begun there, the WAL had rolled over, unless that batch is later than the next one.
             let there = rolled
                 || full
                 || (follower.is_err()
@@ -264,8 +263,8 @@ impl<'a> Scanner<'a> {
         Ok(self.window(disk, at)?.view(disk, offset, PAGE_BYTES)? == BLANK)
     }
 
-    /// Whether nothing was ever begun at `lsn`, where no valid header lies: there are zeros, or, in a file
-    /// that was a segment before, neither a footer of a batch there nor a batch soon behind it.
+    /// Whether no batch was begun at `lsn`, which has no valid header. That is so if the page is zero or, in a recycled
+    /// file, if there is neither a footer of a batch at `lsn` nor a batch soon after it.
     fn is_vacant(&mut self, disk: &mut Disk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
         let Some(source) = self.source(at) else { return Ok(true) };
         if !source.header.recycled {
@@ -285,7 +284,7 @@ impl<'a> Scanner<'a> {
         Ok(true)
     }
 
-    /// Which batch lay at `lsn` of segment `at`, if the next one there names it.
+    /// The number of the batch at `lsn` of segment `at`, if the next valid header links to it.
     fn named(&mut self, disk: &mut Disk<'_>, at: usize, lsn: Lsn) -> Result<Option<u64>, OpenError> {
         let Some(source) = self.source(at) else { return Ok(None) };
         let end = source.header.end().0.min(lsn.0 + BATCH_BYTES_MAX as u64 + PAGE);
@@ -299,9 +298,9 @@ impl<'a> Scanner<'a> {
         Ok(None)
     }
 
-    /// Whether the log had gone on at `lsn` of segment `at`, where no valid header lies: something does, or
-    /// the batch behind it names it; and neither says that it was a later one than the next. That one never
-    /// arrived then, of several in flight.
+    /// Whether the WAL continued at `lsn` of segment `at`, which has no valid header. A batch must have been begun
+    /// there, or the following batch must link to it. If its number shows that it is not the next batch, then the next
+    /// one was among several in flight and never arrived.
     fn went_on(&mut self, disk: &mut Disk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
         let named = self.named(disk, at, lsn)?;
         if named.is_none() && self.is_vacant(disk, at, lsn)? {
@@ -312,8 +311,8 @@ impl<'a> Scanner<'a> {
         Ok(self.link.is_none_or(|link| seq.is_none_or(|seq| seq == link.seq + 1)))
     }
 
-    /// The footer of the batch at `lsn` of segment `at`, whose header is not known, within
-    /// `len` bytes; and its end.
+    /// Searches `len` bytes for the footer of the batch at `lsn` of segment `at`, whose header is unknown. Returns the
+    /// footer and its end.
     pub(crate) fn footer_at(
         &mut self,
         disk: &mut Disk<'_>,
@@ -370,8 +369,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The bytes of an invalid batch that ends at `end`, as far as its segment has them; pages that
-    /// cannot be read are zeros.
+    /// The bytes of an invalid batch that ends at `end`, as far as its segment has them. Unreadable pages are zeros.
     pub(crate) fn invalid_bytes(
         &mut self,
         disk: &mut Disk<'_>,
@@ -384,8 +382,7 @@ impl<'a> Scanner<'a> {
         Ok(self.window(disk, at)?.view(disk, source.offset(invalid.lsn), len as usize)?)
     }
 
-    /// Goes on behind an invalid batch whose end is known: `next` is the valid header
-    /// behind it, if there is one.
+    /// Continues after an invalid batch whose end is known. `next` is the next valid header, if there is one.
     pub(crate) fn step_over(&mut self, end: Lsn, link: Link, next: Option<(usize, BatchHeader)>) {
         self.link = Some(link);
         self.lsn = end;
@@ -396,8 +393,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Goes on behind an invalid batch: at the next valid header, or at the end. The batch
-    /// before is not known then.
+    /// Continues after an invalid batch, at the next valid header or at the end. The previous batch is then unknown.
     pub(crate) fn skip(&mut self, next: Option<(usize, BatchHeader)>) {
         self.link = None;
         match next {

@@ -1,9 +1,8 @@
 //! Scanning a whole segment for its entries, when its summary is damaged.
 //!
-//! The segment is read batch by batch; where the device does not give all of an extent, page by page. Of an
-//! invalid batch the entries that its footer names are taken where they lie, as an opening would take them.
-//! Pages that hold no batch of the segment are stepped over. The entries in them are then not found: that is
-//! how damage shows. The scan does not know which entries are still wanted.
+//! The segment is read batch by batch, or page by page after a read error. From an invalid batch, the entries that its
+//! footer names are salvaged as in an opening. Pages that hold no batch of the segment are skipped. Their entries are
+//! then not found, which is how damage shows. The scan does not know which entries are still live.
 
 use crate::format::{BATCHES_START, BatchHeader};
 use crate::index::partition::{Holds, PartitionLog};
@@ -15,7 +14,7 @@ use tidelog_types::{FixedMap, Incarnation, Lsn, PartitionId, Position, RecordHea
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// Nothing is counted.
+/// A `Holds` that counts nothing.
 struct Uncounted;
 
 impl Holds for Uncounted {
@@ -23,7 +22,7 @@ impl Holds for Uncounted {
     fn let_go(&mut self, _: Lsn) {}
 }
 
-/// A segment being read.
+/// The state of a segment's scan.
 #[derive(Debug)]
 pub(crate) struct SegmentScan {
     store: Incarnation,
@@ -32,7 +31,7 @@ pub(crate) struct SegmentScan {
     cluster: u32,
     at: Lsn,
     end: Lsn,
-    /// The extent at `at` is read page by page, because the device did not give all of it: what came so far.
+    /// The pages read so far, while the extent at `at` is read page by page after a read error.
     pages: Option<Vec<u8>>,
     found: FixedMap<PartitionId, PartitionLog>,
 }
@@ -49,17 +48,17 @@ impl SegmentScan {
         SegmentScan { store, seq, epoch, cluster, at, end, pages: None, found }
     }
 
-    /// Of nothing.
+    /// A scan of an empty range.
     pub(crate) fn empty() -> SegmentScan {
         SegmentScan::new(Incarnation(0), 0, 0, 0, (Lsn(0), Lsn(0)))
     }
 
-    /// Bytes from `at` on that are looked at together: a batch, at most.
+    /// The length of the extent at `at`, which is at most the maximum batch size.
     fn whole(&self) -> usize {
         (self.end.0 - self.at.0).min(BATCH_BYTES_MAX as u64) as usize
     }
 
-    /// What to read next.
+    /// The position and length of the next read.
     pub(crate) fn extent(&self) -> (Lsn, usize) {
         match &self.pages {
             Some(pages) => (self.at.plus(pages.len() as u64), PAGE_BYTES),
@@ -67,7 +66,8 @@ impl SegmentScan {
         }
     }
 
-    /// Takes the bytes of [`Self::extent`]; none: the device did not give them. True: there is more to read.
+    /// Consumes the bytes of [`Self::extent`], which are empty after a read error. Returns whether there is more to
+    /// read.
     pub(crate) fn take(&mut self, bytes: &[u8]) -> bool {
         let whole = self.whole();
         match &mut self.pages {
@@ -103,7 +103,7 @@ impl SegmentScan {
                     }
                     self.at = header.end();
                 }
-                // It goes on behind what was read: from its start, next time.
+                // The batch extends past the extent, so the next read starts at this batch.
                 Some(_) if self.at > start => break,
                 _ => self.at = self.at.plus(PAGE),
             }
@@ -131,8 +131,7 @@ impl SegmentScan {
         }
     }
 
-    /// What is left of a batch that is not whole, as an opening would take it; nothing, if its footer
-    /// does not say what it held.
+    /// Salvages a damaged batch as an opening would. Without a valid footer nothing is salvaged.
     fn invalid_batch(&mut self, batch: &BatchHeader, bytes: &[u8]) {
         let footer = bytes.get(batch.footer_offset as usize..).and_then(|bytes| footer_of(bytes, batch));
         let Some(footer) = footer else { return };
@@ -142,7 +141,7 @@ impl SegmentScan {
                 What::Entry { offset, record, moved } => {
                     let lsn = batch.lsn.plus(offset as u64);
                     let len = record.record_bytes() as u32; // within a batch
-                    // What lies between two of them need not be records: none shares a span.
+                    // The bytes between two salvaged records may not be records, so each gets its own span.
                     self.entry(&record, lsn, len, Lsn(u64::MAX), moved);
                     self.found.entry(record.partition).or_default().close();
                 }
@@ -166,7 +165,7 @@ impl SegmentScan {
             return;
         }
         if record.index <= log.last.index {
-            // There was a cut in between, in what cannot be read.
+            // An unreadable range in between held a truncation.
             let before = Position::new(record.index.prev(), record.prev_generation);
             log.cut(before, &mut Uncounted);
         }
@@ -181,7 +180,7 @@ impl SegmentScan {
         self.found.entry(partition).or_default().clear(&mut Uncounted);
     }
 
-    /// What was found.
+    /// The spans that the scan found.
     pub(crate) fn spans(self) -> SegmentSpans {
         self.found.into_iter().map(|(id, log)| (id, log.spans.into())).collect()
     }

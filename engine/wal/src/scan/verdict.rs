@@ -1,8 +1,8 @@
 //! The evidence about an invalid batch, and the verdict that follows from it.
 //!
-//! The batch's own footer, the batches behind it and the next epoch say whether it was durable once, what it
-//! held, and where the walk goes on. `docs/formats/batch.md` has the table of verdicts. What becomes of the
-//! log is decided in `recovery`.
+//! The batch's own footer, the later batches and the next epoch say whether it was once durable, what it held, and
+//! where the scan continues. `docs/formats/batch.md` has the table of verdicts. `recovery` decides what becomes of the
+//! WAL.
 
 use crate::batch::frozen::Link;
 use crate::error::{BadWhy, OpenError, Verdict};
@@ -14,28 +14,27 @@ use tidelog_types::{Lsn, RecordKind};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// What can be known about an invalid batch.
+/// The known facts about an invalid batch.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Evidence {
-    /// It was durable once.
+    /// Whether the batch is proven to have been durable.
     pub(crate) proven: bool,
-    /// What it holds.
+    /// The batch's contents, if they are known.
     pub(crate) spans: Option<Vec<Span>>,
-    /// The next valid batch header: where the walk may go on.
+    /// The next valid batch header, where the scan may continue.
     pub(crate) next: Option<(usize, BatchHeader)>,
-    /// Where it ends, and who it was for the chain: known wherever its spans are.
+    /// The batch's end and its link in the chain. Both are known whenever its spans are.
     pub(crate) end: Option<(Lsn, Link)>,
-    /// Where what says its spans ends: itself, or the batch that echoes it.
+    /// The end of the batch whose footer gave the spans: this batch, or the one that echoes it.
     pub(crate) known_by: Lsn,
-    /// A page could not be read, there or at the start of a later segment, that may be what is left of a
-    /// whole batch; or one of its footer.
+    /// Whether an unreadable page, here or at the start of a later segment, may hide a complete batch or its footer.
     pub(crate) unreadable: bool,
-    /// Bytes that are not zero from there on: (segment of the part, first offset, end offset).
+    /// The non-zero ranges from the batch on, as (segment of the part, first offset, end offset).
     pub(crate) leavings: Vec<(usize, u64, u64)>,
 }
 
-/// Whether nothing is lost with a record of this kind: a hint, or what an opening finds by itself to be good
-/// or damaged, and can do without.
+/// Whether a record of this kind can be lost without harm: a hint, or data that an opening verifies by itself and can
+/// do without.
 const fn is_dispensable(kind: RecordKind) -> bool {
     matches!(
         kind,
@@ -43,7 +42,7 @@ const fn is_dispensable(kind: RecordKind) -> bool {
     )
 }
 
-/// What follows from the evidence about an invalid batch. `docs/formats/batch.md` has the table.
+/// Derives the verdict from the evidence about an invalid batch. `docs/formats/batch.md` has the table.
 pub(crate) fn verdict(evidence: &Evidence) -> Verdict {
     let dispensable =
         evidence.spans.as_ref().is_some_and(|spans| spans.iter().all(|s| is_dispensable(s.kind)));
@@ -59,8 +58,7 @@ pub(crate) fn verdict(evidence: &Evidence) -> Verdict {
 }
 
 impl Scanner<'_> {
-    /// Gathers what can be known about an invalid batch: all the rest of the epoch is
-    /// looked at, until it is proven.
+    /// Gathers the evidence about an invalid batch. The rest of the epoch is searched until the batch is proven.
     pub(crate) fn evidence(&mut self, disk: &mut Disk<'_>, invalid: &Invalid) -> Result<Evidence, OpenError> {
         let proven = self.part.end.is_some() || self.part.durable > invalid.lsn;
         let mut evidence = Evidence { proven, ..Evidence::default() };
@@ -84,7 +82,7 @@ impl Scanner<'_> {
         Ok(evidence)
     }
 
-    /// Looks for valid headers behind the invalid batch, page by page.
+    /// Looks for valid headers after the invalid batch, page by page.
     fn search(
         &mut self,
         disk: &mut Disk<'_>,
@@ -108,7 +106,7 @@ impl Scanner<'_> {
                 && (evidence.next.is_none() || !evidence.proven)
             {
                 let offset = source.offset(lsn);
-                // What was there before the file became this segment is not left by a batch.
+                // In a recycled file, non-zero bytes may be from its earlier use and not from a batch.
                 if !recycled && !self.is_blank(disk, at, lsn)? {
                     let from = leavings.map_or(offset, |l| l.0);
                     leavings = Some((from, offset + PAGE));
@@ -124,8 +122,8 @@ impl Scanner<'_> {
                             evidence.proven |= header.durable > invalid.lsn;
                             evidence.next.get_or_insert((at, header));
                         }
-                        // Any other page was left unreadable by the file's earlier use, or lies in a batch
-                        // whose first page could be read and that has its footer still.
+                        // Any other unreadable page stems from the file's earlier use, or lies in a batch whose first
+                        // page was readable and that still has its footer.
                         Err(why @ BadWhy::Unreadable) if lsn == source.header.start() => {
                             let there = Invalid { lsn, why, header: None };
                             evidence.unreadable |= self.may_hide_a_batch(disk, at, &there)?;
@@ -140,9 +138,8 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    /// Whether an unreadable page may be all that is left of a batch that was whole once. A batch keeps its
-    /// footer until it has an echo: where no footer lies, and none can be hidden, the write never came to its
-    /// end.
+    /// Whether an unreadable page may be all that is left of a once complete batch. A batch keeps its footer until it
+    /// has an echo. If there is no footer and none can be hidden, the write never completed.
     fn may_hide_a_batch(
         &mut self,
         disk: &mut Disk<'_>,
@@ -195,7 +192,7 @@ impl Scanner<'_> {
         Ok(Some((footer, end, link)))
     }
 
-    /// The footer of a batch whose header is valid, if it is valid, too, and that header's.
+    /// The footer of a batch with a valid header, if the footer is valid and matches the header.
     fn footer(
         &mut self,
         disk: &mut Disk<'_>,

@@ -1,19 +1,18 @@
-//! The segments that are written: the active one, the next one, spares; and how they are made.
+//! The preparation and recycling of segments: the next segment and the spares.
 //!
-//! Making is one job at a time, one operation at a time, beside the batches, so that a roll finds the
-//! next segment ready. A spare is a file of zeros, written and synced in bounded pieces under a temporary
-//! name. A spare becomes a segment by being renamed to a temporary name (so that a late write of an
-//! earlier life can never reach a file that is in use), given its header, synced, renamed to its base,
-//! and its directory synced: a file with a segment's name always has a valid header. Temporary names are
-//! removed when the log is opened.
+//! One job with one operation runs at a time, alongside the batches, so that a roll finds the next segment ready. A new
+//! spare is a file of zeros, written in bounded pieces and synced under a temporary name. To become a segment, a spare
+//! is renamed to a temporary name (so that a late write of an earlier process can never reach a file in use), given its
+//! header, synced and renamed to its base, and the directory is synced. So a file with a segment's name always has a
+//! valid header. Files with temporary names are removed when the WAL is opened.
 //!
-//! A segment that nothing needs any more is renamed to a spare, and the directory synced, before it is
-//! anything else; its bytes stay (its next header says so), and what lies in it belongs to another segment
-//! by its number. While segments come back, none is filled with zeros as long as one is left to go on with:
-//! the next one that comes back saves that much writing. Those that come back at once are kept, within a
-//! bound, for the same reason.
+//! A reclaimed segment is first renamed to a spare, and the directory is synced. Its old bytes stay, which its next
+//! header records; their segment number marks them as stale. While segments are being reclaimed, no new one is
+//! zero-filled as long as one is left to continue with, because the next reclaimed one saves that writing. For the same
+//! reason a burst of reclaimed segments is kept, within a bound.
 //!
-//! The jobs are plain state machines: the log runs them over its ring, opening runs them to completion.
+//! The jobs are plain state machines. The running WAL drives them over its ring, and an opening runs them to
+//! completion.
 
 use crate::error::WalError;
 use crate::format::SegmentHeader;
@@ -28,21 +27,21 @@ use tidelog_types::{Lsn, Monotonic};
 
 /// Bytes of one write of zeros.
 const FILL_BYTES: u64 = 1 << 20;
-/// Prepared segments that entries may not use on a full disk: one for control records or the next life, and
-/// one for the life after that, which then gives the segment of the one before it back.
+/// Prepared segments that entries may not use on a full disk. One is for control records or the next epoch. The other
+/// is for the epoch after that, which then reclaims its predecessor's segment.
 pub(crate) const RESERVED_SEGMENTS: usize = 2;
-/// Segments begun since one came back last, up to which another one is waited for rather than made.
+/// For this many rolls after a segment was last reclaimed, the allocator waits for another instead of creating one.
 const ROLLS_PATIENT: usize = 8;
-/// With so many left, the next one is made even if another one is about to come back: the next but
-/// one is not to wait for it.
+/// With fewer segments ready, a new one is created even if a reclaimed one is expected, so that the roll after next
+/// does not wait.
 const READY_MIN: usize = 2;
-/// Spares are kept above those that were asked for, as many as are begun until others come back: so many, or
-/// this part of the log's segments at most.
+/// Surplus spares are kept for as many rolls as happen between two reclaims. Their limit is `SURPLUS_MIN`, or one in
+/// `SURPLUS_PART` of the WAL's segments if that is more.
 const SURPLUS_MIN: usize = 4;
 const SURPLUS_PART: usize = 8;
-/// Never more than so many.
+/// The absolute limit on surplus spares.
 pub(crate) const SURPLUS_MAX: usize = 16;
-/// Longest rest between two writes of zeros.
+/// Maximum pause between two writes of zeros.
 const REST_MAX: Duration = Duration::from_millis(200);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -66,16 +65,16 @@ impl Segment {
 pub(crate) struct Spare {
     pub(crate) file: FileId,
     pub(crate) path: PathBuf,
-    /// It was a segment; otherwise it is zeros.
+    /// Whether the file was a segment before. Otherwise it holds zeros.
     pub(crate) recycled: bool,
 }
 
-/// A segment that nothing needs any more.
+/// A reclaimed segment.
 #[derive(Debug)]
 pub(crate) struct Returned {
     pub(crate) path: PathBuf,
     pub(crate) file: Option<FileId>,
-    /// Its length is that of new segments.
+    /// Whether its length is that of new segments.
     pub(crate) fits: bool,
 }
 
@@ -89,7 +88,7 @@ enum Job {
         file: FileId,
         written: u64,
     },
-    /// Zeros were written in part: the last page of them, to learn why.
+    /// After a short write of zeros, its last page is written again to learn the cause.
     Probe {
         number: u64,
         file: FileId,
@@ -154,48 +153,48 @@ enum Job {
     },
 }
 
-/// What became of a step.
+/// The outcome of a job's operation.
 #[derive(Debug)]
 pub(crate) enum Step {
     /// Go on: there is a further operation, or the job is done.
     On,
-    /// The disk is full; what was begun is being removed.
+    /// The disk is full. The partial file is being removed.
     NoSpace(IoError),
-    /// Final for this life.
+    /// An error that fails the WAL until it is reopened.
     Failed(WalError),
 }
 
-/// The segments that are written.
+/// The state machine that prepares and recycles segments.
 #[derive(Debug)]
 pub(crate) struct SegmentAllocator {
     dir: PathBuf,
     pool: BufferPool,
     /// Header of the next segment to be made.
     upcoming: SegmentHeader,
-    /// Everything of the epoch before this position is durable; 0: it is not in use yet.
+    /// Everything of the epoch before this position is durable. 0 means that the epoch is not in use yet.
     durable: Lsn,
     spares: usize,
     pub(crate) next: Option<Segment>,
     pub(crate) free: VecDeque<Spare>,
     spare_number: u64,
-    /// Bytes that were taken from the file system since this was asked for last.
+    /// Bytes taken from the file system since the last call of `taken`.
     taken: u64,
     returned: VecDeque<Returned>,
-    /// Segments begun since one came back that can be used again.
+    /// Rolls since a reusable segment was last reclaimed.
     rolls: usize,
-    /// So many were begun between two times that some came back, of late.
+    /// The recent number of rolls between two reclaims.
     burst: usize,
-    /// Segments of the log.
+    /// The number of segments in the WAL.
     live: usize,
-    /// There is little space: nothing is kept above what was asked for, nor waited for.
+    /// Whether space is short. Then no surplus is kept, and no reclaimed segment is waited for.
     tight: bool,
     job: Option<Job>,
     /// Whether the job's operation is under way, and since when.
     running: bool,
     began: Monotonic,
-    /// Zeros are written at a part of the disk's time.
+    /// Whether zero-filling is limited to a share of the disk's time.
     paced: bool,
-    /// The next zeros are written then.
+    /// The earliest time of the next write of zeros.
     fill_at: Monotonic,
     retry: Option<Monotonic>,
     backoff: Duration,
@@ -237,12 +236,12 @@ impl SegmentAllocator {
         }
     }
 
-    /// The epoch is in use, and durable up to there: the next header says so.
+    /// Records that the epoch is in use and durable up to `durable`, for the next segment header.
     pub(crate) fn note_durable(&mut self, durable: Lsn) {
         self.durable = durable;
     }
 
-    /// Segments that are there without any more space: the next one and the spares.
+    /// The number of prepared segments: the next one and the spares.
     pub(crate) fn ready(&self) -> usize {
         usize::from(self.next.is_some()) + self.free.len()
     }
@@ -252,7 +251,7 @@ impl SegmentAllocator {
         std::mem::take(&mut self.taken)
     }
 
-    /// When there is something to do that waits for its time.
+    /// The time of the next retry or paced write, if one is waiting.
     pub(crate) fn retry_at(&self) -> Option<Monotonic> {
         match self.job {
             None => self.retry,
@@ -261,13 +260,12 @@ impl SegmentAllocator {
         }
     }
 
-    /// From now on zeros are written beside traffic, which is not to wait for them.
+    /// Starts pacing the zero-filling, so that it does not delay traffic.
     pub(crate) fn pace(&mut self) {
         self.paced = true;
     }
 
-    /// So many times as long as the zeros before took, none are written: the disk is
-    /// for the traffic meanwhile.
+    /// The pause after a write of zeros, as a multiple of that write's duration. Traffic has the disk meanwhile.
     fn rests(&self) -> u32 {
         match self.ready() {
             _ if !self.paced => 0,
@@ -284,8 +282,7 @@ impl SegmentAllocator {
         self.free.iter().map(|s| s.file).chain(self.next.iter().map(|s| s.file)).chain(returned).chain(job)
     }
 
-    /// Takes back a segment that nothing needs any more: it becomes a spare, or is
-    /// removed if there are enough.
+    /// Accepts a reclaimed segment, which becomes a spare, or is removed if there are enough.
     pub(crate) fn give_back(&mut self, returned: Returned) {
         if returned.fits && self.rolls > 0 {
             self.burst = self.rolls.max(self.burst - self.burst.div_ceil(8));
@@ -294,31 +291,31 @@ impl SegmentAllocator {
         self.returned.push_back(returned);
     }
 
-    /// How many segments the log has, and whether space is short.
+    /// Sets the number of segments in the WAL, and whether space is short.
     pub(crate) fn weigh(&mut self, live: usize, tight: bool) {
         (self.live, self.tight) = (live, tight);
     }
 
-    /// With so many ready, no further one is made.
+    /// The number of ready segments at which no further one is created.
     fn wanted(&self) -> usize {
         let waits = self.rolls < ROLLS_PATIENT && !self.tight && self.retry.is_none();
         if waits { READY_MIN } else { self.spares + 1 }
     }
 
-    /// With so many ready, what comes back is removed.
+    /// The number of ready segments at which reclaimed ones are removed.
     fn kept(&self) -> usize {
         let most = (self.live / SURPLUS_PART).clamp(SURPLUS_MIN, SURPLUS_MAX);
         let surplus = if self.tight { 0 } else { self.burst.min(most) };
         self.spares + 1 + surplus
     }
 
-    /// Takes the next segment; one more has to be made.
+    /// Takes the next segment, which then has to be replaced.
     pub(crate) fn roll(&mut self) -> Option<Segment> {
         self.rolls = self.rolls.saturating_add(1);
         self.next.take()
     }
 
-    /// The next operation to run, if there is work and none is under way. `now`: retries wait for their time.
+    /// Returns the next operation, if there is work that is due at `now` and no operation is in flight.
     pub(crate) fn operation(&mut self, now: Monotonic) -> Option<Op> {
         if self.running {
             return None;
@@ -413,8 +410,7 @@ impl SegmentAllocator {
             Job::OpenReturned { number } => {
                 Op::Open { path: at(name::spare(*number)), mode: OpenMode::ReadWrite }
             }
-            // Before the next older one goes: the segments that are left are to be
-            // contiguous after any crash.
+            // Sync before the next segment is reclaimed, so that the remaining segments are contiguous after any crash.
             Job::SyncSpareName { .. }
             | Job::SyncSegmentName { .. }
             | Job::SyncReturned { .. }
@@ -426,7 +422,7 @@ impl SegmentAllocator {
         }
     }
 
-    /// Where the job's file is now, and the file itself if it is open: what a failure leaves behind.
+    /// The current path of the job's file, and the file if it is open. A failure would leave these behind.
     fn remains(&self, job: &Job) -> (PathBuf, Option<FileId>) {
         match job {
             Job::Create { number } => (self.dir.join(name::filling(*number)), None),
@@ -453,15 +449,14 @@ impl SegmentAllocator {
         }
     }
 
-    /// The operation is done.
+    /// Advances the job with its operation's result.
     pub(crate) fn done(&mut self, result: Result<Output, IoError>, now: Monotonic) -> Step {
         self.running = false;
         let Some(job) = self.job.take() else { return Step::On };
         let output = match result {
             Ok(output) => output,
             Err(short) if short.kind == IoErrorKind::ShortWrite => match job {
-                // The disk, a quota, or the limit on the size of files: whoever
-                // writes behind it is told which.
+                // The cause may be the disk, a quota or the file size limit. A further write reports which.
                 Job::Fill { number, file, written } => {
                     let end = written + FILL_BYTES.min(self.upcoming.bytes - written);
                     self.job = Some(Job::Probe { number, file, at: end - PAGE_BYTES as u64, short });
@@ -540,8 +535,7 @@ impl SegmentAllocator {
             // Nothing depends on it: opening removes what is left.
             return Step::On;
         }
-        // Zeros that were written in part, to a file that is nothing yet, and nothing says why:
-        // most likely the disk is full.
+        // A short write to a new spare that the probe does not explain most likely means a full disk.
         let short = error.kind == IoErrorKind::ShortWrite && matches!(job, Job::Probe { .. });
         if (short || error.kind == IoErrorKind::NoSpace) && !matches!(job, Job::SyncSegmentName { .. }) {
             self.retry = Some(now.after(self.backoff));
@@ -549,7 +543,7 @@ impl SegmentAllocator {
             self.zeros = None;
             if let Job::Claim { header, .. } | Job::Head { header, .. } | Job::NameHeaded { header, .. } = job
             {
-                // The position is still to be filled: an epoch's segments are contiguous.
+                // Reuse the position, because an epoch's segments are contiguous.
                 self.upcoming = SegmentHeader { recycled: false, ..*header };
             }
             self.job = file.map(|file| Job::CloseDiscarded { file, path });

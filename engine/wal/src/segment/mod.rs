@@ -1,4 +1,4 @@
-//! The files of the log: their names, the list of them, and how new ones are made.
+//! The files of the WAL: their names, their table, and their preparation.
 
 pub(crate) mod allocator;
 pub(crate) mod name;

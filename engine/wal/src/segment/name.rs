@@ -2,19 +2,19 @@
 
 use tidelog_types::Lsn;
 
-/// Directory of bytes set aside.
+/// The directory for copies of suspect batches.
 pub(crate) const QUARANTINE: &str = "quarantine";
 
-/// What a name says.
+/// The kind of file that a name denotes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Name {
     /// A segment, by its base.
     Segment(Lsn),
     /// A finished spare, by its number.
     Spare(u64),
-    /// A file that was being made: worthless.
+    /// A file whose preparation did not finish. It holds nothing of value.
     Unfinished,
-    /// Not ours.
+    /// Any other file.
     Other,
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn heading(base: Lsn) -> String {
     format!("{:016x}.tmp", base.0)
 }
 
-/// Reads a name back.
+/// Parses a file name.
 pub(crate) fn parse(name: &str) -> Name {
     let is_base = |stem: &str| stem.len() == 16 && stem.bytes().all(|b| b.is_ascii_hexdigit());
     let number = |stem: &str| stem.strip_prefix("free-").and_then(|n| n.parse::<u64>().ok());

@@ -1,8 +1,7 @@
-//! The list of the log's segments: the file of each, its readers, its live entries, and the place of its
-//! summary.
+//! The table of the WAL's segments: the file of each, its readers, its live entries, and the location of its summary.
 //!
-//! This is bookkeeping in the order of positions. A segment's count of holds is that of the spans and refs
-//! into it; the list does not know which they are.
+//! The table is ordered by position. A segment's `holds` counts the spans and refs into it; the table does not know
+//! which they are.
 
 use crate::format::SegmentHeader;
 use crate::index::partition::Holds;
@@ -12,11 +11,11 @@ use std::path::PathBuf;
 use tidelog_io::FileId;
 use tidelog_types::{Lsn, PartitionId};
 
-/// Most segments kept open, the one that is written among them; those that are being read do not count. Cold
-/// ones are closed, and opened again by whoever reads them.
+/// Maximum segments kept open, including the active one but not those that are being read. Cold ones are closed, and
+/// reopened by the next read.
 pub(crate) const FILES_OPEN_MAX: usize = 16;
 
-/// A record of a segment's summary: which partitions it begins with, and where it lies.
+/// A record of a segment's summary: its first partition and its location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Piece {
     pub(crate) first: PartitionId,
@@ -25,7 +24,7 @@ pub(crate) struct Piece {
     pub(crate) len: u32,
 }
 
-/// What is known of a segment beside its file.
+/// The bookkeeping of one segment.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
@@ -37,12 +36,12 @@ pub(crate) struct SegmentFile {
     pub(crate) users: u32,
     /// Spans and refs into it.
     pub(crate) holds: u64,
-    /// The device did not give all of it: it is not used again. Behind a log's end such a page would look
-    /// like one that may have been acknowledged.
+    /// Whether part of the file was unreadable. Such a file is not recycled, because an unreadable page after the WAL's
+    /// end would look like one that may have been acknowledged.
     pub(crate) unfit: bool,
-    /// Its durable summary, in order; none: its spans are in memory.
+    /// The pieces of its durable summary, in order, or `None` while its spans are in memory.
     pub(crate) summary: Option<Vec<Piece>>,
-    /// Bytes of the records that were live in it when it was measured last. They only become fewer.
+    /// Bytes of its live records at the last measurement. This is an upper bound, because they only decrease.
     live_most: Option<u64>,
     /// [`SegmentTable::removals`] when that measurement began.
     measured_at: Option<u64>,
@@ -52,21 +51,21 @@ pub(crate) struct SegmentFile {
 /// Whether the oldest segments are worth emptying.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Worth {
-    /// Some of them together are: little is live in them.
+    /// Some of them together have little enough live data.
     Yes,
-    /// This one has to be measured before anybody can tell.
+    /// The decision needs a measurement of this segment first.
     Unmeasured(Lsn),
     /// However many are taken together, too much of them is live.
     No,
 }
 
-/// All segments of the log, a bounded number of them open.
+/// All segments of the WAL, a bounded number of them open.
 #[derive(Debug, Default)]
 pub(crate) struct SegmentTable {
     by_base: BTreeMap<Lsn, SegmentFile>,
     clock: u64,
     open: usize,
-    /// How often anything was let go.
+    /// The number of holds released so far.
     let_go: u64,
     /// See [`Self::removals`].
     removals: u64,
@@ -97,14 +96,14 @@ impl SegmentTable {
         self.by_base.insert(header.base, segment);
     }
 
-    /// Adds the segment that is written from now on.
+    /// Adds the new active segment.
     pub(crate) fn begin(&mut self, header: &SegmentHeader, path: PathBuf, file: FileId) {
         self.insert(header, path, Some(file));
         self.resident.push_back(header.base);
     }
 
-    /// Takes over the segments of a log that was replayed; none of them is in this list. Those before `end`
-    /// that have no summary have their spans in memory.
+    /// Takes over the segments of a replayed WAL, none of which is in this table yet. Those before `end` without a
+    /// summary have their spans in memory.
     pub(crate) fn adopt(&mut self, replayed: SegmentTable, end: Lsn) {
         let resident = replayed.iter().filter(|(base, file)| *base < end && file.summary.is_none());
         let mut resident: VecDeque<_> = resident.map(|(base, _)| base).collect();
@@ -163,7 +162,7 @@ impl SegmentTable {
         self.by_base.get(&base)
     }
 
-    /// The file at `base`, for use.
+    /// Returns the segment at `base`, and marks it as recently used.
     pub(crate) fn get(&mut self, base: Lsn) -> Option<&mut SegmentFile> {
         self.clock += 1;
         let clock = self.clock;
@@ -180,31 +179,30 @@ impl SegmentTable {
         }
     }
 
-    /// How often anything was let go so far: what this tells of a segment is no
-    /// longer true when it has risen.
+    /// The number of holds released so far. Anything derived from a segment's holds is stale once this has risen.
     pub(crate) fn times_let_go(&self) -> u64 {
         self.let_go
     }
 
-    /// Entries may have been cut, trimmed or moved.
+    /// Notes that entries may have been truncated, trimmed or moved.
     pub(crate) fn note_removal(&mut self) {
         self.removals += 1;
     }
 
-    /// How often that happened. While the number stays the same, so do the live bytes of each segment but the active one.
+    /// The number of noted removals. While it stays the same, so do the live bytes of each segment but the active one.
     pub(crate) fn removals(&self) -> u64 {
         self.removals
     }
 
-    /// Notes how many bytes of a segment's records are live, by a measurement that began at so many [`Self::removals`].
+    /// Records a segment's live bytes. `removals` is the value of [`Self::removals`] when the measurement began.
     pub(crate) fn measured(&mut self, base: Lsn, live_bytes: u64, removals: u64) {
         if let Some(file) = self.by_base.get_mut(&base) {
             (file.live_most, file.measured_at) = (Some(live_bytes), Some(removals));
         }
     }
 
-    /// Whether emptying the oldest segments frees so much that what is live in them is one of `part` parts of
-    /// it, or less. Segments that wait behind a fuller one count: they come back with it.
+    /// Whether some prefix of the oldest segments has at most one part in `part` of live data. Emptier segments after a
+    /// fuller one count too, because they are reclaimed with it.
     pub(crate) fn worth_emptying(&self, active: Lsn, part: u64) -> Worth {
         let (mut live, mut bytes) = (0, 0);
         for (&base, file) in self.by_base.range(..active) {
@@ -222,7 +220,7 @@ impl SegmentTable {
         Worth::No
     }
 
-    /// The next segment behind `base` that can be measured, and may hold less than at its last measurement.
+    /// The next segment after `base` that can be measured, and may hold less than at its last measurement.
     pub(crate) fn measurable_behind(&self, base: Lsn, active: Lsn) -> Option<Lsn> {
         if base >= active {
             return None;
@@ -234,7 +232,7 @@ impl SegmentTable {
             .map(|(base, _)| *base)
     }
 
-    /// A file to be closed because too many are open: the one longest unused, never one at or behind `keep`.
+    /// Picks a file to close if too many are open: the least recently used one before `keep`.
     pub(crate) fn surplus(&mut self, keep: Lsn) -> Option<FileId> {
         if self.open <= FILES_OPEN_MAX {
             return None;
@@ -249,7 +247,7 @@ impl SegmentTable {
         oldest.file.take()
     }
 
-    /// Every open file, to be closed.
+    /// Takes every open file, for the caller to close.
     pub(crate) fn close_all(&mut self) -> Vec<FileId> {
         self.open = 0;
         self.by_base.values_mut().filter_map(|f| f.file.take()).collect()

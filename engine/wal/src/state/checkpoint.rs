@@ -1,9 +1,9 @@
-//! The content of a base checkpoint: the state of the whole shard's log at one position, as bytes.
+//! The content of a base checkpoint: the encoded state of the whole shard's WAL at one position.
 //! `docs/formats/checkpoint.md` describes it.
 //!
-//! A log that starts from these bytes and reads the batches behind the position has the same state as one
-//! that read everything. There is no I/O here. The replicas' part is opaque; [`crate::format::CheckpointEnd`]
-//! says where the bytes lie, and `recovery::find_checkpoint` finds them.
+//! A WAL that starts from these bytes and replays the later batches has the same state as one that replayed everything.
+//! There is no I/O here. The replicas' part is opaque; [`crate::format::CheckpointEnd`] says where the bytes lie, and
+//! `recovery::find_checkpoint` finds them.
 
 use crate::batch::frozen::Link;
 use crate::format::{Fields, FormatError, varint};
@@ -13,7 +13,7 @@ use crate::segment::table::{Piece, SegmentTable};
 use tidelog_types::limits::RECORD_ALIGN;
 use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, Position};
 
-/// Most bytes of a checkpoint: what an opening is ready to hold in memory.
+/// Maximum bytes of a checkpoint, which an opening must hold in memory.
 pub(crate) const CHECKPOINT_BYTES_MAX: u64 = 1 << 30;
 const CONTENT_VERSION: u64 = 1;
 const UNIT: u64 = RECORD_ALIGN as u64;
@@ -21,7 +21,7 @@ const UNIT: u64 = RECORD_ALIGN as u64;
 /// A checkpoint that was read back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Kept {
-    /// What it is of: everything before this position.
+    /// The checkpoint covers everything before this position.
     pub(crate) at: Lsn,
     /// The batch that ends it.
     pub(crate) batch: Lsn,
@@ -29,7 +29,7 @@ pub(crate) struct Kept {
     pub(crate) bytes: u64,
 }
 
-/// A segment as a checkpoint knows it.
+/// A segment as a checkpoint records it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct KnownSegment {
     pub(crate) base: Lsn,
@@ -48,11 +48,11 @@ pub(crate) struct Content {
     pub(crate) older: Option<Kept>,
     /// Ascending by base.
     pub(crate) segments: Vec<KnownSegment>,
-    /// With the state that the shard supplied.
+    /// Each partition's index, with the replica state that the shard supplied.
     pub(crate) partitions: Vec<(PartitionId, PartitionLog, Vec<u8>)>,
 }
 
-/// Begins a checkpoint's content: what precedes the partitions.
+/// Encodes the part of a checkpoint that precedes the partitions.
 pub(crate) fn begin(
     out: &mut Vec<u8>,
     link: Link,
@@ -92,7 +92,7 @@ pub(crate) fn begin(
     varint::put(out, partitions as u64);
 }
 
-/// Adds a partition, in the order of their numbers.
+/// Encodes a partition. Partitions must be added in ascending order.
 pub(crate) fn partition(out: &mut Vec<u8>, id: PartitionId, log: &PartitionLog, state: &[u8]) {
     varint::put(out, id.0);
     varint::put(out, log.generation.0);
@@ -134,10 +134,10 @@ pub(crate) fn partition(out: &mut Vec<u8>, id: PartitionId, log: &PartitionLog, 
     out.extend_from_slice(state);
 }
 
-/// Reads a checkpoint's content back.
+/// Decodes a checkpoint's content.
 ///
 /// # Errors
-/// Says in which way the bytes are not one.
+/// If the bytes are not a valid checkpoint.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Content, FormatError> {
     let mut fields = Fields::new(bytes);
     let version = fields.varint()?;
@@ -270,8 +270,8 @@ mod tests {
 
     const DOCUMENT: &str = include_str!("../../../../docs/formats/checkpoint.md");
 
-    /// A log of two segments, the older one with a summary, and two partitions: one busy,
-    /// one that was only promised.
+    /// A WAL of two segments, the older one with a summary. Of its two partitions one is busy, and one has only a hard
+    /// state.
     fn content() -> Vec<u8> {
         let mut files = SegmentTable::default();
         for seq in [1, 2, 3] {
@@ -329,7 +329,7 @@ mod tests {
         out
     }
 
-    /// Numbers as the document has them, by a decoder of its own.
+    /// Decodes varints as the document describes them, independently of the crate's decoder.
     fn numbers(bytes: &[u8], at: &mut usize, count: usize) -> Vec<u64> {
         let number = |at: &mut usize| {
             let (mut value, mut shift) = (0, 0);

@@ -1,8 +1,7 @@
-//! Replaying the log: from records, in order, to the state of each partition.
+//! Replaying the WAL: from records, in order, to the state of each partition.
 //!
-//! Replay begins empty or with a checkpoint's content; both come to the same state. A record that does not
-//! follow from the records before it is an error and is never repaired. Batches are judged before they come
-//! here.
+//! Replay begins empty or with a checkpoint's content; both lead to the same state. A record that contradicts the
+//! records before it is an error and is never repaired. Batches are judged before they are replayed.
 
 use crate::error::OpenError;
 use crate::format::{BatchHeader, CheckpointEnd, SummaryHead, visit_summary};
@@ -19,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use tidelog_types::{Index, Lsn, NodeId, PartitionId, Position, RecordHeader, RecordKind};
 
-/// An invalid batch, as far as it is there.
+/// An invalid batch, with the bytes that could be read.
 #[derive(Debug)]
 pub(crate) struct InvalidBatch<'b> {
     pub(crate) file: &'b Path,
@@ -27,11 +26,11 @@ pub(crate) struct InvalidBatch<'b> {
     pub(crate) offset: u64,
     pub(crate) lsn: Lsn,
     pub(crate) bytes: &'b [u8],
-    /// It was never proven durable.
+    /// Whether the batch was never proven durable.
     pub(crate) suspect: bool,
 }
 
-/// The payload of a base; none if it is damaged.
+/// The payload of a base, or `None` if it is damaged.
 fn some(payload: &[u8]) -> Option<&[u8]> {
     (!payload.is_empty()).then_some(payload)
 }
@@ -40,25 +39,25 @@ fn is_local(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::CheckpointChunk | RecordKind::CheckpointEnd | RecordKind::Summary)
 }
 
-/// What has been replayed.
+/// The replayed state.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(crate) partitions: Partitions,
     pub(crate) files: SegmentTable,
-    /// The checkpoints that were named last.
+    /// The two checkpoints that batch headers named last.
     pub(crate) named: (Lsn, Lsn),
-    /// Ends of checkpoints that were come by, by the batch that they lie in.
+    /// The checkpoints seen so far, by the batch that holds their end record.
     ends: BTreeMap<Lsn, Kept>,
-    /// Partitions whose promise or marks are known from the spans of an invalid batch only.
+    /// Partitions whose hard state or marks are known only from the spans of an invalid batch.
     pub(crate) adopted: BTreeSet<PartitionId>,
-    /// Segments that a checkpoint knows and of which there is no file: given back, or lost.
+    /// Segments that the checkpoint lists but that have no file. They were reclaimed or lost.
     pub(crate) gone: BTreeSet<Lsn>,
-    /// Pieces of summaries that were come by, by the segment that they sum up.
+    /// The pieces of summaries seen so far, by the segment that they summarise.
     pieces: BTreeMap<Lsn, BTreeMap<u32, (Piece, SummaryHead)>>,
 }
 
 impl State {
-    /// Begins with a checkpoint. Its segments are in `files` already.
+    /// Loads a checkpoint, whose segments must be in `files` already.
     pub(crate) fn load(&mut self, kept: Kept, content: Content, replay: &mut dyn Replay) {
         self.named = (kept.batch, content.older.map_or(Lsn(0), |k| k.batch));
         self.ends.insert(kept.batch, kept);
@@ -77,7 +76,7 @@ impl State {
         }
     }
 
-    /// The two checkpoints that are to be kept; `damaged`: those that turned out to be no good.
+    /// The two checkpoints to keep, except those for which `damaged` is true.
     pub(crate) fn kept(&self, damaged: impl Fn(Lsn) -> bool) -> (Option<Kept>, Option<Kept>) {
         let good = |batch: Lsn| self.ends.get(&batch).copied().filter(|k| !damaged(k.batch));
         match (good(self.named.0), good(self.named.1)) {
@@ -86,8 +85,8 @@ impl State {
         }
     }
 
-    /// Lets the spans of segments go whose summaries lie before `end`, in full. A second one takes the place
-    /// of the first, which was damaged.
+    /// Replaces spans by refs for the segments whose whole summary lies before `end`. A second summary replaces the
+    /// first, which was damaged.
     pub(crate) fn demote(&mut self, end: Lsn) {
         for (base, pieces) in std::mem::take(&mut self.pieces) {
             let complete =
@@ -118,7 +117,7 @@ impl State {
             self.named = (batch.checkpoint, batch.older_checkpoint);
         }
         let mut records = 0;
-        // Entries that are left of a move.
+        // The number of entries that the last `Moved` marker still covers.
         let mut moved = 0;
         for (offset, record, payload, _) in records_of(bytes, batch) {
             records += 1;
@@ -185,7 +184,7 @@ impl State {
         Ok(records)
     }
 
-    /// Replays a control record of a partition. The error: what is wrong with it; none if it is not known.
+    /// Replays a control record of a partition. The error describes an inconsistency, or is `None` for an unknown kind.
     fn control(
         &mut self,
         batch: Lsn,
@@ -291,7 +290,7 @@ impl State {
         Ok(())
     }
 
-    /// Replays what is left of an invalid batch, in the order of its spans.
+    /// Replays the salvaged parts of an invalid batch, in the order of its spans.
     pub(crate) fn apply_invalid(
         &mut self,
         batch: &InvalidBatch<'_>,
@@ -324,8 +323,7 @@ impl State {
                                 "a moved entry is not one of the log: entries are lost",
                             ));
                         }
-                        // Between the records of an invalid batch may lie what cannot be walked
-                        // over: no span grows here.
+                        // The bytes between the records of an invalid batch may not be walkable, so no span grows here.
                         log.relocate(record.position(), lsn, bytes, Lsn(u64::MAX), &mut self.files);
                         replay.moved(partition, &record.meta(), payload);
                     } else {
@@ -340,8 +338,8 @@ impl State {
                         replay.entry(partition, &record.meta(), payload);
                     }
                 }
-                // The older copy counts, as long as there is one: what it lies in is not given back before
-                // the newer one is durable, and not at once then. Where it has gone, the entry is damaged.
+                // Fall back to the older copy if it still exists. Its segment is reclaimed only some time after the
+                // newer copy is durable. Without an older copy the entry is damaged.
                 What::Damaged { first, last, generation, moved: true, changes } => {
                     let (first, last, generation, changes) = (*first, *last, *generation, *changes);
                     for index in first.0..=last.0 {
@@ -375,7 +373,7 @@ impl State {
                     let lost = Lost { first, last, generation, suspect, changes: *changes };
                     replay.damaged(partition, lost);
                 }
-                // Checkpoints and summaries are written again; without them more is read.
+                // Checkpoints and summaries are written again later. Losing one only costs more reading.
                 What::Control(record) if is_local(record.kind) => {}
                 What::Control(record) | What::Base { record, .. } => {
                     if record.kind != RecordKind::HighWater && record.kind != RecordKind::Moved {
@@ -396,7 +394,7 @@ impl State {
         Ok(())
     }
 
-    /// Takes in a record that concerns no partition. False: it does.
+    /// Replays a record that concerns no partition. Returns `false` for any other record.
     fn local(
         &mut self,
         batch: &BatchHeader,
@@ -420,7 +418,7 @@ impl State {
                 let piece = Piece { first, lsn, len: record.payload_len };
                 let pieces = self.pieces.entry(head.base).or_default();
                 if head.piece == 0 {
-                    // Begun again.
+                    // A new summary of this segment replaces the earlier one.
                     pieces.clear();
                 }
                 pieces.insert(head.piece, (piece, head));

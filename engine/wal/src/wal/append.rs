@@ -1,6 +1,6 @@
-//! The sequencing half of the log: what goes into the growing batch, and whether it may.
+//! The WAL's append calls, which admit records to the growing batch.
 //!
-//! The assertions here stand between a mistake above and a lie on the disk: they stay on in release.
+//! The assertions here keep a caller's bug from becoming wrong data on disk, so they stay on in release builds.
 
 use crate::batch::layout::{Class, Shape};
 use crate::batch::spans::EntrySpan;
@@ -19,12 +19,12 @@ impl Wal {
     /// verifies `header.payload_crc` in the copy.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     ///
     /// # Panics
-    /// If the entry does not follow the partition's last one, its generation was not promised in this log,
-    /// the ticket does not rise, or the payload is not what `header` says: each would make a lie durable. The
-    /// caller has verified the payload's checksum before it assigned the index.
+    /// If the entry does not follow the partition's last one, its generation is above that of the hard state, the
+    /// ticket does not rise, or the payload does not match `header`. Each would make wrong data durable. The caller
+    /// must verify the payload's checksum before it assigns the index.
     pub fn append_entry(&mut self, ticket: Ticket, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
         let core = &mut self.core;
         assert!(header.kind.is_entry(), "only entries are appended");
@@ -53,15 +53,15 @@ impl Wal {
         Ok(())
     }
 
-    /// Puts entries received from a leader into the growing batch, bytes as they came; all of them or none.
-    /// `records` is back to back, each verified by [`RecordHeader::decode_record`]; `metas` are theirs.
+    /// Puts entries received from a leader into the growing batch unchanged, either all or none. `records` holds them
+    /// back to back, each verified by [`RecordHeader::decode_record`], and `metas` describes them.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take them now. Nothing has changed then.
     ///
     /// # Panics
-    /// If the entries do not follow the partition's last one, are not those of `metas`, their generation was
-    /// not promised in this log, or the ticket does not rise.
+    /// If the entries do not follow the partition's last one or do not match `metas`, their generation is above that of
+    /// the hard state, or the ticket does not rise.
     pub fn append_records(
         &mut self,
         ticket: Ticket,
@@ -72,11 +72,11 @@ impl Wal {
         self.append_records_as(ticket, partition, records, metas, Class::Bulk)
     }
 
-    /// The same for entries that lead to a log start: on a full disk they may use the
-    /// space of work that makes room.
+    /// Like `append_records`, for entries that lead to a log start. On a full disk they may use the space reserved for
+    /// work that frees space.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take them now. Nothing has changed then.
     ///
     /// # Panics
     /// As [`Self::append_records`].
@@ -104,7 +104,7 @@ impl Wal {
             .iter()
             .zip(Raw(records))
             .all(|(meta, raw)| class_of(meta.kind, raw.shape.payload) == Class::Control);
-        // What entries without payload may use of a batch's end is bounded like all control records are.
+        // Entries without payload may use the batch's reserve, within the same bound as all control records.
         let class = if bare { Class::Control } else { class };
         core.admit(class)?;
         let mut runs = 1;
@@ -138,10 +138,10 @@ impl Wal {
         Ok(())
     }
 
-    /// Puts a promise into the growing batch. There is room for it beside any amount of bulk data.
+    /// Puts a hard state into the growing batch. There is room for it beside any amount of bulk data.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     ///
     /// # Panics
     /// If the generation goes back, or it is a second vote in one generation, or the ticket does not rise.
@@ -167,10 +167,10 @@ impl Wal {
         })
     }
 
-    /// Puts a cut into the growing batch: entries above `keep` are gone from here on.
+    /// Puts a truncation into the growing batch, which removes the entries above `keep`.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     ///
     /// # Panics
     /// If `keep` is not an entry of the log, or below the partition's high-water mark, or
@@ -195,11 +195,11 @@ impl Wal {
         })
     }
 
-    /// Puts a low-water mark into the growing batch: entries below `first` are not wanted any more. Their
-    /// bytes are given back when the mark is durable.
+    /// Puts a low-water mark into the growing batch, which releases the entries below `first`. Their space can be
+    /// reclaimed once the mark is durable.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     ///
     /// # Panics
     /// If the mark goes back or beyond the log's end, or the ticket does not rise.
@@ -221,11 +221,11 @@ impl Wal {
         })
     }
 
-    /// Puts a snapshot's mark into the growing batch: when it is durable, the snapshot counts. The caller has
-    /// made the snapshot itself durable and read it back before.
+    /// Puts a snapshot mark into the growing batch. The snapshot counts once the mark is durable. The caller must
+    /// already have made the snapshot durable and read it back.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     ///
     /// # Panics
     /// If the mark goes back or names no entry of the log, or the ticket does not rise.
@@ -248,20 +248,19 @@ impl Wal {
         })
     }
 
-    /// Begins the log of a replica that the entry `added` added to the partition. What the log
-    /// holds of an earlier one is gone, but for the promise. Returns the step's ticket: those of
-    /// the new replica follow it.
+    /// Begins the log of a replica that the entry `added` added to the partition. An earlier replica's data is
+    /// discarded, except the hard state. Returns this step's ticket, which the new replica's tickets must follow.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     pub fn append_joined(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
         self.append_membership(RecordKind::Joined, partition, added)
     }
 
-    /// Ends the log of the replica that the entry `added` added: only its promise is kept.
+    /// Ends the log of the replica that the entry `added` added. Only its hard state is kept.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     pub fn append_left(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
         self.append_membership(RecordKind::Left, partition, added)
     }
@@ -270,7 +269,7 @@ impl Wal {
     /// [`Self::append_left`] or [`Self::append_joined`].
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     pub fn append_removed(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
         self.append_membership(RecordKind::Removed, partition, added)
     }
@@ -296,13 +295,12 @@ impl Wal {
         Ok(ticket)
     }
 
-    /// Begins the log behind the entry `start`. `keeps`: the log has that entry, and what lies behind it
-    /// stays; otherwise everything before is gone, but for the promise. An opening gives `base` back
-    /// ([`crate::Replay::base`]). `snapshot`: a snapshot that covers `start` counts from then on
-    /// ([`Self::append_snapshot_mark`]): its mark is in the same batch.
+    /// Begins the log after the entry `start`. If `keeps`, the log has that entry and keeps the later ones; otherwise
+    /// everything earlier is discarded, except the hard state. An opening replays `base` ([`crate::Replay::base`]). If
+    /// `snapshot`, a snapshot mark for `start` ([`Self::append_snapshot_mark`]) goes into the same batch.
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
     ///
     /// # Panics
     /// If a log that keeps its entries has no such entry, if committed ones would be replaced, or
@@ -346,7 +344,7 @@ impl Wal {
         })
     }
 
-    /// The partition's newest promise in this log, durable or on its way.
+    /// The partition's newest hard state in this WAL, which may not be durable yet.
     pub fn promised(&self, partition: PartitionId) -> (Generation, Option<NodeId>) {
         self.core.partitions.get(partition).map_or((Generation::ZERO, None), |log| (log.generation, log.vote))
     }
@@ -386,14 +384,14 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes entries that this log has, by index and generation, at its end again, as they are: what a peer
-    /// gave back for a damaged copy. `records` is back to back, each verified by
-    /// [`RecordHeader::decode_record`]; `metas` are theirs. Entries that are not in the log any more are left
-    /// out. Returns how many were taken; the index names the new place at once, and it is durable with the
-    /// batch ([`Self::growing_batch`], [`Self::durable_batch`]).
+    /// Rewrites entries that the log already has, by index and generation, unchanged at the WAL's end. They are a
+    /// peer's replacements for damaged copies. `records` holds them back to back, each verified by
+    /// [`RecordHeader::decode_record`], and `metas` describes them. Entries that are no longer in the log are skipped.
+    /// Returns the number written. The index points to the new copies at once, and they become durable with the batch
+    /// ([`Self::growing_batch`], [`Self::durable_batch`]).
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take them now. Nothing has changed then.
     ///
     /// # Panics
     /// If the records are not those of `metas`.
@@ -435,12 +433,11 @@ impl Wal {
         Ok(live.len())
     }
 
-    /// Writes good bytes of entries that the log has, and whose own are damaged, at its end; all of
-    /// them or none. When the ticket is durable they are read from there. `records` and `metas` as
-    /// for [`Self::append_moved`].
+    /// Writes good copies of damaged entries at the WAL's end, either all or none. Once the ticket is durable they are
+    /// read from there. `records` and `metas` are as for [`Self::append_moved`].
     ///
     /// # Errors
-    /// [`Busy`]: nothing happened.
+    /// [`Busy`] if the WAL cannot take them now. Nothing has changed then.
     ///
     /// # Panics
     /// If the records are not those of `metas`, an entry is not one of the log's, or
@@ -460,7 +457,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Number of the batch that what is put now goes into.
+    /// Number of the growing batch.
     pub fn growing_batch(&self) -> u64 {
         self.core.growing.seq
     }
@@ -470,23 +467,23 @@ impl Wal {
         self.core.durable_seq
     }
 
-    /// Number of the last durable batch of this epoch that held anything that was reported as durable. An
-    /// opening that finds less has lost what others may rest on. 0: there is none yet.
+    /// Number of the last durable batch of this epoch with content that was reported durable, or 0 if there is none
+    /// yet. An opening that finds less has lost data that others may rely on.
     pub fn reported_batch(&self) -> u64 {
         self.core.reported_seq
     }
 
-    /// Payload bytes of one entry that the growing batch takes for certain.
+    /// The payload size of one entry that is guaranteed to fit the growing batch.
     pub fn room(&self) -> usize {
         self.core.room()
     }
 
-    /// The same for entries of [`Self::append_records_to_log_start`].
+    /// Like `room`, for entries of [`Self::append_records_to_log_start`].
     pub fn room_to_log_start(&self) -> usize {
         self.core.room_of(self.core.class_of_moves())
     }
 
-    /// Record bytes that an empty batch takes for certain, whatever lies before it.
+    /// The record bytes that are guaranteed to fit an empty batch, whatever the previous batch held.
     pub fn message_bytes_max(&self) -> usize {
         self.core.message_bytes_max()
     }
@@ -509,16 +506,16 @@ impl Wal {
     }
 }
 
-/// Most bytes of a configuration: 9 and 9 voters and 64 learners, all of them added by entries.
+/// Maximum bytes of a configuration: 9 old and 9 new voters and 64 learners, all of them added by entries.
 const CONFIGURATION_BYTES_MAX: usize = 4096;
 
-/// Entries without which a full node could not lead or become less full are written like promises.
+/// Entries that a node with a full disk needs in order to lead or to free space count as control records.
 fn class_of(kind: RecordKind, payload_bytes: usize) -> Class {
     let payload_max = if matches!(kind, RecordKind::Configuration) { CONFIGURATION_BYTES_MAX } else { 0 };
     if kind.has_reserved_space() && payload_bytes <= payload_max { Class::Control } else { Class::Bulk }
 }
 
-/// An entry comes behind the last one, in a generation that this log has promised.
+/// Asserts that an entry follows the last one, in a generation that the hard state has reached.
 fn follows(log: &PartitionLog, position: Position, prev_generation: Generation) {
     assert_eq!(
         position.index,

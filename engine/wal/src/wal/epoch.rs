@@ -1,8 +1,8 @@
-//! The writing half of an opening: a new epoch takes over the replayed log and writes its unproven end again.
+//! The writing half of an opening: a new epoch takes over the replayed WAL and rewrites its unproven tail.
 //!
-//! `recovery` decides which records are written again and runs the disk. Here they are put into the growing
-//! batch like any others, in the class of control records, and the index learns their new places. Nothing of
-//! it counts before the batch that ends the opening is durable.
+//! `recovery` decides which records are rewritten and drives the disk. Here they are put into the growing batch like
+//! any others, in the class of control records, and the index learns their new positions. None of this counts before
+//! the opening's last batch is durable.
 
 use super::Wal;
 use crate::batch::builder::Plan;
@@ -19,9 +19,8 @@ use tidelog_io::FileId;
 use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, Position, RecordHeader, RecordKind};
 
 impl Wal {
-    /// Takes over a log that was replayed up to `end`, of which `read` bytes of batches were read, and
-    /// the checkpoints that are kept. Returns the segments behind that end, which go when their
-    /// records have been written again.
+    /// Takes over the state replayed up to `end`, and the checkpoints that are kept. `read` is the number of batch
+    /// bytes replayed. Returns the segments after `end`, which are removed once their records have been rewritten.
     pub(crate) fn adopt(
         &mut self,
         state: State,
@@ -52,8 +51,7 @@ impl Wal {
         if self.core.roll() { Ok(()) } else { Err(self.core.active.header.end()) }
     }
 
-    /// Forgets a partition's entries above `keep`, which are to be written again. `generation`: that
-    /// of `keep`, if it is known.
+    /// Forgets a partition's entries above `keep`, which are to be rewritten. `generation` is that of `keep`, if known.
     pub(crate) fn forget_above(
         &mut self,
         partition: PartitionId,
@@ -67,7 +65,7 @@ impl Wal {
         }
     }
 
-    /// Whether this log has anything of a partition.
+    /// Whether this WAL has any state of the partition.
     pub(crate) fn knows(&self, partition: PartitionId) -> bool {
         self.core.partitions.get(partition).is_some()
     }
@@ -86,7 +84,7 @@ impl Wal {
         self.core.growing.plan(shapes.iter().copied(), shapes.len(), Class::Control)
     }
 
-    /// Puts a record again, as it is. False: the batch has no room for it.
+    /// Rewrites a record unchanged. Returns `false` if the batch has no room for it.
     pub(crate) fn put_again(&mut self, record: &RecordHeader, whole: &[u8]) -> bool {
         let shape = Shape::of(record);
         let Some(plan) = self.place_again(&[shape]) else { return false };
@@ -126,8 +124,8 @@ impl Wal {
         true
     }
 
-    /// Puts a copy again that had been moved, behind a marker of its own. An entry that has been cut since is
-    /// left out. False: the batch has no room for it.
+    /// Rewrites a moved copy after its own marker, unless the entry has been truncated since. Returns `false` if the
+    /// batch has no room for it.
     pub(crate) fn move_again(&mut self, record: &RecordHeader, whole: &[u8]) -> bool {
         let live = self.core.partitions.get(record.partition).is_some_and(|log| {
             log.find(record.index).is_some() && log.generation_at(record.index) == Some(record.generation)
@@ -151,7 +149,7 @@ impl Wal {
         })
     }
 
-    /// Raises a partition's promise, if this one is newer. False: it is not.
+    /// Raises a partition's hard state if this one is newer. Returns whether it was.
     pub(crate) fn raise_promise(
         &mut self,
         partition: PartitionId,
@@ -167,19 +165,19 @@ impl Wal {
         raises
     }
 
-    /// Control records that repeat a partition's promise and marks.
+    /// Control records that repeat a partition's hard state and marks.
     pub(crate) fn state_records(&self, partition: PartitionId) -> Vec<RecordHeader> {
         self.core.state_records(partition)
     }
 
-    /// A batch of the opening is durable.
+    /// Records that a batch of the opening is durable.
     pub(crate) fn note_written(&mut self, frozen: &Frozen) {
         self.core.durable = frozen.end();
         self.core.durable_seq = frozen.link.seq;
     }
 
-    /// The epoch is in use from now on, and each segment that is prepared says so. `sealed`:
-    /// nothing was written again.
+    /// Puts the epoch into use, which every segment prepared from now on records. `sealed` says that nothing was
+    /// rewritten.
     pub(crate) fn begin_service(&mut self, sealed: bool) {
         self.core.segments.note_durable(self.core.durable);
         self.sealed = sealed;
@@ -188,7 +186,7 @@ impl Wal {
         }
     }
 
-    /// Forgets the segment at `base`, whose records were written again; returns its file.
+    /// Forgets the segment at `base`, whose records were rewritten, and returns its path.
     pub(crate) fn drop_segment(&mut self, base: Lsn) -> Option<PathBuf> {
         let file = self.core.files.remove(base)?;
         assert_eq!(file.holds, 0, "what lies behind the log's end was written again");

@@ -6,12 +6,12 @@ use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_types::{Index, Monotonic, PartitionId, RecordHeader, RecordKind};
 
-/// Time between two writings of hints.
+/// The interval at which hints are written.
 const HINTS_EVERY: Duration = Duration::from_millis(100);
-/// Most hints in one batch.
+/// Maximum hints in one batch.
 const HINTS_MAX: usize = 1024;
 
-/// Marks that are to be written.
+/// The partitions whose high-water mark is to be written.
 #[derive(Debug)]
 pub(super) struct Hints {
     partitions: VecDeque<PartitionId>,
@@ -27,12 +27,12 @@ impl Hints {
         self.partitions.is_empty()
     }
 
-    /// When the next ones are written, if there are any.
+    /// The time at which the next hints are written, if there are any.
     pub(super) const fn next_at(&self) -> Monotonic {
         self.next_at
     }
 
-    /// Notes a partition's high-water mark, as far as it lies within the log.
+    /// Notes a partition's high-water mark, capped at its last index.
     pub(super) fn note(&mut self, core: &mut LogCore, partition: PartitionId, mark: Index) {
         let log = core.partitions.of(partition);
         log.high_water = log.high_water.max(mark.min(log.last.index));
@@ -42,13 +42,13 @@ impl Hints {
         }
     }
 
-    /// Puts hints into the growing batch, as many as it takes.
+    /// Puts as many hints as fit into the growing batch.
     pub(super) fn put(&mut self, core: &mut LogCore) {
         self.next_at = core.clock.now.after(HINTS_EVERY);
         for _ in 0..HINTS_MAX.min(self.partitions.len()) {
             let Some(&partition) = self.partitions.front() else { break };
             let Some(log) = core.partitions.get(partition) else { break };
-            // Never a mark above the entries that the log holds before the hint.
+            // A mark must not exceed the entries that precede the hint in the WAL.
             let mark = log.high_water.min(log.last.index);
             let header = RecordHeader {
                 index: mark,

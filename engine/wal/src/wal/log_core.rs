@@ -1,4 +1,4 @@
-//! The core of a shard's log: the state that every mechanism works on.
+//! The core of a shard's WAL: the state that every mechanism works on.
 //!
 //! The core holds the growing batch, the list of segments, the index and the position up to which
 //! everything is durable. It finds places for records, moves on to the next segment and finishes batches.
@@ -23,15 +23,15 @@ use bytes::Bytes;
 use tidelog_io::{Io, Op};
 use tidelog_types::{Clock, Generation, Index, Lsn, PartitionId, Position, RecordHeader, RecordKind, record};
 
-/// See the module.
+/// The state that all parts of the running WAL share.
 #[derive(Debug)]
 pub(crate) struct LogCore {
     pub(super) options: Options,
     pub(super) epoch: u64,
     pub(super) clock: Clock,
-    /// Where the entries of each partition lie.
+    /// The index of each partition.
     pub(super) partitions: Partitions,
-    /// All segments of the log.
+    /// All segments of the WAL.
     pub(super) files: SegmentTable,
     /// The segment that is written.
     pub(super) active: Segment,
@@ -44,24 +44,24 @@ pub(crate) struct LogCore {
     pub(super) durable: Lsn,
     /// Number of the last batch before that position.
     pub(super) durable_seq: u64,
-    /// The last one among them of which somebody was told.
+    /// The number of the last durable batch whose tickets were reported.
     pub(super) reported_seq: u64,
     pub(super) writes: Writes,
     pub(super) operations: Operations,
     pub(super) space: SpaceLevel,
     pub(super) turns: Turns,
-    /// A write or a sync failed: nothing is reported any more.
+    /// Whether a write or a sync failed. Nothing is reported after that.
     pub(super) fenced: bool,
     pub(super) events: Vec<WalEvent>,
     pub(super) stats: Stats,
 }
 
-/// Whether the next batch may begin with background work.
+/// The arbitration between background work and traffic for the next batch.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    /// The growing batch begins with background work.
+    /// Whether the growing batch begins with background work.
     background: bool,
-    /// A record found no room beside background work: the next batch is left to the traffic.
+    /// Whether a record found no room beside background work. The next batch is then left to the traffic.
     crowded: bool,
 }
 
@@ -71,14 +71,14 @@ impl Turns {
         !std::mem::take(&mut self.crowded)
     }
 
-    /// The growing batch begins with background work, or does not.
+    /// Records whether the growing batch begins with background work.
     pub(super) fn begun(&mut self, background: bool) {
         self.background = background;
     }
 }
 
 impl LogCore {
-    /// A log about to be written at the start of `active`.
+    /// A WAL about to be written at the start of `active`.
     pub(super) fn new(
         options: Options,
         epoch: u64,
@@ -119,7 +119,6 @@ impl LogCore {
         self.growing.is_empty() && self.writes.is_empty()
     }
 
-    /// Submits an operation of this log.
     pub(super) fn submit(&mut self, io: &mut dyn Io, pending: Pending, op: Op) {
         let token = self.operations.begin(pending);
         io.submit(token, op);
@@ -138,34 +137,34 @@ impl LogCore {
     /// on a disk that may be full.
     pub(super) fn may_roll(&self, class: Class) -> bool {
         let least = match class {
-            // On a disk that is full, or nearly, there may be no further spare: the first segments of the
-            // next two openings are kept as well.
+            // A full or nearly full disk may yield no further spare, so the first segments of the next two openings are
+            // reserved as well.
             Class::Bulk if self.is_tight() => 1 + RESERVED_SEGMENTS,
             Class::Bulk => 2,
-            // A move may turn out to make no room: one segment is left for votes and the next opening.
+            // A move may turn out to free no space, so one segment is left for votes and the next opening.
             Class::Room => RESERVED_SEGMENTS,
             Class::Control => 1,
         };
         self.segments.next.is_some() && self.segments.ready() >= least
     }
 
-    /// Whether a batch of background work finds a place, in this segment or in the next one.
+    /// Whether there is room for a batch of background work, in this segment or in the next one.
     pub(super) fn has_place(&self, roll: Class) -> bool {
         self.growing.limit() >= self.options.batch_bytes_max || self.may_roll(roll)
     }
 
-    /// The class of batches that make room. On a full disk they may use some of the segments that are
-    /// kept for control records.
+    /// The class of batches that free space. On a full disk they may use some of the segments that are reserved for
+    /// control records.
     pub(super) fn class_of_moves(&self) -> Class {
         if self.is_full() { Class::Room } else { Class::Bulk }
     }
 
-    /// Payload bytes of one entry that the growing batch takes for certain.
+    /// The payload size of one entry that is guaranteed to fit the growing batch.
     pub(super) fn room(&self) -> usize {
         if self.is_full() { 0 } else { self.room_of(Class::Bulk) }
     }
 
-    /// The same for a class of records, whether entries are refused or not.
+    /// The guaranteed room for a class of records, even while entries are refused for a full disk.
     pub(super) fn room_of(&self, class: Class) -> usize {
         if self.fenced {
             return 0;
@@ -176,12 +175,12 @@ impl LogCore {
         self.growing.room()
     }
 
-    /// Record bytes that an empty batch takes for certain, whatever lies before it.
+    /// The record bytes that are guaranteed to fit an empty batch, whatever the previous batch held.
     pub(super) fn message_bytes_max(&self) -> usize {
         Growing::room_of_empty(self.options.batch_bytes_max)
     }
 
-    /// A place in the growing batch, which moves on to the next segment if it is empty and this one is full.
+    /// Plans a placement in the growing batch. An empty batch rolls to the next segment if this one is full.
     pub(super) fn place(
         &mut self,
         shapes: impl Iterator<Item = Shape> + Clone,
@@ -232,7 +231,7 @@ impl LogCore {
         self.retarget();
     }
 
-    /// Tells the growing batch, which is empty, how long it may be.
+    /// Sets the size limit of the empty growing batch.
     fn retarget(&mut self) {
         let lsn = self.growing.lsn;
         let left = self.active.header.end().0 - lsn.0;
@@ -271,16 +270,16 @@ impl LogCore {
         (frozen, op)
     }
 
-    /// Closes segments that were not used for long.
+    /// Closes the least recently used segments if too many are open.
     pub(super) fn close_cold(&mut self, io: &mut dyn Io) {
         while let Some(file) = self.files.surplus(self.active.base()) {
             self.submit(io, Pending::Closing, Op::CloseFile { file });
         }
     }
 
-    // Records that the log writes again.
+    // Rewritten records.
 
-    /// Puts copies of entries behind a marker of their own. False: there is no room for them.
+    /// Puts copies of entries after their own marker. Returns `false` if there is no room for them.
     pub(super) fn put_moves(&mut self, records: &[(RecordHeader, Bytes)], roll: Class) -> bool {
         let marker = self.moved_marker(records.len());
         let shapes = std::iter::once(Shape::of(&marker)).chain(records.iter().map(|(h, _)| Shape::of(h)));
@@ -302,7 +301,7 @@ impl LogCore {
         }
     }
 
-    /// Puts one copy behind its marker.
+    /// Puts one copy, whose marker has been put already.
     pub(super) fn put_moved(&mut self, header: &RecordHeader, whole: &[u8]) {
         let offset = self.growing.put_encoded(whole, Shape::of(header));
         self.growing.not_the_clients(header.payload_len as usize);
@@ -311,8 +310,7 @@ impl LogCore {
         let len = whole.len() as u32; // a record
         log.relocate(header.position(), lsn.plus(offset as u64), len, lsn, &mut self.files);
         self.files.note_removal();
-        // A copy never extends a run of entries, nor an entry a run of copies: a damaged batch
-        // is replayed by its spans.
+        // Copies and new entries never share a span, because a damaged batch is replayed by its spans.
         log.footer_span = (0, 0);
         let (partition, generation, index) = (header.partition, header.generation, header.index);
         let span = EntrySpan { partition, generation, index, offset, kind: header.kind };
@@ -322,7 +320,7 @@ impl LogCore {
         self.stats.moved_bytes += whole.len() as u64;
     }
 
-    /// Control records that repeat a partition's promise and marks.
+    /// Control records that repeat a partition's hard state and marks.
     pub(super) fn state_records(&self, partition: PartitionId) -> Vec<RecordHeader> {
         let Some(log) = self.partitions.get(partition) else { return Vec::new() };
         let mut records = Vec::new();
@@ -345,7 +343,7 @@ impl LogCore {
     }
 }
 
-/// Records that were verified, with their bytes.
+/// Iterates over already verified records, with their bytes.
 pub(super) fn records_in(bytes: &[u8]) -> impl Iterator<Item = (RecordHeader, &[u8])> {
     record::records(bytes).map_while(|item| {
         let (at, header, _) = item.ok()?;

@@ -1,9 +1,8 @@
-//! One shard's log while it runs: sequencing, group commit, durability, seals, fencing.
+//! One shard's running WAL: sequencing, group commit, durability, seals and failure.
 //!
-//! Records go into the growing batch. [`Wal::flush`] submits it as one durable write when fewer batches
-//! are in flight than allowed. A batch is reported durable after all batches before it. An error of a
-//! batch's write, or of the device while segments are made, fences the log: nothing is reported any more
-//! until the log is opened again.
+//! Records go into the growing batch. [`Wal::flush`] submits it as one durable write when fewer batches are in flight
+//! than allowed. A batch is reported durable after all batches before it. An error in a batch's write, or a device
+//! error while segments are prepared, fails the WAL: nothing more is reported until it is reopened.
 //!
 //! [`Wal`] has the public calls and the order of a turn. Its core (`log_core`) is the state that all parts
 //! need. Each other mechanism has its own private state and is handed the core: reads (`read`), checkpoints,
@@ -43,17 +42,17 @@ use scrub::Scrubber;
 use tidelog_io::{Completion, Io, IoError, IoErrorKind, Op, Output, Wait};
 use tidelog_types::{Clock, Generation, Index, Monotonic, PartitionId, Position};
 
-/// When a seal found no place: time to the next attempt.
+/// The retry delay of a seal that found no room.
 const SEAL_RETRY: Duration = Duration::from_millis(100);
-/// How long a log that is closed waits for reads that nobody wants any more.
+/// The time for which closing waits for abandoned reads.
 const READS_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Wake-ups without a completion that [`Wal::close`] puts up with.
+/// Maximum wake-ups without a completion that [`Wal::close`] tolerates.
 const SPURIOUS_MAX: u32 = 10_000;
 
-/// Appends the state that the shard saves of a partition.
+/// A callback that appends the shard's saved state of a partition.
 type Save<'s> = dyn FnMut(PartitionId, &mut Vec<u8>) + 's;
 
-/// One shard's log.
+/// One shard's write-ahead log.
 #[derive(Debug)]
 pub struct Wal {
     core: LogCore,
@@ -64,14 +63,14 @@ pub struct Wal {
     compaction: Compaction,
     reclaim: Reclaim,
     scrubber: Scrubber,
-    /// Whether nothing unproven lies before the end.
+    /// Whether everything before the end is proven.
     sealed: bool,
-    /// When an idle log is sealed.
+    /// The time at which an idle WAL is sealed.
     seal_at: Monotonic,
 }
 
 impl Wal {
-    /// A log about to be written at the start of `active`.
+    /// A WAL about to be written at the start of `active`.
     pub(crate) fn new(
         options: Options,
         epoch: u64,
@@ -101,9 +100,9 @@ impl Wal {
         self.flush_or_save(io, None);
     }
 
-    /// Like [`Self::flush`], and begins a checkpoint if one is due. `save` appends a partition's state, as
-    /// [`crate::Replay::checkpoint`] is to be given it; it must be the state behind everything that this log
-    /// has been handed, so no partition may have steps that it has not handed over.
+    /// Like [`Self::flush`], and begins a checkpoint if one is due. `save` appends a partition's state, which
+    /// [`crate::Replay::checkpoint`] later receives. That state must reflect exactly what this WAL has been given, so
+    /// no partition may have steps that it has not submitted.
     pub fn flush_saving(&mut self, io: &mut dyn Io, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
         self.flush_or_save(io, Some(save));
     }
@@ -125,7 +124,7 @@ impl Wal {
             {
                 self.checkpoints.begin(&mut self.core, save);
             }
-            // At the front of the next batch: behind bulk data there might never be room.
+            // Background work goes to the front of the next batch, because there might never be room after bulk data.
             self.put_background();
             if self.may_submit() && !self.core.growing.is_empty() {
                 self.submit(io, 0);
@@ -150,7 +149,7 @@ impl Wal {
         self.core.writes.len() < self.core.options.in_flight_max
     }
 
-    /// Last index of the partition that is in a submitted batch: it may be sent to peers.
+    /// The partition's last index in a submitted batch. Entries up to it may be sent to peers.
     pub fn sequenced(&self, partition: PartitionId) -> Index {
         self.core.partitions.get(partition).map_or(Index::ZERO, |log| log.sequenced)
     }
@@ -160,12 +159,12 @@ impl Wal {
         self.core.partitions.get(partition).map_or(Position::ZERO, |log| log.last)
     }
 
-    /// The first index that it can read. A later start counts here before it is durable.
+    /// The partition's first readable index. A new low-water mark shows here before it is durable.
     pub fn low_water(&self, partition: PartitionId) -> Index {
         self.core.partitions.get(partition).map_or(Index::ZERO, |log| log.low_water)
     }
 
-    /// The generation of an entry; zero before the first; none above the last.
+    /// The generation of an entry, or zero for index 0. Returns `None` above the last entry.
     pub fn generation_at(&self, partition: PartitionId, index: Index) -> Option<Generation> {
         match self.core.partitions.get(partition) {
             Some(log) => log.generation_at(index),
@@ -173,7 +172,7 @@ impl Wal {
         }
     }
 
-    /// The number of this opening.
+    /// The current epoch.
     pub const fn epoch(&self) -> u64 {
         self.core.epoch
     }
@@ -188,8 +187,8 @@ impl Wal {
         self.core.operations.is_empty()
     }
 
-    /// Since when the oldest record waits that is not durable. It shows a disk that stalls without an error,
-    /// and one that is so slow that a batch grows for long while the one before it is written.
+    /// The time since which the oldest record that is not durable has waited. This reveals a disk that stalls without
+    /// an error, or is so slow that a batch grows for long while the previous one is written.
     pub fn writing_since(&self) -> Option<Monotonic> {
         self.core.writes.waits_since()
     }
@@ -209,17 +208,17 @@ impl Wal {
         self.core.stats.bytes
     }
 
-    /// From submission to completion of the batch that completed last.
+    /// The duration of the last completed batch write, from submission to completion.
     pub const fn last_write(&self) -> Duration {
         self.core.writes.last()
     }
 
-    /// How many durable writes have completed: after another one, [`Self::last_write`] is its duration.
+    /// The number of completed durable writes. When it rises, [`Self::last_write`] has a new duration.
     pub const fn writes(&self) -> u64 {
         self.core.stats.syncs
     }
 
-    /// Counters and levels.
+    /// Counters and gauges.
     pub fn stats(&self) -> Stats {
         Stats {
             segments: self.core.files.len(),
@@ -231,12 +230,12 @@ impl Wal {
         }
     }
 
-    /// What scrubbing has found.
+    /// The findings of scrubbing.
     pub fn scrubbed(&self) -> &ScrubStats {
         self.scrubber.stats()
     }
 
-    /// Takes a completion of this log's; those of an earlier life are ignored.
+    /// Handles a completion of this WAL. Completions from an earlier opening are ignored.
     pub fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<WalEvent>) {
         self.core.clock = io.clock();
         let result = completion.result;
@@ -266,12 +265,12 @@ impl Wal {
         events.append(&mut self.core.events);
     }
 
-    /// Lets time pass: seals, hints, retries.
+    /// Runs the timers for seals, hints and retries.
     pub fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<WalEvent>) {
         self.core.clock = io.clock();
         if !self.core.fenced {
             let now = self.core.clock.now;
-            // Between two batches of a busy log, hints wait for the next batch.
+            // Between two batches of a busy WAL, hints wait for the next batch.
             let unwritten = !self.sealed || !self.hints.is_empty() && now >= self.hints.next_at();
             if self.core.is_idle() && unwritten && now >= self.seal_at {
                 self.seal(io);
@@ -283,7 +282,7 @@ impl Wal {
         events.append(&mut self.core.events);
     }
 
-    /// When [`Self::tick`] is wanted next.
+    /// The time at which [`Self::tick`] should be called next.
     pub fn deadline(&self) -> Option<Monotonic> {
         let (core, now) = (&self.core, self.core.clock.now);
         if !core.events.is_empty() {
@@ -306,26 +305,26 @@ impl Wal {
             .min()
     }
 
-    /// Whether nothing of a fenced log is under way any more that [`Self::close`] would wait for, so that its
-    /// shard can serve its clients and peers while a disk takes its time. `fenced_at`: since when the shard
-    /// waits; reads are given up after a while.
+    /// Whether a failed WAL has nothing in flight that [`Self::close`] would wait for. A shard polls this, so that it
+    /// can serve clients and peers while the disk is slow. `fenced_at` is the start of its wait; reads are abandoned
+    /// after a while.
     pub fn has_ended(&self, fenced_at: Monotonic, now: Monotonic) -> bool {
         let operations = &self.core.operations;
         operations.is_empty() || operations.are_reads() && now >= Self::gives_up_reads_at(fenced_at)
     }
 
-    /// When a fenced log gives up the reads that have not ended.
+    /// The time at which a failed WAL abandons its unfinished reads.
     pub fn gives_up_reads_at(fenced_at: Monotonic) -> Monotonic {
         fenced_at.after(READS_WAIT_MAX)
     }
 
-    /// Writes what is left, seals, and waits for everything in flight; a fenced log only waits.
+    /// Writes what is left, seals, and waits for everything in flight. A failed WAL only waits.
     pub fn close(&mut self, io: &mut dyn Io) -> Closed {
         self.close_until(io, None)
     }
 
-    /// Like [`Self::close`], but waits only until this time. [`Closed::unfinished`] says whether the disk has
-    /// not ended everything by then.
+    /// Like [`Self::close`], but waits only until `until`. [`Closed::unfinished`] counts the operations that the disk
+    /// has not finished by then.
     pub fn close_until(&mut self, io: &mut dyn Io, until: Option<Monotonic>) -> Closed {
         let mut closed = Closed { events: Vec::new(), others: Vec::new(), unfinished: 0 };
         loop {
@@ -335,7 +334,7 @@ impl Wal {
                     self.hints.put(&mut self.core);
                     self.submit(io, 0);
                 } else if self.core.is_idle() && (!self.sealed || !self.hints.is_empty()) && !self.seal(io) {
-                    break; // no place for it: the last batch stays unproven, which is only less comfortable
+                    break; // no room for a seal: the last batch stays unproven, which is safe
                 }
             }
             let busy = !self.core.fenced && !self.core.is_idle();
@@ -343,9 +342,9 @@ impl Wal {
                 break;
             }
         }
-        self.core.fenced = true; // whatever comes now is too late
-        // A read may take as long as a disk pleases, and nobody wants it any more. Its buffer belongs to the
-        // ring until it ends, and its token to no later life; a write is waited for.
+        self.core.fenced = true; // nothing more is reported
+        // Writes are waited for, but reads only briefly, because their results are no longer needed. A read's buffer
+        // belongs to the ring until it ends, and no later epoch reuses its token.
         let reads_until = io.clock().now.after(READS_WAIT_MAX);
         while !self.core.operations.is_empty() {
             let more = match self.core.operations.are_reads() {
@@ -375,7 +374,7 @@ impl Wal {
         closed
     }
 
-    /// Waits for a completion; false: none came until then.
+    /// Waits for a completion. Returns `false` if none came before `until`.
     fn wait_until(&mut self, io: &mut dyn Io, closed: &mut Closed, until: Monotonic) -> bool {
         let mut got = Vec::new();
         while io.poll(Wait::Until(until), &mut got) == 0 {
@@ -435,12 +434,11 @@ impl Wal {
         self.resume_reads(io);
     }
 
-    /// Writes an empty batch, or one of hints, that proves what lies before it. False:
-    /// there is no place for it.
+    /// Writes a batch that is empty or holds only hints, to prove the batches before it. Returns `false` if there is no
+    /// room for it.
     fn seal(&mut self, io: &mut dyn Io) -> bool {
         self.hints.put(&mut self.core);
-        // Segments that are kept for later openings are not for a seal, unless one is given back when
-        // the seal names a checkpoint.
+        // A seal may use the segments reserved for later openings only if it names a checkpoint that frees a segment.
         let core = &mut self.core;
         let makes_room = core.is_full() && reclaim::waits_for_names(core, &self.checkpoints);
         let class = if core.is_tight() && !makes_room { Class::Bulk } else { Class::Control };
@@ -453,7 +451,7 @@ impl Wal {
         true
     }
 
-    /// When a log is sealed that is idle from now on.
+    /// The time of the seal if the WAL stays idle from now on.
     fn seal_time(&self) -> Monotonic {
         self.core.clock.now.after(self.core.options.seal_after)
     }
@@ -493,7 +491,7 @@ impl Wal {
         }
         let Some(lsn) = core.writes.position(seq) else { return };
         if let Err(mut error) = result {
-            // The end of the space, if the file system says that there is next to none.
+            // A short write means a full disk if the file system reports almost no free space.
             let scarce = core.space.is_below(core.options.segment_bytes);
             if error.kind == IoErrorKind::ShortWrite && scarce {
                 error.kind = IoErrorKind::NoSpace;

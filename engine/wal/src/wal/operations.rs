@@ -1,10 +1,10 @@
-//! The operations of a log that are under way on its ring.
+//! The WAL's operations in flight.
 
 use super::read::job::ReadJob;
 use std::collections::BTreeMap;
 use tidelog_io::Token;
 
-/// An operation of the log, as its completion is handled.
+/// The kind of an operation, which decides how its completion is handled.
 #[derive(Debug)]
 pub(super) enum Pending {
     /// The write of the batch with this number.
@@ -13,11 +13,11 @@ pub(super) enum Pending {
     Making,
     Read(ReadJob),
     OpenForRead(ReadJob),
-    /// A part of a checkpoint is read back.
+    /// The read-back of a part of a checkpoint.
     Verify,
-    /// The file of a segment is opened whose header has a damaged copy.
+    /// The opening of a segment whose header has a damaged copy.
     OpenHeader,
-    /// The damaged copy is written.
+    /// The write that repairs the damaged copy.
     WriteHeader,
     Closing,
 }
@@ -29,7 +29,7 @@ impl Pending {
     }
 }
 
-/// All of them, by token.
+/// The operations in flight, by token.
 #[derive(Debug)]
 pub(super) struct Operations {
     pending: BTreeMap<u64, Pending>,
@@ -37,12 +37,12 @@ pub(super) struct Operations {
 }
 
 impl Operations {
-    /// Tokens of an earlier epoch on the same ring are never taken for those of this one.
+    /// Tokens include the epoch, so that those of an earlier epoch on the same ring are never mistaken for these.
     pub(super) fn new(epoch: u64) -> Operations {
         Operations { pending: BTreeMap::new(), next: (epoch & 0xffff) << 40 }
     }
 
-    /// The token of an operation that is about to be submitted.
+    /// Registers an operation that is about to be submitted, and returns its token.
     pub(super) fn begin(&mut self, pending: Pending) -> Token {
         let value = self.next;
         self.next += 1;
@@ -50,7 +50,7 @@ impl Operations {
         Token::wal(value)
     }
 
-    /// The operation of a token that has completed; none if it is not one of this log's.
+    /// Removes and returns the operation of a completed token, or `None` if it is not one of this WAL's.
     pub(super) fn end(&mut self, token: u64) -> Option<Pending> {
         self.pending.remove(&token)
     }
@@ -63,12 +63,12 @@ impl Operations {
         self.pending.is_empty()
     }
 
-    /// Whether all of them are reads.
+    /// Whether all operations in flight are reads.
     pub(super) fn are_reads(&self) -> bool {
         self.pending.values().all(Pending::is_read)
     }
 
-    /// How many of them may change the disk.
+    /// The number of operations in flight that may change the disk.
     pub(super) fn changes(&self) -> usize {
         self.pending.values().filter(|pending| !pending.is_read()).count()
     }

@@ -1,4 +1,4 @@
-//! Batches on their way to the disk. They may complete in any order and count in that of their numbers.
+//! The batch writes in flight. They may complete in any order, but count as durable in the order of their numbers.
 
 use crate::batch::frozen::Frozen;
 use core::time::Duration;
@@ -9,12 +9,12 @@ use tidelog_types::{Lsn, Monotonic, PartitionId, Ticket};
 #[derive(Debug)]
 pub(super) struct Write {
     pub(super) seq: u64,
-    /// Where the batch lies.
+    /// The batch's start and end.
     pub(super) lsn: Lsn,
     pub(super) end: Lsn,
     pub(super) tickets: Vec<(PartitionId, Ticket)>,
     submitted: Monotonic,
-    /// Since when its first record waits.
+    /// The time since which its first record has waited.
     begun: Monotonic,
     done: bool,
 }
@@ -23,7 +23,7 @@ pub(super) struct Write {
 #[derive(Debug, Default)]
 pub(super) struct Writes {
     in_flight: VecDeque<Write>,
-    /// Since when the growing batch holds anything, to a turn.
+    /// The time of the turn in which the growing batch got its first record.
     growing_since: Option<Monotonic>,
     /// Duration of the write that completed last.
     last: Duration,
@@ -42,17 +42,17 @@ impl Writes {
         self.last
     }
 
-    /// Since when the oldest record waits that is not durable.
+    /// The time since which the oldest record that is not durable has waited.
     pub(super) fn waits_since(&self) -> Option<Monotonic> {
         self.in_flight.front().map(|write| write.begun).or(self.growing_since)
     }
 
-    /// The growing batch holds something.
+    /// Notes that the growing batch is not empty.
     pub(super) fn note_growing(&mut self, now: Monotonic) {
         self.growing_since.get_or_insert(now);
     }
 
-    /// Takes in a batch that is submitted now. True: a ticket waits for it.
+    /// Registers a submitted batch. Returns whether it carries a ticket.
     pub(super) fn submitted(&mut self, frozen: Frozen, now: Monotonic) -> bool {
         let awaited = !frozen.tickets.is_empty();
         self.in_flight.push_back(Write {
@@ -67,12 +67,12 @@ impl Writes {
         awaited
     }
 
-    /// The batch with number `seq`, if it is in flight.
+    /// The position of batch number `seq`, if it is in flight.
     pub(super) fn position(&self, seq: u64) -> Option<Lsn> {
         self.in_flight.iter().find(|write| write.seq == seq).map(|write| write.lsn)
     }
 
-    /// The write of the batch with number `seq` has succeeded.
+    /// Marks the write of batch number `seq` as successful.
     pub(super) fn succeeded(&mut self, seq: u64, now: Monotonic) {
         if let Some(write) = self.in_flight.iter_mut().find(|write| write.seq == seq) {
             write.done = true;
@@ -80,7 +80,7 @@ impl Writes {
         }
     }
 
-    /// The oldest batch, if its write has succeeded: it is durable, and all before it.
+    /// Removes and returns the oldest batch if its write has succeeded. It and all before it are then durable.
     pub(super) fn next_durable(&mut self) -> Option<Write> {
         if self.in_flight.front()?.done { self.in_flight.pop_front() } else { None }
     }

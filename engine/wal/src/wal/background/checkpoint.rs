@@ -1,9 +1,9 @@
 //! Writing a base checkpoint, and reading it back.
 //!
-//! The state is copied in one turn, at a position between two batches. Its chunks then go into the log one at
-//! a time, beside the traffic, and the end behind them. When the end is durable, all of the checkpoint is
-//! read back from the disk and compared. Only then do batch headers name it, and a segment that both named
-//! checkpoints can do without may be given back once such a header is durable.
+//! The state is copied in one turn, at a position between two batches. Its chunks then go into the WAL one at a time,
+//! alongside the traffic, followed by the end record. When that is durable, the whole checkpoint is read back from the
+//! disk and compared. Only then do batch headers name it. Once such a header is durable, a segment that neither named
+//! checkpoint needs may be reclaimed.
 //!
 //! There is one checkpoint at a time. One that cannot be read back is forgotten, and
 //! another one is written later.
@@ -21,15 +21,14 @@ use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Generation, Index, Lsn, Monotonic, PartitionId, RecordHeader, RecordKind};
 
-/// Most bytes of a chunk.
+/// Maximum bytes of a chunk.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 const PAGE: u64 = PAGE_BYTES as u64;
 /// Checkpoints that only release a segment are at most one part in so many of the bytes written.
 const RELEASE_SHARE: u64 = 64;
-/// When space is short such a checkpoint comes when the log has gone on by this part of a segment.
+/// When space is short, such a checkpoint is due once the WAL has grown by one part in this many of a segment.
 const TIGHT_PART: u64 = 4;
-/// So many partitions are read ahead of the one that is saved: their misses in the
-/// processor's caches overlap.
+/// The number of partitions prefetched ahead of the one being saved, so that their cache misses overlap.
 const AHEAD: usize = 16;
 
 /// The last record of a checkpoint.
@@ -48,54 +47,54 @@ struct End {
 struct Saving {
     at: Lsn,
     content: Vec<u8>,
-    /// How much of it is in batches.
+    /// Bytes of the content that are already in batches.
     put: usize,
     chunks: Vec<ChunkPlace>,
     end: Option<End>,
     /// How many records were read back.
     checked: usize,
-    /// A record is being read back.
+    /// Whether a record is being read back.
     reading: bool,
-    /// Segments kept open for that.
+    /// Segments kept open for the read-back.
     pinned: Vec<Lsn>,
 }
 
-/// The checkpoints of one log.
+/// The checkpoints of one WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
     saving: Option<Saving>,
     /// The two newest checkpoints that were read back.
     newest: Option<Kept>,
     older: Option<Kept>,
-    /// When the last checkpoint was begun, and where the log was then.
+    /// The time and the WAL position at which the last checkpoint was begun.
     begun_at: Monotonic,
     saved_at: Lsn,
-    /// Like `saved_at`; but after an opening, as far back from the log's start as the life before had written
-    /// since its last checkpoint: openings leave gaps between positions.
+    /// The position from which unsaved bytes are counted, normally `saved_at`. An opening leaves a gap in the
+    /// positions, so it sets this to the new start minus the bytes written since the last checkpoint.
     unsaved_from: Lsn,
-    /// The checkpoint that the active segment's first batch names: where an opening looks first.
+    /// The checkpoint that the active segment's first batch names. An opening looks there first.
     segment_names: Lsn,
     /// The checkpoints that the last batch named, and the first batch that named these two.
     named_by: ((Lsn, Lsn), u64),
-    /// A damaged one was given up since the last one was begun. An idle log would name it for ever.
+    /// Whether a damaged checkpoint was dropped since the last one was begun. An idle WAL would name it for ever.
     gave_up: bool,
 }
 
 impl Checkpoints {
-    /// Begins with the checkpoints that an opening found. The log begins at `start`, and `read` bytes of
-    /// batches lie behind the newest one.
+    /// Starts from the checkpoints that an opening found. The new epoch begins at `start`, and `read` bytes of batches
+    /// lie after the newest checkpoint.
     pub(crate) fn restore(&mut self, newest: Option<Kept>, older: Option<Kept>, start: Lsn, read: u64) {
         self.saved_at = newest.map_or(Lsn(0), |k| k.at);
         self.unsaved_from = newest.map_or(Lsn(0), |_| Lsn(start.0.saturating_sub(read)));
         (self.newest, self.older) = (newest, older);
     }
 
-    /// Bytes of the newest one.
+    /// Bytes of the newest checkpoint.
     pub(crate) fn bytes(&self) -> u64 {
         self.newest.map_or(0, |kept| kept.bytes)
     }
 
-    /// When the last one was begun.
+    /// The time at which the last checkpoint was begun.
     pub(crate) const fn begun_at(&self) -> Monotonic {
         self.begun_at
     }
@@ -106,7 +105,7 @@ impl Checkpoints {
         (end(&self.newest), end(&self.older))
     }
 
-    /// The header of the batch of `link`, in the segment `active`, names the checkpoints `named`.
+    /// Records that the batch of `link`, in the segment `active`, names the checkpoints `named`.
     pub(crate) fn note_named(&mut self, named: (Lsn, Lsn), link: Link, active: &Segment) {
         if link.lsn == active.header.start() {
             self.segment_names = named.0;
@@ -121,12 +120,12 @@ impl Checkpoints {
         self.named_by.0 == self.named()
     }
 
-    /// Whether a batch up to number `seq` names the checkpoints that are kept, as do all behind it.
+    /// Whether the kept checkpoints are named by batch number `seq` or an earlier one, and so by all later ones.
     pub(crate) fn are_named_before(&self, seq: u64) -> bool {
         self.are_named() && seq >= self.named_by.1
     }
 
-    /// Where an opening begins to read if the newest checkpoint turns out to be damaged.
+    /// The position from which an opening reads if the newest checkpoint turns out to be damaged.
     pub(crate) fn replay_start(&self) -> Lsn {
         match (self.newest, self.older) {
             (Some(newest), Some(older)) => newest.at.min(older.at),
@@ -134,13 +133,12 @@ impl Checkpoints {
         }
     }
 
-    /// Whether there is work that only waits for a turn, and a place for it.
+    /// Whether a record is waiting to be put, and there is room for it.
     pub(crate) fn has_work(&self, core: &LogCore) -> bool {
         self.saving.as_ref().is_some_and(|s| s.end.is_none()) && core.has_place(self.class(core))
     }
 
-    /// Whether it is time for a checkpoint, and the log is between two batches. `wanted`: whether the
-    /// scrubber asks for one.
+    /// Whether a checkpoint is due and the WAL is between two batches. `wanted` says whether the scrubber asks for one.
     pub(crate) fn is_due(&self, core: &LogCore, wanted: impl FnOnce() -> bool) -> bool {
         if self.saving.is_some() || core.fenced || !core.growing.is_empty() {
             return false;
@@ -155,15 +153,14 @@ impl Checkpoints {
         wanted() || (self.is_findable() && core.growing.lsn.0 - self.unsaved_from.0 >= every)
     }
 
-    /// An opening looks at the first batch of the newest segment first: it is to name one
-    /// of the two that are kept.
+    /// Whether the active segment's first batch names the newest checkpoint. An opening looks there first, so that
+    /// batch must name one of the two that are kept.
     fn is_findable(&self) -> bool {
         self.newest.is_none_or(|k| k.batch == self.segment_names)
     }
 
-    /// Whether only a checkpoint is missing for a segment to be given back, and the segment is worth it. On a
-    /// full disk it always is. Otherwise the log has to have gone on by a segment since the last checkpoint,
-    /// or by less if space is short.
+    /// Whether a checkpoint would free a segment and is worth writing for that. On a full disk it always is. Otherwise
+    /// the WAL must have grown by a segment since the last checkpoint, or by less if space is short.
     fn releases(&self, core: &LogCore) -> bool {
         if !self.holds_segment(core) || self.saved_at >= core.growing.lsn {
             return false;
@@ -182,22 +179,22 @@ impl Checkpoints {
             && core.growing.lsn.0 - self.unsaved_from.0 >= self.bytes() * share
     }
 
-    /// Whether the oldest segment would be given back if there were a checkpoint behind it.
+    /// Whether the oldest segment would be reclaimed if there were a checkpoint after it.
     fn holds_segment(&self, core: &LogCore) -> bool {
         let oldest = core.files.oldest().filter(|(base, _)| *base != core.active.base());
         oldest.is_some_and(|(_, oldest)| oldest.holds == 0 && oldest.end >= self.replay_start())
     }
 
-    /// The class with which a checkpoint begins the next segment. It is that of control records only if the
-    /// checkpoint makes room on a full disk and ends in that segment. One as large as some segments would
-    /// take all that are kept for votes, and stand still.
+    /// The class with which a checkpoint may roll to the next segment. It is that of control records only if the
+    /// checkpoint frees space on a full disk and ends in that segment. A checkpoint of several segments would use up
+    /// those reserved for votes, and then stall.
     fn class(&self, core: &LogCore) -> Class {
         let left = self.saving.as_ref().map_or(0, |s| s.content.len() - s.put) as u64;
         let ends = left <= core.options.segment_bytes / 2;
         if core.is_full() && ends && self.holds_segment(core) { Class::Control } else { Class::Bulk }
     }
 
-    /// Copies the state.
+    /// Begins a checkpoint by copying the state.
     pub(crate) fn begin(&mut self, core: &mut LogCore, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
         assert!(core.growing.is_empty(), "a checkpoint is of a position between two batches");
         let at = core.growing.lsn;
@@ -238,8 +235,8 @@ impl Checkpoints {
         });
     }
 
-    /// Puts a chunk, or the end, into the growing batch, which is empty. False: there
-    /// is none, or no room for it.
+    /// Puts the next chunk, or the end record, into the empty growing batch. Returns `false` if there is none, or no
+    /// room for it.
     pub(crate) fn put(&mut self, core: &mut LogCore) -> bool {
         let roll = self.class(core);
         let Some(saving) = &mut self.saving else { return false };
@@ -277,7 +274,7 @@ impl Checkpoints {
         let Ok(plan) = placed else { return false };
         let batch = core.growing.lsn;
         if kind == RecordKind::CheckpointEnd && batch != before {
-            // The batch has moved on to the next segment, and the end says where it lies.
+            // The batch has moved to the next segment, and the end record contains its position.
             if let Ok(end) = CheckpointEnd::decode(&payload) {
                 payload = CheckpointEnd { batch, ..end }.encode();
                 header.payload_crc = crc32c::crc32c(&payload);
@@ -326,8 +323,7 @@ impl Checkpoints {
         core.submit(io, Pending::Verify, Op::Read { file, offset: start - base.0, buffer });
     }
 
-    /// A record of the checkpoint was read back. True: it was the last one, and the
-    /// checkpoint counts from now on.
+    /// Checks a record that was read back. Returns `true` if it was the last one, which makes the checkpoint valid.
     pub(crate) fn verified(
         &mut self,
         core: &mut LogCore,
@@ -388,8 +384,8 @@ impl Checkpoints {
         }
     }
 
-    /// The range `from .. to` is damaged, and held `spans` if they are known. A checkpoint with a part of
-    /// itself there is no longer one that a segment is given back for.
+    /// Drops any kept checkpoint with a part in the damaged range `from .. to`, so that no segment is reclaimed on its
+    /// strength. `spans` are the range's contents, if known.
     pub(crate) fn doubt(&mut self, from: Lsn, to: Lsn, spans: Option<&[Span]>) {
         let touched = |kept: &Kept| match spans {
             Some(spans) => spans.iter().any(|span| {
@@ -409,7 +405,7 @@ impl Checkpoints {
         self.gave_up |= self.named() != before;
     }
 
-    /// Whether batches may still name a damaged one.
+    /// Whether batches may still name a damaged checkpoint.
     pub(crate) const fn gave_up(&self) -> bool {
         self.gave_up
     }

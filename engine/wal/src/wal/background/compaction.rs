@@ -1,27 +1,24 @@
-//! Compaction: moving live records out of the oldest segment, so that the segment can be given back.
+//! Compaction: moving live records out of the oldest segment, so that the segment can be reclaimed.
 //!
-//! The log looks at its oldest segment once for each segment that is begun, and a while after entries were
-//! let go: which entries in it are live, and how many bytes are they? If they are a quarter or less of the
-//! segment, they are moved: read, verified, and written to the log's end as the same bytes behind a `Moved`
-//! marker.
+//! The WAL measures the live bytes of its oldest segment at each roll, and a while after entries were released. If they
+//! are a quarter or less of the segment, they are moved: read, verified, and written unchanged to the WAL's end after a
+//! `Moved` marker.
 //!
-//! If they are more, the log also measures the segments behind the oldest, a few at each look. The oldest
-//! segment is emptied as well if the live records of it and of any number of segments right behind it are a
-//! quarter or less of these segments together. So one full segment does not hold up a hundred that are nearly
-//! empty.
+//! If they are more, the WAL also measures the following segments, a few at each check. The oldest segment is still
+//! emptied if at most a quarter is live of it and any number of directly following segments together. So one full
+//! segment does not hold up a hundred that are nearly empty.
 //!
-//! A fuller segment is moved only if the log is over its budget of bytes or space is short. The log then asks
-//! for snapshots first. After three requests it moves the segment all the same, provided that other segments
-//! hold nothing and only wait for this one: moving segments that are live everywhere would go on for ever and
-//! gain nothing.
+//! A fuller segment is moved only if the WAL is over its budget or space is short. The WAL then asks for snapshots
+//! first. After three requests it moves the segment anyway, provided that other segments are empty and only wait for
+//! this one. Moving segments that are all live would go on for ever and gain nothing.
 //!
-//! So space comes back as the low-water marks rise, not all at once when a budget is used up. Freeing a
-//! segment costs at most a third of the bytes that it frees, and moves take at most a third of the bytes that
-//! the traffic writes. Cheap moves also happen when the log is idle.
+//! So space comes back as the low-water marks rise, not all at once when a budget is used up. Freeing a segment costs
+//! at most a third of the bytes that it frees, and moves take at most a third of the bytes that the traffic writes.
+//! Cheap moves also happen when the WAL is idle.
 //!
-//! A move only relocates. Between reading and putting, an entry may have been cut or trimmed: it is put only
-//! if the index still has it, of that generation, in that segment. A crash in between leaves two equal
-//! copies, and the later one counts.
+//! A move only relocates. An entry may be truncated or trimmed between its read and its write, so it is written only if
+//! the index still has it, with that generation, in that segment. A crash in between leaves two equal copies, and the
+//! later one counts.
 
 use super::summary::{RESIDENT_SEGMENTS, Summaries};
 use crate::error::ReadError;
@@ -39,65 +36,64 @@ use std::collections::VecDeque;
 use tidelog_io::Io;
 use tidelog_types::{Index, Lsn, Monotonic, PartitionId};
 
-/// Most bytes of one unit of moving.
+/// Maximum bytes moved in one step.
 const MOVE_BYTES_MAX: usize = 128 << 10;
-/// Most reads of one unit.
+/// Maximum runs that have been read and wait to be written.
 const MOVE_RUNS_MAX: usize = 512;
-/// Reads for moving in flight.
+/// Maximum compaction reads in flight.
 const MOVES_READING_MAX: usize = 16;
-/// Most ranges of entries that are remembered at once; what is left is found by looking again.
+/// Maximum ranges of entries remembered at once. A later measurement finds the rest.
 const RANGES_MAX: usize = 1 << 16;
-/// Of a segment, the part that may be live to be moved without asking for snapshots.
+/// A segment is moved without asking for snapshots if at most one part in this many is live.
 const MOVED_PART: u64 = 4;
-/// Of the traffic's bytes, the part that moves may add.
+/// Moves may add one part in this many to the traffic's bytes.
 const TRAFFIC_PART: u64 = 3;
-/// Most bytes of this allowance that can be saved up: a burst of moves delays the batches beside it.
+/// Maximum allowance that can be saved up, because a burst of moves delays the other batches.
 const ALLOWANCE_MAX: u64 = 1 << 20;
 /// Requests for snapshots before a fuller segment is moved.
 const REQUESTS: u8 = 3;
-/// Segments behind the oldest that are measured at each look.
+/// The number of further segments measured at each check.
 const SURVEYS: u8 = 4;
 const ASK_AGAIN: Duration = Duration::from_secs(5);
-/// The same when nothing came of them.
+/// The longer retry interval, used after earlier attempts had no effect.
 const ASK_SELDOM: Duration = Duration::from_secs(60);
-/// Partitions asked at once.
+/// Maximum partitions asked for a snapshot at once.
 const ASKED_MAX: usize = 64;
-/// Without traffic for so long, the log is idle. A batch that the disk takes long to write is traffic, and moves
+/// The WAL is idle after this time without traffic. A batch whose write takes long counts as traffic, because moves
 /// would only make it slower.
 const IDLE_AFTER: Duration = Duration::from_millis(100);
 
-/// Fewer segments are not worth a look.
+/// The minimum number of segments for which a check is worthwhile.
 const LOOKED_AT_MIN: usize = RESIDENT_SEGMENTS + 2;
 
-/// The emptying of the oldest segment.
+/// The state of compaction.
 #[derive(Debug, Default)]
 pub(crate) struct Compaction {
-    /// The segment.
+    /// The segment that is being measured or emptied.
     base: Option<Lsn>,
-    /// How many pieces of its summary were looked at. None: it is decided what becomes of the segment.
+    /// The number of pieces of its summary measured so far, or `None` once the decision is made.
     measured: Option<usize>,
     live_bytes: u64,
-    /// The log's removals when the measurement began.
+    /// The segment table's removal count when the measurement began.
     removals: u64,
-    /// Partitions with live entries in it, the first of them.
+    /// The first partitions with live entries in the segment.
     holders: Vec<PartitionId>,
-    /// The segment is only measured, for the sake of those before it.
+    /// Whether the segment is only measured, to decide about the segments before it.
     survey: bool,
-    /// How many segments may still be measured in that way before the next look, and the
-    /// one that was measured last.
+    /// The number of such surveys left before the next check, and the segment surveyed last.
     surveys: u8,
     surveyed: Lsn,
     /// Ranges of entries still to be read.
     todo: VecDeque<(PartitionId, Index, Index)>,
-    /// Reads for this in flight.
+    /// Compaction reads in flight.
     reading: usize,
-    /// Entries that were read and are to be put, and their bytes.
+    /// Entries that were read and wait to be written, and their bytes.
     ready: VecDeque<(PartitionId, Run)>,
     ready_bytes: usize,
-    /// The log is over its budget, or space is short: the segment is moved also if it is fuller.
+    /// Whether the WAL is over its budget or space is short, so that a fuller segment is moved too.
     over: bool,
-    /// The last look without that: at which segment, the active one then, how often entries had been let go,
-    /// and when the next look may come for that alone.
+    /// The oldest segment, the active segment and the count of released holds at the last check. Further releases alone
+    /// cause a new check only from `look_again` on.
     looked: (Lsn, Lsn, u64),
     look_again: Monotonic,
     /// The segment for which snapshots were requested, and how often.
@@ -105,11 +101,11 @@ pub(crate) struct Compaction {
     ask_again: Monotonic,
     /// Bytes that may be moved beside the traffic.
     allowance: u64,
-    /// The move is worth an idle disk's time.
+    /// Whether the move is cheap enough to be made while the WAL is idle.
     cheap: bool,
     traffic_at: Monotonic,
     failed: bool,
-    /// The entries that are left in the segment are not in its summary.
+    /// Whether the segment's remaining entries are missing from its summary.
     unsummed: bool,
 }
 
@@ -122,7 +118,7 @@ pub(crate) enum Wanted {
 }
 
 impl Compaction {
-    /// A batch of the traffic's has left.
+    /// Records a submitted batch of traffic, which adds to the allowance.
     pub(crate) fn note_traffic(&mut self, bytes: u64, now: Monotonic) {
         self.allowance = (self.allowance + bytes / TRAFFIC_PART).min(ALLOWANCE_MAX);
         self.traffic_at = now;
@@ -140,25 +136,25 @@ impl Compaction {
         self.ready_bytes = 0;
     }
 
-    /// Whether entries are ready to be put, and may be.
+    /// Whether entries are ready to be written, and allowed to be.
     fn is_ready(&self, core: &LogCore) -> bool {
         let idle = self.cheap && core.is_idle() && core.clock.now >= self.traffic_at.after(IDLE_AFTER);
         !self.ready.is_empty() && (self.allowance > 0 || core.is_full() || idle)
     }
 
-    /// Whether there is work that only waits for a turn, and a place for it.
+    /// Whether entries are waiting to be written, and there is room for them.
     pub(crate) fn has_work(&self, core: &LogCore) -> bool {
         self.is_ready(core) && core.has_place(core.class_of_moves())
     }
 
-    /// When an idle log has entries to move. None while moves find no place: a new segment gives
-    /// the log its next turn then.
+    /// The time at which an idle WAL starts to move entries. Returns `None` while there is no room for moves; a new
+    /// segment then triggers the next turn.
     pub(crate) fn next_at(&self, core: &LogCore) -> Option<Monotonic> {
         let able = self.cheap && !self.ready.is_empty() && core.has_place(core.class_of_moves());
         able.then(|| self.traffic_at.after(IDLE_AFTER))
     }
 
-    /// The segment that should be looked at, and whether it should be emptied although that is not cheap.
+    /// The segment to check, and whether it should be emptied even if that is not cheap.
     fn choose(&self, core: &LogCore) -> Option<(Lsn, bool)> {
         let (files, active, now) = (&core.files, core.active.base(), core.clock.now);
         let over = core.is_tight() || files.bytes() > core.options.log_bytes_target;
@@ -170,7 +166,7 @@ impl Compaction {
         if over && !waits {
             return Some((base, true));
         }
-        // It could not be read a moment ago.
+        // A read of this segment failed a moment ago.
         if waits && self.asked.1 == 0 {
             return None;
         }
@@ -209,7 +205,7 @@ impl Compaction {
         while let Some((partition, first, last)) = self.todo.pop_front() {
             let live = core.partitions.get(partition).and_then(|log| log.find(first));
             if !matches!(live, Some(Place::Segment { segment, .. }) if segment == base) {
-                // Cut, trimmed, or moved already: only this one is known to be.
+                // This entry was truncated, trimmed or moved already. The rest of the range may still be live.
                 if first < last {
                     self.todo.push_front((partition, first.next(), last));
                 }
@@ -227,13 +223,13 @@ impl Compaction {
         None
     }
 
-    /// A segment to be measured because the oldest one is too full to be emptied for itself.
+    /// The next segment to measure when the oldest one is too full to be emptied on its own.
     fn next_survey(&mut self, core: &LogCore) -> Option<Lsn> {
         let active = core.active.base();
         self.surveys = self.surveys.checked_sub(1)?;
         let next = match core.files.worth_emptying(active, MOVED_PART) {
             Worth::Yes => {
-                // The oldest one is looked at again, and emptied.
+                // Check the oldest segment again, which then empties it.
                 (self.surveys, self.looked) = (0, Default::default());
                 return None;
             }
@@ -248,8 +244,8 @@ impl Compaction {
         Some(next)
     }
 
-    /// Looks at the pieces of the segment's summary, and decides. Returns the next
-    /// piece if it has to be read.
+    /// Measures the segment by the pieces of its summary, and then decides. Returns the next piece if it has to be read
+    /// first.
     fn measure(&mut self, core: &mut LogCore, reader: &mut Reader, base: Lsn) -> Option<Wanted> {
         while let Some(at) = self.measured {
             let Some(file) = core.files.peek(base) else {
@@ -303,7 +299,7 @@ impl Compaction {
                 }
             }
         };
-        // It was verified when it was read.
+        // The piece was verified when it was read.
         let _ = visit_summary(bytes, &mut take);
     }
 
@@ -321,8 +317,7 @@ impl Compaction {
         }
         self.cheap = core.files.worth_emptying(active, MOVED_PART) == Worth::Yes;
         if self.todo.is_empty() {
-            // The live entries could not be read when the summary was written: the refs
-            // say which entries they are.
+            // The live entries were unreadable when the summary was written, so find them by their refs.
             self.unsummed = true;
             return self.measure_by_refs(core);
         }
@@ -341,7 +336,7 @@ impl Compaction {
         core.events.extend(holders.into_iter().map(|partition| WalEvent::SnapshotWanted { partition }));
     }
 
-    /// All ranges that refs have in the segment, without their bytes.
+    /// Queues all ranges that refs have in the segment, without counting their bytes.
     fn measure_by_refs(&mut self, core: &LogCore) {
         if self.survey {
             return self.stop();
@@ -361,7 +356,7 @@ impl Compaction {
         }
     }
 
-    /// A piece of the segment's summary was read. `whole`: it is good, and in the reader's cache.
+    /// Handles the read of a piece of the segment's summary. `whole` says that it is valid and in the reader's cache.
     pub(crate) fn piece_read(&mut self, core: &LogCore, summaries: &mut Summaries, whole: bool) {
         self.reading -= 1;
         if !whole {
@@ -370,14 +365,14 @@ impl Compaction {
         }
     }
 
-    /// A piece of the segment's summary could not be read.
+    /// Handles a failed read of a piece of the segment's summary.
     pub(crate) fn piece_failed(&mut self, core: &LogCore, error: &ReadError) {
         self.reading -= 1;
         tracing::warn!(%error, "a segment's summary is damaged; its live entries are found by reading the segment");
         self.measure_by_refs(core);
     }
 
-    /// A read of live entries has ended, which was to go to `last`.
+    /// Handles the result of a read of live entries up to `last`.
     pub(crate) fn entries_read(
         &mut self,
         core: &mut LogCore,
@@ -398,13 +393,13 @@ impl Compaction {
                 self.ready.push_back((partition, run));
             }
             Err(error) => {
-                // Entries that were let go or cut meanwhile are no failure of the disk: the
-                // segment is measured again.
+                // Entries that were released or truncated meanwhile are not a disk failure. The segment is measured
+                // again.
                 let gone = matches!(error, ReadError::NotHere { .. } | ReadError::Cut);
                 if !self.failed && !gone {
                     tracing::warn!(%partition, %error, "an entry cannot be moved; its segment stays for now");
                 }
-                // Its replica fetches it; when it is written again, nothing holds the segment any more.
+                // The replica fetches the entry from a peer. Once it is rewritten, it no longer holds the segment.
                 if let ReadError::Damaged { index: first, through: last, .. } = error
                     && let Some(generation) =
                         core.partitions.get(partition).and_then(|log| log.generation_at(first))
@@ -422,8 +417,7 @@ impl Compaction {
         }
     }
 
-    /// Puts entries that were read at the log's end, into the growing batch, which is
-    /// empty. False: nothing was put.
+    /// Puts entries that were read into the empty growing batch. Returns `false` if nothing was put.
     pub(crate) fn put(&mut self, core: &mut LogCore) -> bool {
         if !self.is_ready(core) {
             return false;

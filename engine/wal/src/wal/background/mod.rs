@@ -1,9 +1,8 @@
-//! Work that the log does for itself beside the traffic: summaries of full segments, checkpoints,
-//! compaction, giving segments back.
+//! The WAL's background work: summaries of full segments, checkpoints, compaction, and reclaiming segments.
 //!
-//! One unit of work goes to the front of a batch when the batch before it has left. That bounds how long a
-//! writer waits, and the work makes progress however much traffic there is. All of it can be given up at any
-//! moment and begun again: a summary or a checkpoint counts only when all of it is durable.
+//! One unit of work goes to the front of a batch once the previous batch is submitted. That bounds how long a writer
+//! waits, and the work makes progress under any load. All work can be abandoned at any moment and begun again, because
+//! a summary or a checkpoint counts only when all of it is durable.
 
 pub(crate) mod checkpoint;
 pub(crate) mod compaction;
@@ -25,7 +24,7 @@ impl Wal {
         }
     }
 
-    /// Whether there is work that only waits for a turn, and a place for it.
+    /// Whether background work is waiting, and there is room for it.
     pub(super) fn has_background(&self) -> bool {
         self.checkpoints.has_work(&self.core)
             || self.summaries.has_work(&self.core)
@@ -34,8 +33,7 @@ impl Wal {
     }
 
     pub(super) fn checkpoint_is_due(&self) -> bool {
-        // An opening that begins with the checkpoint makes no refs of the spans of a
-        // segment that has its summary.
+        // An opening from the checkpoint would not turn the remaining spans of a summarised segment into refs.
         !self.summaries.is_releasing()
             && self
                 .checkpoints

@@ -1,13 +1,13 @@
-//! Giving segments back: the oldest first, and only when nothing needs them any more.
+//! Reclaiming segments: the oldest first, and only when nothing needs them any more.
 //!
-//! A segment may go when all of this holds:
-//! - Nothing live lies in it: no span and no ref points there. Low-water marks, cuts and moves see to that.
-//! - The records that this follows from are durable.
-//! - An opening begins behind it, even if the newest checkpoint turns out to be damaged.
-//! - Durable batches name the checkpoints that say so.
-//! - Nobody reads it.
+//! A segment is reclaimed when all of these hold:
+//! - It has no live entries: no span and no ref points to it. Low-water marks, truncations and moves bring that about.
+//! - The records that released its entries are durable.
+//! - An opening begins after it, even if the newest checkpoint turns out to be damaged.
+//! - Durable batches name the checkpoints that make this so.
+//! - No read uses it.
 //!
-//! The file then becomes a spare or is removed; under its new name it is no part of the log.
+//! The file then becomes a spare or is removed. Under its new name it is not part of the WAL.
 
 use super::checkpoint::Checkpoints;
 use super::summary::Summaries;
@@ -19,14 +19,14 @@ use tidelog_types::Lsn;
 /// Whether durable batches name the two checkpoints that are kept. Before that an opening would look for the
 /// two that were named before, and the older one of those may need segments that these do not.
 fn are_named(core: &LogCore, checkpoints: &Checkpoints) -> bool {
-    // On a full disk there may be no place for a batch until something goes. The last one that
-    // had a place may name them.
+    // On a full disk there may be no room for a batch until a segment is reclaimed. The last batch that had room may
+    // name them.
     let nowhere =
         core.is_full() && core.is_idle() && !core.growing.takes_seal() && core.segments.next.is_none();
     checkpoints.are_named_before(core.durable_seq) || nowhere
 }
 
-/// Whether the oldest segment would be given back if a batch named the checkpoints that are kept.
+/// Whether the oldest segment would be reclaimed if a batch named the checkpoints that are kept.
 pub(crate) fn waits_for_names(core: &LogCore, checkpoints: &Checkpoints) -> bool {
     let oldest = core.files.oldest().filter(|(base, _)| *base != core.active.base());
     let waits =
@@ -34,16 +34,16 @@ pub(crate) fn waits_for_names(core: &LogCore, checkpoints: &Checkpoints) -> bool
     waits && !checkpoints.are_named()
 }
 
-/// The watch over the oldest segment.
+/// The state of reclaiming the oldest segment.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaim {
-    /// The oldest segment, and the batch that has to be durable before it may go: nothing
-    /// in it is live since then.
+    /// The oldest segment, and the batch since which it has no live entries. That batch must be durable before the
+    /// segment is reclaimed.
     idle_since: Option<(Lsn, u64)>,
 }
 
 impl Reclaim {
-    /// Gives back the oldest segments as far as they may go.
+    /// Reclaims as many of the oldest segments as allowed.
     pub(crate) fn run(
         &mut self,
         core: &mut LogCore,
@@ -55,23 +55,22 @@ impl Reclaim {
             if core.fenced || base == core.active.base() || oldest.holds > 0 || oldest.users > 0 {
                 return;
             }
-            // The record that let go of the last entry may still be on its way to the disk.
+            // The record that released the last entry may not be durable yet.
             let newest = if core.growing.is_empty() { core.growing.seq - 1 } else { core.growing.seq };
             let since = match self.idle_since {
                 Some((of, seq)) if of == base => seq,
                 _ => newest,
             };
             self.idle_since = Some((base, since));
-            // The segment that a checkpoint's position lies in is where an opening begins to
-            // read, even at its very end.
+            // An opening starts in the segment that holds the checkpoint's position, even if that is at its very end.
             if core.durable_seq < since
                 || oldest.end >= checkpoints.replay_start()
                 || !are_named(core, checkpoints)
             {
                 return;
             }
-            // A write of a life that has died may still be on its way to a file of that
-            // life: it must not find a name.
+            // A write of a dead process may still be in flight to a file of an earlier epoch, so such a file is removed
+            // and not recycled.
             let whole = oldest.end.0 - base.0 == core.options.segment_bytes && !oldest.unfit;
             let fits = whole && oldest.epoch == core.epoch;
             let Some(removed) = core.files.remove(base) else { return };

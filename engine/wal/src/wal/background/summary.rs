@@ -1,18 +1,18 @@
-//! Segment summaries: writing them, releasing the spans that they stand for, and writing a damaged one again.
+//! Segment summaries: writing them, releasing the spans that they replace, and rewriting a damaged one.
 //!
-//! When a segment is not among the newest any more, its spans are written as summary records at the log's
-//! end. When those are durable, the spans leave memory, and reads of the segment look them up in the summary.
-//! A summary is not authoritative: entries may have been cut or moved since, and the refs know.
+//! When a segment is no longer among the newest, its spans are written as summary records at the WAL's end. When those
+//! are durable, the spans leave memory, and reads of the segment look them up in the summary. A summary is not
+//! authoritative: entries may have been truncated or moved since, which only the refs reflect.
 //!
-//! A segment with entries that the opening found damaged gets no summary until they are restored or not
-//! wanted any more. The summary would record for good what may be a passing fault of the device; without it
-//! the next opening reads the entries once more.
+//! A segment with entries that the opening found damaged gets no summary until they are repaired or released. The
+//! summary would make a possibly transient device fault permanent; without it the next opening reads the entries once
+//! more.
 //!
-//! A damaged summary is not repaired in place. The scrubber or a reader notes it; the segment is read once
-//! more, one segment at a time, and its spans go to the log's end as a new summary, which counts as soon as
-//! it is durable. Until then readers scan the segment. The new summary has only spans that refs still look
-//! for there. Entries that could not be read are left out, by record in a damaged batch whose footer is whole
-//! and otherwise by batch: a reader that looks for them scans the segment again.
+//! A damaged summary is not repaired in place. The scrubber or a reader notes it. The segment is then scanned, one
+//! segment at a time, and its spans go to the WAL's end as a new summary, which counts as soon as it is durable. Until
+//! then readers scan the segment. The new summary has only the spans that refs still point to. Unreadable entries are
+//! left out: single records if the damaged batch has a valid footer, and otherwise the whole batch. A reader that looks
+//! for them scans the segment again.
 
 use crate::batch::layout::{Class, Shape};
 use crate::format::{SummaryHead, SummarySpan, encode_summary};
@@ -25,11 +25,11 @@ use tidelog_types::limits::PAGED_PAYLOAD_BYTES;
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Index, Lsn, PartitionId, RecordHeader, RecordKind};
 
-/// Newest segments whose spans stay in memory, the active one among them.
+/// The number of newest segments whose spans stay in memory, including the active one.
 pub(crate) const RESIDENT_SEGMENTS: usize = 2;
-/// Most bytes of a summary's piece, which a read of an old entry may have to load.
+/// Maximum bytes of a summary's piece, which a read of an old entry may have to load.
 const PIECE_BYTES_MAX: usize = PAGED_PAYLOAD_BYTES - HEADER_BYTES;
-/// Partitions that are visited in one turn.
+/// Maximum partitions visited in one turn.
 const VISITS_MAX: usize = 512;
 
 /// A segment whose spans are being collected.
@@ -38,20 +38,20 @@ struct Collecting {
     base: Lsn,
     /// The partition to visit next.
     next: PartitionId,
-    /// The spans of those before it.
+    /// The spans of the partitions visited so far.
     groups: Vec<(PartitionId, Vec<SummarySpan>)>,
 }
 
-/// A segment's summary on its way into the log.
+/// A segment's summary that is being written.
 #[derive(Debug)]
 struct Writing {
     base: Lsn,
-    /// Still to be put, the next one at the end.
+    /// The pieces still to be put, the next one last.
     left: Vec<(PartitionId, Vec<u8>)>,
     put: Vec<Piece>,
-    /// The batch that the last one went into.
+    /// The batch that the last piece went into.
     seq: u64,
-    /// It takes the place of a damaged one.
+    /// Whether it replaces a damaged summary.
     again: bool,
 }
 
@@ -64,20 +64,20 @@ struct Releasing {
     next: PartitionId,
 }
 
-/// The summaries of one log.
+/// The summaries of one WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Summaries {
     collecting: Option<Collecting>,
     writing: Option<Writing>,
     releasing: Option<Releasing>,
-    /// Segments in which damaged entries were met, while the first is the active one.
+    /// The active segment, and the segments skipped for their damaged entries while it is active.
     postponed: (Lsn, BTreeSet<Lsn>),
     /// Segments whose summary is damaged.
     damaged: BTreeSet<Lsn>,
 }
 
 impl Summaries {
-    /// Whether there is work that only waits for a turn, and a place for it.
+    /// Whether work is waiting, and there is room for it.
     pub(crate) fn has_work(&self, core: &LogCore) -> bool {
         let more = self.collecting.is_some() || self.writing.as_ref().is_some_and(|w| !w.left.is_empty());
         self.is_releasing() || (more && !core.is_full() && core.has_place(Class::Bulk))
@@ -91,8 +91,7 @@ impl Summaries {
         self.writing.is_some()
     }
 
-    /// Puts a piece of a summary into the growing batch, which is empty. False: there
-    /// is none, or no room for it.
+    /// Puts a piece of a summary into the empty growing batch. Returns `false` if there is none, or no room for it.
     pub(crate) fn put(&mut self, core: &mut LogCore) -> bool {
         if self.writing.is_none() {
             self.collect(core);
@@ -123,9 +122,9 @@ impl Summaries {
         true
     }
 
-    /// Collects the spans of a segment, those of some partitions a call: with thousands of partitions all at
-    /// once would make appends wait long. A cut or a move meanwhile makes a span shorter than the collected
-    /// one, and never longer, since nothing is appended to the segment any more.
+    /// Collects a segment's spans, a limited number of partitions per call, so that thousands of partitions do not
+    /// delay appends. A truncation or a move meanwhile can only shorten a collected span, because nothing is appended
+    /// to the segment any more.
     fn collect(&mut self, core: &mut LogCore) {
         if self.collecting.is_none() {
             self.collecting = self.next_to_collect(core);
@@ -151,8 +150,7 @@ impl Summaries {
         self.write(core, base, seq, &groups, false);
     }
 
-    /// The oldest segment that need not be in memory any more. One with damaged entries is looked at again
-    /// when the next segment is begun.
+    /// The oldest segment whose spans need not stay in memory. One with damaged entries is retried after the next roll.
     fn next_to_collect(&mut self, core: &mut LogCore) -> Option<Collecting> {
         let active = core.active.base();
         if self.postponed.0 != active {
@@ -162,7 +160,7 @@ impl Summaries {
         while core.files.resident().len() > RESIDENT_SEGMENTS + at
             && let Some(&base) = core.files.resident().get(at)
         {
-            // Nothing live is in it, and nothing in it can become live again.
+            // The segment has no live entries, and none can become live again.
             if core.files.peek(base).is_none_or(|file| file.holds == 0) {
                 core.files.release(base);
             } else if self.postponed.1.contains(&base) {
@@ -191,8 +189,7 @@ impl Summaries {
         self.writing = Some(Writing { base, left, put: Vec::new(), seq: 0, again });
     }
 
-    /// If the summary that was put is durable, begins to release the spans. True: it took
-    /// the place of a damaged one.
+    /// Begins to release the spans if the written summary is durable. Returns `true` if it replaced a damaged one.
     pub(crate) fn settle(&mut self, core: &mut LogCore) -> bool {
         let durable = core.durable_seq;
         let Some(written) = self.writing.take_if(|w| w.left.is_empty() && durable >= w.seq) else {
@@ -211,7 +208,7 @@ impl Summaries {
         written.again
     }
 
-    /// Turns spans of a segment with a durable summary into refs, those of some partitions a call.
+    /// Turns the spans of a segment with a durable summary into refs, a limited number of partitions per call.
     pub(crate) fn release_spans(&mut self, core: &mut LogCore) {
         let Some(Releasing { base, end, next }) = self.releasing.take() else { return };
         for (visited, (id, log)) in core.partitions.iter_mut_from(next).enumerate() {
@@ -223,7 +220,7 @@ impl Summaries {
         }
     }
 
-    /// The segment at `base` is given back.
+    /// Abandons the work on the reclaimed segment at `base`.
     pub(crate) fn forget(&mut self, base: Lsn) {
         self.collecting.take_if(|c| c.base == base);
         self.writing.take_if(|w| w.base == base);
@@ -231,7 +228,7 @@ impl Summaries {
 
     // Damaged summaries.
 
-    /// The summary of the segment at `base` is damaged.
+    /// Notes that the summary of the segment at `base` is damaged.
     pub(crate) fn note_damaged(&mut self, files: &SegmentTable, base: Lsn) {
         if files.peek(base).is_some_and(|file| file.summary.is_some()) {
             self.damaged.insert(base);
@@ -249,13 +246,13 @@ impl Summaries {
         None
     }
 
-    /// The segment at `base` cannot be read now.
+    /// Abandons the new summary of the segment at `base`, which cannot be read now.
     pub(crate) fn give_up(&mut self, base: Lsn) {
         self.damaged.remove(&base);
     }
 
-    /// All of the segment at `base` was read and holds `found`, as far as the device gives it: its summary is
-    /// written again if it is damaged.
+    /// Rewrites the summary of the segment at `base` if it is damaged. `found` has the spans that a full scan could
+    /// read.
     pub(crate) fn write_again(&mut self, core: &LogCore, base: Lsn, found: &SegmentSpans) {
         if self.writing.is_some() || core.is_full() || !self.damaged.remove(&base) {
             return;

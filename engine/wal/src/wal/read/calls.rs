@@ -1,4 +1,4 @@
-//! The calls by which the owner of a log reads entries.
+//! The WAL's public read calls.
 
 use crate::error::ReadError;
 use crate::event::{ReadId, Run, Sweep};
@@ -9,15 +9,15 @@ use tidelog_io::Io;
 use tidelog_types::{Index, Lsn, PartitionId};
 
 impl Wal {
-    /// Records `first ..= last` from memory as far as `bytes_max` goes, at least one; none if the first is
+    /// Returns records `first ..= last` from memory, up to `bytes_max` but at least one. Returns `None` if the first is
     /// not in the tail cache or not in a submitted batch.
     pub fn cached(&self, partition: PartitionId, first: Index, last: Index, bytes_max: usize) -> Option<Run> {
         self.reader.cached(&self.core, partition, first, last, bytes_max)
     }
 
-    /// Reads records `first ..= last` as far as `bytes_max` goes, at least one, from memory or from the disk.
-    /// The result comes as an event of a later `complete` or `tick`; it may end before `last`. It is the
-    /// log's state when the result was made: a cut between that and the event does not take it back.
+    /// Reads records `first ..= last` from memory or from the disk, up to `bytes_max` but at least one. The result
+    /// arrives as an event of a later `complete` or `tick`, and may end before `last`. It reflects the log when the
+    /// result was made; a truncation between then and the event does not revoke it.
     pub fn read(
         &mut self,
         io: &mut dyn Io,
@@ -30,7 +30,7 @@ impl Wal {
         self.accept_read(io, ReadJob::new(read, partition, first, last, bytes_max));
     }
 
-    /// [`Self::read`] for a caller that goes through the log for many partitions, by [`Self::position_of`].
+    /// Like [`Self::read`], for a caller that sweeps the WAL for many partitions in the order of [`Self::position_of`].
     pub fn read_in_sweep(
         &mut self,
         io: &mut dyn Io,
@@ -46,7 +46,7 @@ impl Wal {
         self.accept_read(io, job);
     }
 
-    /// A position in the log at or before an entry: as near to it as is known without the disk.
+    /// The closest WAL position at or before an entry that is known without reading the disk.
     pub fn position_of(&mut self, partition: PartitionId, index: Index) -> Option<Lsn> {
         let log = self.core.partitions.get(partition)?;
         match log.find(index)? {

@@ -1,8 +1,8 @@
 //! A read of older entries from the disk: which bytes it reads, and which records it takes from them.
 //!
-//! A read is one disk operation over one extent of one segment. It may give fewer entries than asked for, but
-//! at least one. Each record is verified (both checksums, partition, index, generation) and compared with the
-//! index as it is when the bytes arrive: entries that were cut meanwhile are not given.
+//! A read is one disk operation over one extent of one segment. It may return fewer entries than requested, but at
+//! least one. Each record is verified (both checksums, partition, index, generation) and compared with the index as it
+//! is when the bytes arrive, so entries that were truncated meanwhile are not returned.
 
 use crate::event::{ReadId, Run, Sweep};
 use crate::index::partition::PartitionLog;
@@ -14,40 +14,40 @@ use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{Generation, Index, Lsn, PartitionId, RecordHeader};
 
 const PAGE: u64 = PAGE_BYTES as u64;
-/// Most reads in flight.
+/// Maximum reads in flight.
 pub(crate) const READS_MAX: usize = 64;
-/// Times that a read begins again because its entries were cut.
+/// Maximum restarts of a read whose entries were truncated.
 pub(crate) const TRIES_MAX: u8 = 3;
-/// Times that a read is repeated when the device fails it.
+/// Maximum retries of a read after a device error.
 pub(crate) const REPEATS_MAX: u8 = 2;
 
-/// What the bytes that are being read are.
+/// The kind of data that a job is currently reading.
 #[derive(Debug, Default)]
 pub(crate) enum Stage {
     /// The entries.
     #[default]
     Entries,
-    /// A piece of a summary, which says where they are.
+    /// A piece of a summary, which locates the entries.
     Summary(Piece),
-    /// All of a segment whose summary does not.
+    /// A whole segment, because its summary does not locate the entries.
     Segment(Box<SegmentScan>),
-    /// Whatever lies there.
+    /// Raw bytes.
     Raw,
 }
 
-/// Who wants to know.
+/// The purpose of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Purpose {
-    /// Whoever called `read`.
+    /// A call of `read`.
     #[default]
     Caller,
-    /// The log: the entries are to be moved.
+    /// Compaction, which moves the entries.
     Move,
-    /// The log: what is live in a segment.
+    /// Compaction, which measures a segment's live bytes.
     Measure,
-    /// The log: whether it is as it was written.
+    /// Scrubbing, which verifies the bytes.
     Scrub,
-    /// The log: what a segment's summary has to say.
+    /// The rebuilding of a segment's summary.
     Summary,
 }
 
@@ -60,17 +60,17 @@ pub(crate) struct ReadJob {
     pub(crate) partition: PartitionId,
     pub(crate) first: Index,
     pub(crate) last: Index,
-    /// The last one that was asked for.
+    /// The last index that was requested.
     pub(crate) wanted: Index,
     pub(crate) bytes_max: usize,
     pub(crate) tries: u8,
     pub(crate) repeats: u8,
     /// Base of the segment read from.
     pub(crate) base: Lsn,
-    /// What is read: whole pages.
+    /// The range that is read, in whole pages.
     pub(crate) extent: Lsn,
     pub(crate) extent_bytes: usize,
-    /// What is read is kept for other partitions.
+    /// Whether the extent is cached for other partitions.
     pub(crate) shared: bool,
     pub(crate) sweep: Sweep,
     spans: Vec<LookupSpan>,
@@ -104,7 +104,7 @@ impl ReadJob {
         }
     }
 
-    /// Of bytes of the segment at `base`, whatever they are.
+    /// A read of raw bytes of the segment at `base`.
     pub(crate) fn raw(base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
         ReadJob {
             stage: Stage::Raw,
@@ -120,8 +120,8 @@ impl ReadJob {
         matches!(self.stage, Stage::Raw)
     }
 
-    /// The first of its spans, and those behind it of which `overlaps` says the same: only they are read.
-    /// What it says, and the last of them.
+    /// Limits the read to the leading spans for which `overlaps` gives the same answer as for the first. Returns that
+    /// answer and their last index.
     pub(crate) fn keep_alike(&mut self, overlaps: impl Fn(Lsn, Lsn) -> bool) -> (bool, Index) {
         let says = |span: &LookupSpan| overlaps(span.lsn, span.end());
         let first = self.spans.first().is_some_and(says);
@@ -133,7 +133,7 @@ impl ReadJob {
         (first, self.reaches())
     }
 
-    /// From the first of its spans to the last one's end.
+    /// The range from the start of the first span to the end of the last.
     pub(crate) fn range(&self) -> (Lsn, Lsn) {
         let from = self.spans.first().map_or(Lsn(0), |span| span.lsn);
         (from, self.spans.iter().map(LookupSpan::end).max().unwrap_or(from))
@@ -144,24 +144,24 @@ impl ReadJob {
         self.spans.last().map_or(self.first, LookupSpan::last)
     }
 
-    /// Whether what it reads only says where entries are.
+    /// Whether the current stage only locates the entries.
     pub(crate) const fn is_looking_up(&self) -> bool {
         matches!(self.stage, Stage::Summary(_) | Stage::Segment(_))
     }
 
-    /// Whether it is of more than one span.
+    /// Whether the read covers more than one span.
     pub(crate) fn is_of_many(&self) -> bool {
         self.spans.len() > 1
     }
 
-    /// Whether most of what it reads is of other partitions.
+    /// Whether most of the extent belongs to other partitions.
     pub(crate) fn is_sparse(&self) -> bool {
         let own: usize = self.spans.iter().map(|span| span.held as usize).sum();
         self.is_of_many() && own < self.extent_bytes / 4
     }
 
-    /// Makes it read the whole block of the log in which it begins, up to `end`, and leaves out spans behind that. False: its
-    /// first span reaches beyond the block, and it reads only that one.
+    /// Aligns the read to the whole block in which it begins, up to `end`, and drops the spans beyond it. Returns
+    /// `false` if the first span reaches beyond the block; only that span is read then.
     pub(crate) fn align(&mut self, block: u64, end: Lsn) -> bool {
         let begins = self.range().0.0 / block * block;
         let (from, to) = (begins.max(self.base.0), (begins + block).min(end.0 / PAGE * PAGE));
@@ -175,7 +175,7 @@ impl ReadJob {
         fit > 0
     }
 
-    /// Makes it read only the pages of its first span.
+    /// Limits the read to the pages of its first span.
     pub(crate) fn keep_first_span(&mut self) {
         self.spans.truncate(1);
         let bytes = self.range().1.0.saturating_sub(self.extent.0);
@@ -187,7 +187,7 @@ impl ReadJob {
         self.spans.iter().map(|span| span.bytes as usize + operation_bytes).sum()
     }
 
-    /// Its part in an extent; none if it does not begin there.
+    /// The part of this read within an extent, or `None` if it does not begin there.
     pub(crate) fn part_in(&self, extent: Lsn, extent_bytes: usize) -> Option<ReadJob> {
         let end = extent.plus(extent_bytes as u64);
         let spans = self.spans.iter().take_while(|span| span.lsn >= extent && span.end() <= end);
@@ -196,8 +196,8 @@ impl ReadJob {
         (!spans.is_empty()).then_some(ReadJob { base: self.base, extent, extent_bytes, spans, ..new })
     }
 
-    /// Chooses what to read of `spans`, which begin with the one that has the first entry, in the segment at
-    /// `base .. end`. False: there is none.
+    /// Chooses which of `spans` to read in the segment at `base .. end`. The first span must hold the first entry.
+    /// Returns `false` if there is nothing to read.
     pub(crate) fn plan<'a>(
         &mut self,
         spans: impl Iterator<Item = &'a LookupSpan>,
@@ -231,11 +231,11 @@ impl ReadJob {
         !self.spans.is_empty()
     }
 
-    /// Drops what the index does not name any more. False: nothing is left.
+    /// Drops the spans that the index no longer points to. Returns `false` if nothing is left.
     pub(crate) fn still_there(&mut self, log: &PartitionLog) -> bool {
         let mut kept = 0;
         for span in &mut self.spans {
-            // Those before the first one asked for may have been moved.
+            // Entries before the first requested one may have been moved.
             let first = span.first.max(log.low_water).max(self.first);
             if first > span.last() || log.generation_at(first) != Some(span.generation) {
                 break;
@@ -275,8 +275,8 @@ impl ReadJob {
             let mut expected = span.first;
             while expected <= span.last() && expected <= self.last {
                 let lsn = Lsn(self.extent.0 + at as u64);
-                // What lies behind a header that is damaged cannot be come by. What lies before the first
-                // entry asked for may be whole by now, elsewhere: nothing is said of it.
+                // A damaged header hides the records after it. Entries before the first requested one are not reported,
+                // because they may have a good copy elsewhere by now.
                 let index = expected.max(next);
                 let damage = |why: String| DamagedEntries { lsn, index, through: span.last(), why };
                 if at >= end {
@@ -324,13 +324,13 @@ impl ReadJob {
     }
 }
 
-/// What is wrong with bytes read.
+/// Damage found in the bytes of a read.
 #[derive(Debug)]
 pub(crate) struct DamagedEntries {
     pub(crate) lsn: Lsn,
-    /// The first entry asked for that is not to be had.
+    /// The first requested entry that is unreadable.
     pub(crate) index: Index,
-    /// The last entry that is not to be had because of it.
+    /// The last entry that the damage makes unreadable.
     pub(crate) through: Index,
     pub(crate) why: String,
 }

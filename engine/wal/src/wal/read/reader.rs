@@ -5,9 +5,8 @@
 //! 2. If the summary is damaged, all of the segment.
 //! 3. The entries.
 //!
-//! Between two steps the index is asked again, because entries may have been cut or moved. The log's own
-//! reads (for compaction, for the scrubber, for a damaged summary) take the same steps; [`Purpose`] says who
-//! gets the result.
+//! The index is consulted again between two steps, because entries may have been truncated or moved. The WAL's own
+//! reads (for compaction, the scrubber or a damaged summary) take the same steps; [`Purpose`] says who gets the result.
 
 use crate::batch::frozen::Frozen;
 use crate::error::ReadError;
@@ -33,20 +32,20 @@ use tidelog_types::{Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, 
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// The memory from which reads are answered, and the reads under way.
+/// The read caches and the reads in progress.
 #[derive(Debug)]
 pub(crate) struct Reader {
     /// Recent batches.
     tail: TailCache,
     /// Spans of old segments.
     summaries: SummaryCache,
-    /// What was read for one partition and has entries of others. Recent batches make room for it.
+    /// Extents read for one partition that hold entries of others. The tail cache shrinks to make room for them.
     extents: Extents,
-    /// Reads that go on when another one has ended, or when a batch has left.
+    /// Reads that resume when another read ends or a batch is submitted.
     waiting: Vec<ReadJob>,
     /// Reads in flight.
     in_flight: usize,
-    /// A read is going through a whole segment.
+    /// Whether a read is scanning a whole segment.
     scanning: bool,
 }
 
@@ -67,7 +66,7 @@ impl Reader {
         self.in_flight
     }
 
-    /// Whether so many reads are under way that the log's own have to wait.
+    /// Whether so many reads are in progress that background reads must wait.
     pub(crate) fn is_busy(&self) -> bool {
         self.under_way() >= READS_MAX / 2
     }
@@ -77,18 +76,18 @@ impl Reader {
         self.in_flight + self.waiting.len()
     }
 
-    /// Bytes of memory that entries take.
+    /// Bytes of memory that cached entries take.
     pub(crate) fn cached_bytes(&self) -> usize {
         self.tail.held() + self.extents.held()
     }
 
-    /// Keeps a finished batch in memory; those that end at or before `durable` may go for it.
+    /// Caches a finished batch. Batches that end at or before `durable` may be evicted for it.
     pub(crate) fn keep(&mut self, frozen: &Frozen, durable: Lsn, now: Monotonic) {
         self.extents.tidy(now);
         self.tail.insert(frozen, durable, self.extents.held());
     }
 
-    /// The segment at `base .. end` is given back.
+    /// Drops the cached summary blocks of the reclaimed segment at `base .. end`.
     pub(crate) fn forget(&mut self, base: Lsn, end: Lsn) {
         self.summaries.forget(base, end);
     }
@@ -101,8 +100,8 @@ impl Reader {
         }
     }
 
-    /// The spans of a partition in the old segment at `base`, at least up to the one with `first`; or the piece of
-    /// its summary that has to be read for that.
+    /// The spans of a partition in the old segment at `base`, at least up to the one with `first`. The error is the
+    /// piece of the summary that must be read first.
     pub(super) fn old_spans(
         &mut self,
         summary: Option<&[Piece]>,
@@ -143,8 +142,8 @@ impl Reader {
         let mut reached: Option<Index> = None;
         while let Some(span) = log.span(at)
             && span.first <= last
-            // It names the batch that tells of its loss, and that may be in memory:
-            // there is nothing of it there.
+            // A damaged span points to the batch that reports the loss. That batch may be cached, but does not hold the
+            // entries.
             && !span.is_damaged()
             && reached.is_none_or(|reached| span.first == reached.next())
         {
@@ -174,7 +173,7 @@ impl Wal {
         self.core.events.push(WalEvent::Read { read, result });
     }
 
-    /// Gives a read's result to whoever asked for it.
+    /// Delivers a read's result according to its purpose.
     fn answer(&mut self, job: &ReadJob, result: Result<Run, ReadError>) {
         let core = &mut self.core;
         match job.purpose {
@@ -183,7 +182,7 @@ impl Wal {
                 Ok(run) => self.scrubber.entries_read(core, job, run),
                 Err(error) => self.scrubber.read_failed(core, job, error),
             },
-            // Its answer is the segment's content.
+            // A successful scan is handled in `looked_up`, so this one has failed.
             Purpose::Summary => self.summaries.give_up(job.base),
             Purpose::Move => self.compaction.entries_read(core, job.partition, job.last, result),
             Purpose::Measure => {
@@ -199,7 +198,7 @@ impl Wal {
         self.plan_read(io, job);
     }
 
-    /// Takes the next step of a read, from the index as it is now.
+    /// Plans the next step of a read from the current index.
     pub(crate) fn plan_read(&mut self, io: &mut dyn Io, mut job: ReadJob) {
         job.shared = false;
         let Some(log) = self.core.partitions.get(job.partition) else {
@@ -214,14 +213,13 @@ impl Wal {
                 self.answer_damaged(&job, lsn, last);
             }
             Some(Place::Span(at)) => {
-                // What is not durable is not on the disk, but in the cache once its batch is
-                // submitted. Those behind the first one may be such; so may the first one itself, if
-                // it was moved since the read began.
+                // Entries that are not durable are not on the disk, but in the cache once their batch is submitted.
+                // This may apply to later entries, and to the first one if it was moved since the read began.
                 let durable = self.core.durable;
                 if log.span(at).is_some_and(|span| span.end() > durable) {
                     return match self.cached(job.partition, job.first, job.last, job.bytes_max) {
                         Some(run) => self.answer(&job, Ok(run)),
-                        // It was moved, and its batch has not left yet.
+                        // The entry was moved, and its new batch is not submitted yet.
                         None if job.purpose == Purpose::Caller => self.reader.waiting.push(job),
                         None => self.answer(&job, Err(ReadError::Busy)),
                     };
@@ -239,7 +237,7 @@ impl Wal {
         }
     }
 
-    /// The entry lies in the old segment at `base`, as do those up to `last`.
+    /// Plans a read of entries up to `last` in the old segment at `base`.
     fn plan_old(&mut self, io: &mut dyn Io, mut job: ReadJob, base: Lsn, last: Index) {
         let Some(file) = self.core.files.peek(base) else {
             return self.answer(&job, Err(ReadError::Closed));
@@ -273,8 +271,7 @@ impl Wal {
         self.scan_segment(io, job, base);
     }
 
-    /// The first entry asked for was found damaged when the log was opened, as were those behind it up to
-    /// `last`; the batch at `lsn` held them.
+    /// Fails a read whose entries up to `last` were found damaged during the opening. The batch at `lsn` held them.
     fn answer_damaged(&mut self, job: &ReadJob, lsn: Lsn, last: Index) {
         let base = self.core.files.holding(lsn).map_or(lsn, |(base, _)| base);
         let error = ReadError::Damaged {
@@ -313,7 +310,7 @@ impl Wal {
         self.begin_read(io, job);
     }
 
-    /// Reads all of the segment at `base`, because its summary is not to be had.
+    /// Scans the whole segment at `base`, because its summary is unavailable.
     pub(crate) fn scan_segment(&mut self, io: &mut dyn Io, mut job: ReadJob, base: Lsn) {
         let Some(file) = self.core.files.peek(base) else {
             return self.answer(&job, Err(ReadError::Closed));
@@ -334,7 +331,7 @@ impl Wal {
         self.begin_read(io, job);
     }
 
-    /// Begins to read the next segment whose summary is damaged, so that it can be written again.
+    /// Starts a scan of the next segment whose summary is damaged, so that the summary can be rewritten.
     pub(crate) fn read_for_summary(&mut self, io: &mut dyn Io) {
         let busy = self.reader.scanning || self.reader.is_busy() || self.summaries.is_writing();
         if self.core.fenced || self.core.is_full() || busy {
@@ -347,7 +344,7 @@ impl Wal {
         }
     }
 
-    /// Reads entries from the disk, unless another partition's read brings them.
+    /// Reads entries from the disk, unless another partition's read provides them.
     fn read_entries(&mut self, io: &mut dyn Io, mut job: ReadJob) {
         if job.purpose == Purpose::Caller {
             let extents = &mut self.reader.extents;
@@ -356,7 +353,7 @@ impl Wal {
             let shared = extents.shares(&mut job, end);
             match extents.find(&job, self.core.clock.now) {
                 Some((part, bytes)) => {
-                    // What is damaged there is read from the disk again.
+                    // If the cached bytes are damaged, read them from the disk again.
                     if let Ok(run) = part.extract(&bytes) {
                         return self.answer(&job, Ok(Run { read_bytes: 0, ..run }));
                     }
@@ -369,7 +366,7 @@ impl Wal {
         self.begin_read(io, job);
     }
 
-    /// A read has ended, or a batch has left: those that waited go on.
+    /// Resumes the waiting reads, after a read has ended or a batch was submitted.
     pub(crate) fn resume_reads(&mut self, io: &mut dyn Io) {
         for job in std::mem::take(&mut self.reader.waiting) {
             match self.core.fenced {
@@ -449,7 +446,7 @@ impl Wal {
     }
 
     pub(crate) fn read_done(&mut self, io: &mut dyn Io, mut job: ReadJob, result: Result<Output, IoError>) {
-        // An error that passes is no damage. A single voter would take no appends after it.
+        // Retry, so that a transient error does not count as damage, after which a single voter would take no appends.
         let failed = result.as_ref().is_err_and(|e| e.kind == tidelog_io::IoErrorKind::Device);
         if failed && matches!(job.stage, Stage::Entries) && job.repeats < REPEATS_MAX && !self.core.fenced {
             self.release(&job);
@@ -467,12 +464,11 @@ impl Wal {
         let (buffer, bytes) = match result {
             Ok(Output::Read { buffer, bytes }) => (buffer, bytes),
             Ok(_) => return self.end_read(job, Err(ReadError::Closed)),
-            // A summary that cannot be read is no worse than one that is damaged.
+            // An unreadable summary is treated like a damaged one.
             Err(e) if looked_up && e.kind == tidelog_io::IoErrorKind::Device => {
                 return self.looked_up(io, job, &Bytes::new());
             }
-            // What lies between the spans need not be theirs, nor all of them be in the
-            // page that is not to be had.
+            // Retry with one span. The unreadable page may lie between the spans, or affect only some of them.
             Err(e)
                 if e.kind == tidelog_io::IoErrorKind::Device
                     && !self.core.fenced
@@ -483,7 +479,7 @@ impl Wal {
                 return self.plan_read(io, job);
             }
             Err(e) if e.kind == tidelog_io::IoErrorKind::Device && !self.core.fenced => {
-                // The device does not give the bytes: that is damage like any other.
+                // Unreadable bytes count as damage.
                 let error = ReadError::Damaged {
                     file: self.path_of(job.base),
                     offset: job.extent.0 - job.base.0,
@@ -533,7 +529,7 @@ impl Wal {
         self.end_read(job, result);
     }
 
-    /// What was read says where the entries are: goes on with that.
+    /// Continues a read with the summary piece or the segment bytes that locate its entries.
     fn looked_up(&mut self, io: &mut dyn Io, mut job: ReadJob, data: &Bytes) {
         match std::mem::take(&mut job.stage) {
             Stage::Entries | Stage::Raw => {}
@@ -592,7 +588,7 @@ pub(crate) fn pieces_of(summary: &[Piece], partition: PartitionId) -> Vec<Piece>
     summary.iter().skip(from).take_while(|p| p.first <= partition).copied().collect()
 }
 
-/// A summary's span as it was in memory.
+/// Converts a summary's span to its in-memory form.
 pub(crate) fn resident(span: &SummarySpan, base: Lsn) -> LookupSpan {
     LookupSpan {
         first: span.first,
@@ -605,7 +601,7 @@ pub(crate) fn resident(span: &SummarySpan, base: Lsn) -> LookupSpan {
     }
 }
 
-/// The payload of a summary's record, if all of it is whole.
+/// The payload of a summary's record, if the record is valid.
 fn verified_piece(record: &[u8], all: &Bytes, store: tidelog_types::Incarnation) -> Option<Bytes> {
     let (header, payload) = RecordHeader::decode_record(record).ok()?;
     let head = visit_summary(payload, &mut |_, _| {}).ok()?;

@@ -41,7 +41,8 @@ impl TailCache {
         self.held
     }
 
-    /// Takes in a batch; those that end at or before `durable` may go for it. `others`: bytes of the budget that others take.
+    /// Inserts a batch. Batches that end at or before `durable` may be evicted. `others` is the part of the budget that
+    /// other caches use.
     pub(crate) fn insert(&mut self, frozen: &Frozen, durable: Lsn, others: usize) {
         self.held += frozen.held;
         self.batches.push_back(Cached {
@@ -64,9 +65,8 @@ impl TailCache {
         self.batches.get(at).filter(|b| lsn < b.end)
     }
 
-    /// Adds the records `first ..= last` of `span`, which lies in the cache, as far as
-    /// `bytes_max` goes (but at least one if nothing is gathered yet). Returns the last index
-    /// added; none if the span is not cached.
+    /// Adds the records `first ..= last` of `span`, up to `bytes_max` but at least one if nothing is gathered yet.
+    /// Returns the last index added, if any, or `None` if the span is not cached.
     pub(crate) fn gather(
         &self,
         partition: PartitionId,
@@ -84,7 +84,7 @@ impl TailCache {
             return Some(Some(span.last()));
         }
         let (mut at, mut expected, mut done) = (from, span.first, None);
-        // Adjacent records leave as one piece.
+        // Adjacent records are returned as one piece.
         let mut pending: Option<(usize, usize)> = None;
         while at < from + bytes && expected <= last.min(span.last()) {
             let header = batch.header(at)?;

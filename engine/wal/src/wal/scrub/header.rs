@@ -1,13 +1,12 @@
-//! Writing a damaged copy of a segment's header again, from the good copy.
+//! Repairing a damaged copy of a segment's header from the good copy.
 //!
-//! The two copies lie in pages of their own, with nothing else in them. So this is the one write in place: a
-//! torn write hurts only the page that is damaged already. The page comes from the other copy, which was read
-//! and verified just before. There is one such write at a time. The segment is held until the write has
-//! ended, so that its file does not become another segment meanwhile. A late write of an earlier epoch does
-//! no harm: it holds the bytes that are there, and no later epoch uses the file again.
+//! Each copy has a page to itself. That allows this one write in place: a torn write hurts only the page that is
+//! damaged already. The content comes from the other copy, which was read and verified just before. One such write runs
+//! at a time. The segment is pinned until the write has ended, so that its file is not recycled meanwhile. A late write
+//! from an earlier epoch does no harm: it carries the same bytes, and no later epoch reuses the file.
 //!
-//! If the write fails, the copy stays damaged and the next pass of the scrubber finds it again. Nothing
-//! depends on it, so the log is not fenced.
+//! If the write fails, the copy stays damaged and the next pass of the scrubber finds it again. Nothing depends on it,
+//! so the WAL does not fail.
 
 use super::Scrubber;
 use crate::format::SegmentHeader;
@@ -19,30 +18,30 @@ use tidelog_io::{FileId, Io, IoError, Op, OpenMode, Output};
 use tidelog_types::Lsn;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Most copies that wait; the next pass finds the others.
+/// Maximum queued repairs. The next pass finds the others.
 const WAITING_MAX: usize = 64;
 
-/// A copy to be written.
+/// A damaged copy of a header.
 #[derive(Debug)]
 pub(crate) struct DamagedHeader {
     base: Lsn,
-    /// 0 or 1.
+    /// The number of the damaged copy, 0 or 1.
     copy: usize,
     header: SegmentHeader,
-    /// The other copy.
+    /// The page of the good copy.
     page: Bytes,
 }
 
-/// Copies of headers that are to be written again.
+/// The pending repairs of headers.
 #[derive(Debug, Default)]
 pub(crate) struct Headers {
     waiting: VecDeque<DamagedHeader>,
-    /// Under way: of the segment at this base, and of that file once it is open.
+    /// The repair in progress: the segment's base, and its file once that is open.
     writing: Option<(Lsn, Option<FileId>)>,
 }
 
 impl Scrubber {
-    /// Copy `copy` of the header of the segment at `base` is damaged, and `page` is the other one.
+    /// Queues the repair of header copy `copy` of the segment at `base`. `page` is the good copy.
     pub(super) fn note_damaged_header(&mut self, base: Lsn, copy: usize, header: SegmentHeader, page: Bytes) {
         let headers = &mut self.headers;
         if headers.waiting.len() < WAITING_MAX {
@@ -50,13 +49,13 @@ impl Scrubber {
         }
     }
 
-    /// Begins to write the next one.
+    /// Starts the next repair.
     pub(crate) fn write_headers(&mut self, core: &mut LogCore, io: &mut dyn Io) {
         while !core.fenced && self.headers.writing.is_none() {
             let Some(damaged) = self.headers.waiting.front() else { return };
             let (base, seq) = (damaged.base, damaged.header.segment_seq);
             let Some(file) = core.files.get(base).filter(|file| file.seq == seq) else {
-                // It was given back.
+                // The segment was reclaimed.
                 self.headers.waiting.pop_front();
                 continue;
             };

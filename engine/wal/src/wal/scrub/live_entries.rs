@@ -1,10 +1,10 @@
-//! The live entries of a damaged range: each is read again, and then reported or written again.
+//! The live entries of a damaged range. Each is read again, and then reported as damaged or rewritten.
 //!
-//! The scrubber finds the ranges; the index says which spans lie in them. In an old segment the summary, or
-//! the segment itself, says where. Spans inside and outside a damaged range are read apart, so that no more
-//! entries are reported than the damaged bytes hide. After each read the index is asked again, because
-//! entries may have been cut, trimmed or moved. Entries that are written again go into a batch of their own,
-//! one unit at a time, like other background work.
+//! The scrubber finds the ranges, and the index says which spans lie in them. For an old segment the summary, or a scan
+//! of the segment, locates them. Spans inside and outside a damaged range are read separately, so that only the entries
+//! that the damage hides are reported. The index is consulted again after each read, because entries may have been
+//! truncated, trimmed or moved. Rewritten entries go into a batch of their own, one unit at a time, like other
+//! background work.
 
 use super::{AGAIN, CHUNK_BYTES, Phase, Scrubber};
 use crate::batch::layout::{Class, Shape};
@@ -20,13 +20,13 @@ use std::collections::VecDeque;
 use tidelog_io::{IoError, IoErrorKind, Output};
 use tidelog_types::{Index, Lsn, RecordHeader, record};
 
-/// Most ranges of entries to be read at once; what is left is found by the next pass.
+/// Maximum ranges of entries queued at once. The next pass finds the rest.
 const RANGES_MAX: usize = 1 << 16;
-/// Partitions whose control records are written again in one batch.
+/// Maximum partitions whose control records are rewritten in one batch.
 const RESTATED_MAX: usize = 64;
 
 impl Scrubber {
-    /// Lists what the index has there.
+    /// Queues the live entries that may lie in the damaged ranges of the segment at `base`.
     pub(super) fn begin_entries(&mut self, core: &LogCore, base: Lsn) {
         self.phase = Phase::Entries;
         if self.damaged.is_empty() {
@@ -42,7 +42,7 @@ impl Scrubber {
                     todo.push_back((id, first, span.last()));
                 }
             }
-            // Of an old segment it is not known where in it they lie.
+            // The index does not say where in an old segment its entries lie.
             for (at, r) in log.refs.iter().enumerate().filter(|(_, r)| r.segment == base) {
                 let next = log.refs.get(at + 1).map_or(Index(u64::MAX), |next| next.first);
                 let last = next.prev().min(log.last.index);
@@ -67,7 +67,7 @@ impl Scrubber {
         };
         let base = self.verifier.as_ref().map_or(self.at, Verifier::base);
         let log = core.partitions.get(partition)?;
-        // Up to where the index says something else than that it lies here.
+        // The last index to skip, if the first entry does not lie in the damage.
         let elsewhere = match log.find(first) {
             Some(Place::Span(at)) => match log.span(at) {
                 Some(s) if !s.is_damaged() && self.overlaps(s.lsn, s.end()) => None,
@@ -91,7 +91,7 @@ impl Scrubber {
         None
     }
 
-    /// A read of the scrubber's has ended. Returns one that is to be planned again.
+    /// Handles the result of a scrubber read. Returns the job if it must be planned again.
     pub(crate) fn read_done(
         &mut self,
         core: &mut LogCore,
@@ -113,7 +113,7 @@ impl Scrubber {
                 return None;
             }
             Err(_) if job.is_of_many() => {
-                // Not all of them need be in the page that the device does not give.
+                // The unreadable page may affect only some of the spans.
                 job.bytes_max = 1;
                 return Some(job);
             }
@@ -128,7 +128,7 @@ impl Scrubber {
             return None;
         }
         if !core.partitions.get(job.partition).is_some_and(|log| job.still_there(log)) {
-            // Cut or moved meanwhile: it is looked up again.
+            // The entry was truncated or moved meanwhile, so look it up again.
             self.reading = false;
             self.todo.push_front((job.partition, job.first, job.wanted));
             return None;
@@ -140,8 +140,8 @@ impl Scrubber {
         None
     }
 
-    /// Whether what a read is about to read lies in a damaged range; it is shortened to what does, or
-    /// goes on behind what does not.
+    /// Whether a read begins in a damaged range. If so, the read is limited to the spans there. Otherwise the undamaged
+    /// spans are skipped and the rest is queued again.
     pub(crate) fn is_concerned(&mut self, core: &LogCore, job: &mut ReadJob) -> bool {
         let (concerned, last) = job.keep_alike(|from, to| self.overlaps(from, to));
         if concerned {
@@ -153,14 +153,14 @@ impl Scrubber {
         false
     }
 
-    /// Goes on with what a read was to read, behind `done`.
+    /// Queues the job's entries after `done`.
     fn go_on(&mut self, job: &ReadJob, done: Index) {
         if done < job.wanted {
             self.todo.push_front((job.partition, done.next(), job.wanted));
         }
     }
 
-    /// Entries of a damaged range were read: they are to be written again.
+    /// Queues entries that were read from a damaged range for rewriting.
     pub(crate) fn entries_read(&mut self, core: &LogCore, job: &ReadJob, run: Run) {
         self.reading = false;
         let (from, to) = job.range();
@@ -171,10 +171,10 @@ impl Scrubber {
         }
     }
 
-    /// Entries of a damaged range could not be read.
+    /// Reports entries of a damaged range that could not be read.
     fn damage_found(&mut self, core: &mut LogCore, job: &ReadJob, damage: DamagedEntries) {
         self.reading = false;
-        // Damage before the first entry asked for hides that one as well.
+        // Damage before the first requested entry hides that one as well.
         let first = damage.index.max(job.first);
         let last = damage.through.max(first).min(job.wanted);
         self.go_on(job, last);
@@ -207,7 +207,7 @@ impl Scrubber {
         core.events.push(WalEvent::Damaged { partition, first, last, generation, error });
     }
 
-    /// A read ended without bytes.
+    /// Handles a failed read.
     pub(crate) fn read_failed(&mut self, core: &mut LogCore, job: &ReadJob, error: ReadError) {
         self.reading = false;
         if job.is_raw() {
@@ -221,7 +221,6 @@ impl Scrubber {
                 let lsn = job.base.plus(offset);
                 self.damage_found(core, job, DamagedEntries { lsn, index, through, why });
             }
-            // Later.
             ReadError::Busy => {
                 self.todo.push_front((job.partition, job.first, job.wanted));
                 self.next_at = core.clock.now.after(AGAIN);
@@ -234,16 +233,15 @@ impl Scrubber {
         }
     }
 
-    // What is written again.
+    // Rewriting.
 
-    /// Whether something waits for a batch, and there is a place for it.
+    /// Whether something is waiting to be rewritten, and there is room for it.
     pub(crate) fn has_work(&self, core: &LogCore) -> bool {
         let more = !self.readable.is_empty() || !self.restate.is_empty();
         more && !core.is_full() && core.has_place(Class::Bulk)
     }
 
-    /// Puts what was read out of damaged batches into the growing batch, which is
-    /// empty. False: nothing was put.
+    /// Puts data rescued from damaged batches into the empty growing batch. Returns `false` if nothing was put.
     pub(crate) fn put(&mut self, core: &mut LogCore) -> bool {
         if core.is_full() {
             // The next pass finds it again.
@@ -259,7 +257,7 @@ impl Scrubber {
             self.readable.pop_front();
             return false;
         };
-        // Cut, trimmed or moved since: only what is still there is a copy of anything.
+        // Copy only entries that were not truncated, trimmed or moved since the read.
         let there = |header: &RecordHeader| {
             log.generation_at(header.index) == Some(header.generation)
                 && match log.find(header.index) {
@@ -287,7 +285,7 @@ impl Scrubber {
         !live.is_empty()
     }
 
-    /// Writes promises and marks again whose record, or what stands for it, was damaged.
+    /// Rewrites the hard state and marks of partitions whose record, or its checkpoint, was damaged.
     fn put_restated(&mut self, core: &mut LogCore) -> bool {
         let ids: Vec<_> = self.restate.iter().copied().take(RESTATED_MAX).collect();
         let records: Vec<_> = ids.iter().flat_map(|id| core.state_records(*id)).collect();

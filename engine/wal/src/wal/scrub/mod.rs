@@ -1,28 +1,25 @@
 //! Scrubbing: reading old segments again, so that damage is found while other replicas still have the
 //! entries.
 //!
-//! Each pass goes over the log, oldest segment first, up to the durable end. It verifies both copies of each
-//! segment's header, and of each batch the header, the place in the chain, the records and the footer
-//! (`verifier`). There is one read at a time, of at most [`CHUNK_BYTES`], no faster than the set rate. A read
-//! waits for a moment without a batch in flight, but only for [`PATIENCE`]: then it goes beside the batches,
-//! which slows the scrubber down and not the log.
+//! Each pass goes over the WAL, oldest segment first, up to the durable end. It verifies both copies of each segment's
+//! header, and each batch's header, link in the chain, records and footer (`verifier`). There is one read at a time, of
+//! at most [`CHUNK_BYTES`], no faster than the set rate. A read waits up to [`PATIENCE`] for a moment without a batch
+//! in flight. Then it runs alongside the batches, so load slows the scrubber down and not the WAL.
 //!
 //! A damaged range does not mean that entries are lost. The index says which live entries lie in it, and each
 //! of them is read as any reader would read it (`live_entries`):
 //! - Entries that cannot be read are reported ([`crate::WalEvent::Damaged`]); the replica fetches them from
 //!   its peers.
-//! - Entries that can be read are written again at the log's end, so that the next fault there does not find
-//!   the only copy.
-//! - Promises and marks of such a batch are written again as well.
+//! - Entries that can be read are rewritten at the WAL's end, so that the next fault there does not hit the only copy.
+//! - Hard state and marks of such a batch are rewritten as well.
 //! - A new checkpoint is begun if an opening would have to read the range.
 //!
-//! Nothing is written in place, because a torn write would damage its neighbour. The one exception is a copy
-//! of a segment's header (`header`). A damaged summary is written again at the log's end
-//! (`background::summary`). Damage to bytes that nothing needs is only counted.
+//! Nothing is written in place, because a torn write would damage its neighbour. The one exception is a copy of a
+//! segment's header (`header`). A damaged summary is rewritten at the WAL's end (`background::summary`). Damage to
+//! bytes that nothing needs is only counted.
 //!
-//! An entry is reported damaged only if the index still named the damaged bytes after they were read. The
-//! scrubber pins nothing between two reads, and passes over a segment that is given back meanwhile. A restart
-//! begins a new pass.
+//! An entry is reported damaged only if the index still pointed to the damaged bytes after they were read. The scrubber
+//! pins nothing between two reads, and skips a segment that is reclaimed meanwhile. A restart begins a new pass.
 
 pub(crate) mod header;
 pub(crate) mod live_entries;
@@ -46,56 +43,56 @@ use tidelog_io::{Io, IoError, IoErrorKind};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Index, Lsn, Monotonic, PartitionId, RecordKind};
 
-/// Most bytes of one read, but for a single larger record.
+/// Maximum bytes of one read, except for a single larger record.
 const CHUNK_BYTES: usize = 256 << 10;
-/// How long a read that is due waits for a moment without a batch in flight.
+/// The time for which a due read waits for a moment without a batch in flight.
 const PATIENCE: Duration = Duration::from_millis(20);
-/// Until something that was not possible is tried again.
+/// The delay before a step that could not run is retried.
 const AGAIN: Duration = Duration::from_millis(10);
-/// Least time between two passes, whatever is set.
+/// Minimum time between two passes, regardless of the settings.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// Steps without a read in one turn.
+/// Maximum steps in one turn.
 const STEPS_MAX: usize = 64;
-/// Least time between two checkpoints that only this asks for: one may fail to be read back.
+/// Minimum time between two checkpoints that only the scrubber asks for, because their read-back may keep failing.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// What scrubbing came to since the log was opened.
+/// The scrubbing counters since the WAL was opened.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScrubStats {
-    /// Passes that came to the log's end.
+    /// Completed passes.
     pub passes: u64,
     /// Bytes read in the pass under way, or in the last one.
     pub bytes: u64,
-    /// Entries that could not be read, and were given to repair.
+    /// Entries that could not be read, and were reported for repair.
     pub lost: u64,
-    /// Entries that could be read and lay in a damaged batch: they were written again.
+    /// Readable entries that were rewritten because they lay in a damaged batch.
     pub moved: u64,
-    /// Bad places in which nothing lay that counts.
+    /// Damaged places that held nothing still needed.
     pub superseded: u64,
-    /// Summaries of segments, and copies of their headers, that were damaged and were written again.
+    /// Damaged segment summaries and header copies that were rewritten.
     pub rewritten: u64,
-    /// The last damaged place, in words.
+    /// A description of the last damage found.
     pub last: String,
 }
 
-/// What is done next.
+/// The scrubber's next step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Phase {
-    /// The next pass is not due.
+    /// Wait for the next pass.
     #[default]
     Resting,
-    /// The segment's own header is to be read.
+    /// Read the segment's header.
     Head,
-    /// The next segment's beginning is, which says where this one ends.
+    /// Read the start of the next segment, which says where this one's batches end.
     Next,
-    /// Its batches are.
+    /// Read the segment's batches.
     Batches,
-    /// What is live in its damaged ranges is.
+    /// Read the live entries in its damaged ranges.
     Entries,
 }
 
-/// A range that was found damaged, and whether anything in it counted.
+/// A range that was found damaged, and whether it held anything still needed.
 #[derive(Clone, Copy, Debug)]
 struct DamagedRange {
     from: Lsn,
@@ -103,37 +100,37 @@ struct DamagedRange {
     counted: bool,
 }
 
-/// The scrubber of one log.
+/// The scrubber of one WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Scrubber {
     phase: Phase,
-    /// Nothing before then.
+    /// The earliest time of the next step.
     next_at: Monotonic,
-    /// When the pass under way was begun.
+    /// The start time of the current pass.
     began: Monotonic,
-    /// The segment that it is at, or the first one behind this position.
+    /// The pass is at the first segment at or after this position.
     at: Lsn,
-    /// The log's end when the pass was begun: it goes no further.
+    /// The WAL's durable end when the pass began. The pass stops there.
     until: Lsn,
-    /// The last batch of the segment that ends at this position, of this epoch.
+    /// The end position, epoch and last batch of the previous segment.
     link: Option<(Lsn, u64, Link)>,
     verifier: Option<Verifier>,
     reading: bool,
-    /// The piece is read page by page, because the device did not give all of it.
+    /// The number of pages still to be read singly after a read error.
     by_page: usize,
-    /// The header's pages as they came one by one, because the device did not give both at once.
+    /// The header pages read singly so far, after reading both at once failed.
     header_pages: Option<Vec<Result<Bytes, String>>>,
     /// Copies of headers that are to be written again.
     headers: Headers,
-    /// Of this segment.
+    /// The damaged ranges of the current segment.
     damaged: Vec<DamagedRange>,
-    /// Live entries in them that are still to be read.
+    /// Live entries in the damaged ranges that are still to be read.
     todo: VecDeque<(PartitionId, Index, Index)>,
-    /// Entries on their way to the log's end.
+    /// Readable entries that wait to be rewritten.
     readable: VecDeque<(PartitionId, Run)>,
-    /// Partitions whose promise and marks are to be written again.
+    /// Partitions whose hard state and marks are to be rewritten.
     restate: BTreeSet<PartitionId>,
-    /// An opening should not have to read what lies before this.
+    /// The end of the last damage. An opening should not have to read anything before it.
     behind: Lsn,
     stats: ScrubStats,
 }
@@ -143,7 +140,7 @@ impl Scrubber {
         self.damaged.iter().any(|damaged| from < damaged.to && damaged.from < to)
     }
 
-    /// Something in a damaged range counted.
+    /// Marks the damaged ranges that overlap `from .. to` as holding something still needed.
     fn counted(&mut self, from: Lsn, to: Lsn) {
         for damaged in self.damaged.iter_mut().filter(|damaged| from < damaged.to && damaged.from < to) {
             damaged.counted = true;
@@ -179,13 +176,12 @@ impl Scrubber {
         &self.stats
     }
 
-    /// A damaged summary was written again.
+    /// Counts a damaged summary that was rewritten.
     pub(crate) fn note_rewritten(&mut self) {
         self.stats.rewritten += 1;
     }
 
-    /// When the scrubber wants a turn. `crowded`: so many reads are under way that one
-    /// of them has to end first.
+    /// The time of the scrubber's next step. `crowded` says that so many reads are in progress that one must end first.
     pub(crate) fn next_at(&self, core: &LogCore, crowded: bool) -> Option<Monotonic> {
         let waits_for_room = !self.readable.is_empty();
         if core.options.scrub_rate == 0 || core.fenced || self.reading || waits_for_room || crowded {
@@ -194,7 +190,7 @@ impl Scrubber {
         Some(if core.is_idle() { self.next_at } else { self.next_at.after(PATIENCE) })
     }
 
-    /// Goes on by one step; returns the read that it needs.
+    /// Advances by one step, and returns the read that it needs.
     fn step(
         &mut self,
         core: &mut LogCore,
@@ -225,7 +221,7 @@ impl Scrubber {
         None
     }
 
-    /// Goes on to the segment at or behind the position, if there is one; otherwise the pass is over.
+    /// Moves to the next segment at or after the position, or ends the pass if there is none.
     fn next_segment(&mut self, core: &LogCore) {
         self.close_segment();
         let base = core.files.iter().map(|(base, _)| base).find(|base| *base >= self.at);
@@ -242,20 +238,20 @@ impl Scrubber {
         }
     }
 
-    /// What was damaged in the segment and did not count is counted.
+    /// Finishes the current segment, and counts its harmless damage as superseded.
     fn close_segment(&mut self) {
         self.stats.superseded += self.damaged.iter().filter(|damaged| !damaged.counted).count() as u64;
         self.damaged.clear();
         self.todo.clear();
         if let Some(verifier) = self.verifier.take() {
-            // Not if it was given back before the walk came to its end.
+            // The link is unknown if the segment was reclaimed before the walk reached its end.
             let link = if verifier.is_over() { verifier.link() } else { None };
             self.link = link.map(|link| (verifier.end(), verifier.epoch(), link));
             self.at = verifier.base().plus(1);
         }
     }
 
-    /// The segment that the pass is at and the one behind it; none if it was given back.
+    /// The current segment and the next one. Returns `None` if the current one was reclaimed.
     fn segments(&self, core: &LogCore) -> Option<(Lsn, Option<Lsn>)> {
         let at = self.at;
         core.files.peek(at)?;
@@ -263,7 +259,7 @@ impl Scrubber {
         Some((at, next))
     }
 
-    /// Headers to be read: the segment's, or the next one's and that of its first batch.
+    /// The header pages to read: this segment's, or the next segment's with the header of its first batch.
     fn header_extent(&self, core: &LogCore) -> Option<(Lsn, usize)> {
         let (base, next) = self.segments(core)?;
         match self.phase {
@@ -279,15 +275,14 @@ impl Scrubber {
         ReadJob::raw(base, extent, bytes)
     }
 
-    /// A read of so many bytes is under way: the next one has to wait.
+    /// Charges a read of `bytes` against the rate, which delays the next read.
     fn charge(&mut self, core: &LogCore, bytes: usize) {
         let nanos = bytes as u64 * 1_000_000_000 / core.options.scrub_rate.max(1);
         self.next_at = core.clock.now.after(Duration::from_nanos(nanos));
         self.stats.bytes += bytes as u64;
     }
 
-    /// The `asked` bytes of a segment came back, or did not; fewer of them where the file
-    /// ends before the segment does.
+    /// Handles the result of reading `asked` raw bytes of a segment. A short file returns fewer.
     fn bytes_read(&mut self, core: &mut LogCore, base: Lsn, asked: usize, result: Result<&[u8], &IoError>) {
         self.reading = false;
         if core.fenced {
@@ -303,8 +298,7 @@ impl Scrubber {
                     if there > 0 {
                         verifier.take(bytes.get(..there).unwrap_or_default(), false);
                     }
-                    // The file was cut short: what is missing is as damaged as what cannot be read, and the
-                    // pass goes on.
+                    // The file is too short. The missing pages count as unreadable, and the pass continues.
                     for _ in (there..asked).step_by(PAGE_BYTES) {
                         verifier.take(&[0; PAGE_BYTES], true);
                     }
@@ -333,7 +327,7 @@ impl Scrubber {
         }
     }
 
-    /// A segment cannot be read for a reason that says nothing about its bytes.
+    /// Skips a segment that cannot be read for a reason other than damage.
     fn pass_over(&mut self, core: &LogCore, base: Lsn, error: &dyn core::fmt::Display) {
         tracing::warn!(segment = base.0, %error, "scrubbing passes over a segment that it cannot read");
         (self.verifier, self.link, self.at) = (None, None, base.plus(1));
@@ -347,7 +341,7 @@ impl Scrubber {
                 let page = |at: usize| bytes.get(at * PAGE_BYTES..(at + 1) * PAGE_BYTES).unwrap_or_default();
                 [0, 1].map(|at| Ok(Bytes::copy_from_slice(page(at)))).into()
             }
-            // One of them may be to be had.
+            // Retry page by page, because one copy may be readable.
             (None, Err(_)) => return self.header_pages = Some(Vec::new()),
             (Some(mut pages), result) => {
                 let page = result.map(Bytes::copy_from_slice).map_err(IoError::to_string);
@@ -373,14 +367,14 @@ impl Scrubber {
         }
         for (copy, why) in damaged {
             self.stats.superseded += 1;
-            // An opening that begins behind this segment does not need its header.
+            // An opening that begins after this segment does not need its header.
             let what = format!("copy {} of the segment's header: {why}", copy + 1);
             self.note_damage(core, base, base.plus(copy as u64 * PAGE), known.end(), &what);
             if let Some((header, page)) = &good {
                 self.note_damaged_header(base, copy, *header, page.clone());
             }
         }
-        // An epoch's first batch follows what was proven of the one before, wherever that was.
+        // An epoch's first batch follows the last proven batch of the previous epoch, wherever that lies.
         let link = self.link.take().filter(|(end, epoch, _)| (*end, *epoch) == (base, known.epoch));
         let link = link.map(|(_, _, link)| link);
         // A segment that is still written is verified up to where it was when the pass was begun.
@@ -391,7 +385,7 @@ impl Scrubber {
         self.phase = if open { Phase::Batches } else { Phase::Next };
     }
 
-    /// What the beginning of the next segment says about the end of this one.
+    /// Derives the end of this segment's batches from the start of the next segment.
     fn next_read(&mut self, core: &LogCore, next: Lsn, result: Result<&[u8], &IoError>) {
         let epoch = core.files.peek(self.at).map(|file| file.epoch);
         let known = known_segment(core, next);
@@ -419,7 +413,7 @@ impl Scrubber {
     ) -> Option<ReadJob> {
         let (base, durable) = (self.at, core.durable);
         if core.files.peek(base).is_none() {
-            // It was given back.
+            // The segment was reclaimed.
             self.next_segment(core);
             return None;
         }
@@ -441,7 +435,7 @@ impl Scrubber {
         None
     }
 
-    /// Names a damaged place. What lies before `to` is better not read by an opening.
+    /// Records and logs a damaged place. An opening should avoid reading anything before `to`.
     fn note_damage(&mut self, core: &LogCore, base: Lsn, lsn: Lsn, to: Lsn, what: &str) {
         let file = core.files.peek(base).map(|file| file.path.display().to_string()).unwrap_or_default();
         self.stats.last = format!("{file}: byte {}: {what}", lsn.0 - base.0);
@@ -459,7 +453,7 @@ impl Scrubber {
     ) {
         for Damage { from, to, why, spans, footer_only, maybe } in damage {
             if maybe {
-                // If nothing is live there it is no finding.
+                // The range is a finding only if it has live entries.
                 self.damaged.push(DamagedRange { from, to, counted: true });
                 continue;
             }
@@ -492,7 +486,7 @@ impl Scrubber {
         }
     }
 
-    /// Whether an opening would read a damaged place, or rest on one checkpoint only.
+    /// Whether an opening would read a damaged place, or depend on a single checkpoint.
     pub(crate) fn wants_checkpoint(&self, core: &LogCore, checkpoints: &Checkpoints) -> bool {
         let paced = core.clock.now >= checkpoints.begun_at().after(CHECKPOINT_EVERY);
         let behind = self.behind;
@@ -502,7 +496,7 @@ impl Scrubber {
     }
 }
 
-/// The segment's header as this log knows it.
+/// The segment's expected header, built from the segment table.
 fn known_segment(core: &LogCore, base: Lsn) -> Option<SegmentHeader> {
     let file = core.files.peek(base)?;
     Some(SegmentHeader {
@@ -514,7 +508,7 @@ fn known_segment(core: &LogCore, base: Lsn) -> Option<SegmentHeader> {
     })
 }
 
-/// Whether a header is the segment's that this log knows.
+/// Whether a header identifies the same segment as `known`.
 fn is_same(header: &SegmentHeader, known: &SegmentHeader) -> bool {
     header.store == known.store
         && header.shard == known.shard

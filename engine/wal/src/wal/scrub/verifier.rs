@@ -5,9 +5,9 @@
 //! which no batch is found. It holds no more than the record that it is at, so a large batch needs no large
 //! buffer, and the work is bounded by the piece.
 //!
-//! It does no I/O and does not know which entries are live; the index does. The caller says where the
-//! segment's batches end ([`Ends`]). If that is not known, the bytes behind the last batch are reported like
-//! any other range, and the index finds no entry in them.
+//! It does no I/O and does not know which entries are live; the index does. The caller says where the segment's batches
+//! end ([`Ends`]). If that is not known, the bytes after the last batch are reported like any other range, and the
+//! index finds no entry in them.
 
 use crate::batch::frozen::Link;
 use crate::error::BadWhy;
@@ -19,28 +19,28 @@ use tidelog_types::{Lsn, RecordHeader};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// Where a segment's batches end.
+/// The end of a segment's batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Ends {
-    /// Behind the batch at this position: the next segment's first batch says so.
+    /// After the batch at this position, to which the next segment's first batch links.
     Behind(Lsn),
     /// At this position.
     At(Lsn),
-    /// Nobody knows.
+    /// The end is not known.
     Unknown,
 }
 
-/// A range that is not as it was written.
+/// A damaged range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Damage {
     pub(crate) from: Lsn,
     pub(crate) to: Lsn,
     pub(crate) why: String,
-    /// What the batch there held, if its footer, or the echo in the next one, says so.
+    /// The batch's contents, if its footer or the echo in the next batch gives them.
     pub(crate) spans: Option<Vec<Span>>,
-    /// Only the footer is damaged: the records are whole.
+    /// Whether only the footer is damaged, and the records are intact.
     pub(crate) footer_only: bool,
-    /// It may be what lies behind the segment's last batch: nobody knows where that ends.
+    /// Whether the range may just be unused space after the segment's last batch, whose end is unknown.
     pub(crate) maybe: bool,
 }
 
@@ -55,29 +55,29 @@ struct Inside {
     why: Option<String>,
 }
 
-/// A segment being walked over.
+/// The state of a segment's verification.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     segment: SegmentHeader,
     ends: Ends,
-    /// How far its bytes may be read.
+    /// The position up to which the segment may be read.
     reach: Lsn,
-    /// The batch before; none if it is not known.
+    /// The previous batch, if it is known.
     link: Option<Link>,
     inside: Option<Inside>,
-    /// A range without a batch, until the next one says what was in it.
+    /// A range without a batch, kept open until the next batch says what it held.
     gap: Option<Damage>,
-    /// Bytes that are not judged yet, from a whole page on, and how far into them the walk has come.
+    /// The buffered bytes, their page-aligned start, and the walk's offset in them.
     held: Vec<u8>,
     held_from: Lsn,
     pos: usize,
-    /// Pages that the device did not give; zeros stand for them.
+    /// Unreadable pages, which were replaced by zeros.
     unreadable: Vec<Lsn>,
     found: Vec<Damage>,
 }
 
 impl Verifier {
-    /// Over `segment`, whose first batch follows `link`, if that is known.
+    /// A verifier of `segment`, whose first batch follows `link`, if that is known.
     pub(crate) fn new(segment: SegmentHeader, ends: Ends, link: Option<Link>) -> Verifier {
         let start = segment.start();
         Verifier {
@@ -107,17 +107,17 @@ impl Verifier {
         self.segment.end()
     }
 
-    /// The bytes before `reach` may be read.
+    /// Allows reading up to `reach`.
     pub(crate) fn reach(&mut self, reach: Lsn) {
         self.reach = reach.min(self.segment.end());
     }
 
-    /// The segment's batches end there.
+    /// Sets the end of the segment's batches.
     pub(crate) fn ends(&mut self, ends: Ends) {
         self.ends = ends;
     }
 
-    /// The last batch that it came by.
+    /// The last batch seen.
     pub(crate) const fn link(&self) -> Option<Link> {
         self.link
     }
@@ -126,7 +126,7 @@ impl Verifier {
         self.held_from.plus(self.pos as u64)
     }
 
-    /// What to read next, of at most `most` bytes; none if there is nothing to be read, now or at all.
+    /// The next range to read, of at most `most` bytes. Returns `None` if there is nothing to read, now or at all.
     pub(crate) fn extent(&self, most: usize) -> Option<(Lsn, usize)> {
         if self.is_over() {
             return None;
@@ -140,7 +140,7 @@ impl Verifier {
         (bytes > 0).then_some((from, bytes as usize)) // at most `most`
     }
 
-    /// Whether it has come to the end of the segment's batches.
+    /// Whether the walk has reached the end of the segment's batches.
     pub(crate) fn is_over(&self) -> bool {
         let at = self.lsn();
         if self.inside.is_some() {
@@ -153,14 +153,14 @@ impl Verifier {
             Ends::At(end) => at >= end,
             Ends::Behind(last) => match self.link {
                 Some(link) if self.gap.is_none() => link.lsn == last,
-                // The log went on without a batch here.
+                // The WAL moved on without writing a batch to this segment.
                 _ => last < self.segment.start() && at == self.segment.start(),
             },
             Ends::Unknown => false,
         }
     }
 
-    /// Takes the bytes of [`Self::extent`], or of its first part; `unreadable`: zeros that stand for them.
+    /// Consumes the bytes of [`Self::extent`], or a prefix of them. If `unreadable`, they are substitute zeros.
     pub(crate) fn take(&mut self, bytes: &[u8], unreadable: bool) {
         let Some((from, _)) = self.extent(bytes.len()) else { return };
         let done = (self.pos / PAGE_BYTES * PAGE_BYTES).min(self.held.len());
@@ -182,7 +182,7 @@ impl Verifier {
         while self.step() {}
     }
 
-    /// What was found since this was asked last; all of it when the walk is over.
+    /// Takes the damage found since the last call. At the end of the walk this includes an open gap.
     pub(crate) fn found(&mut self) -> Vec<Damage> {
         if self.is_over()
             && let Some(gap) = self.gap.take()
@@ -192,7 +192,7 @@ impl Verifier {
         std::mem::take(&mut self.found)
     }
 
-    /// One batch header, or the rest of a batch. False: more bytes are needed, or it is over.
+    /// Verifies one batch header, or the rest of a batch. Returns `false` if more bytes are needed, or at the end.
     fn step(&mut self) -> bool {
         if self.is_over() {
             return false;
@@ -243,7 +243,7 @@ impl Verifier {
                         });
                     }
                 }
-                // Whatever comes next, it need not follow.
+                // After a gap, the next batch's link cannot be checked.
                 self.link = None;
                 self.pos += PAGE_BYTES;
             }
@@ -251,7 +251,7 @@ impl Verifier {
         true
     }
 
-    /// Goes on in a batch. False: more bytes are needed.
+    /// Continues within a batch. Returns `false` if more bytes are needed.
     fn body(&mut self, mut inside: Inside) -> bool {
         let header = inside.header;
         let (footer, total) = (header.footer_offset as usize, header.total_len as usize);
@@ -291,7 +291,7 @@ impl Verifier {
                 }
             }
         }
-        // To the footer; what lies between is not looked at.
+        // Skip to the footer. The bytes in between are not checked.
         self.pos += footer.saturating_sub(inside.at);
         inside.at = footer;
         let Some(bytes) = self.held.get(self.pos..self.pos + (total - footer)) else {

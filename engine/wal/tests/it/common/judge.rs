@@ -4,7 +4,7 @@ use super::{DIR, NODE, Rig, kept};
 use std::path::Path;
 use tidelog_wal::inspect;
 
-/// What must hold after any crash; an opening compares the log with the model itself.
+/// Checks the rules that must hold after any crash. Each opening also compares the WAL with the model.
 pub fn judge(mut rig: Rig, what: &str) {
     rig.open().unwrap_or_else(|e| panic!("{what}: {e}"));
     assert!(rig.check_all());
@@ -18,7 +18,7 @@ pub fn judge(mut rig: Rig, what: &str) {
     rig.wal = None;
     let report =
         inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default()).unwrap();
-    // What the crash left undecided is in the log as lost, and `verify` counts it; there is nothing else.
+    // The only damage is the entries that the crash left undecided, which `verify` counts as lost.
     let lost = rig.lost.len() as u64;
     assert_eq!(report.lost, lost, "{what}: {report:?}");
     assert_eq!(report.is_damaged(), lost > 0, "{what}: {report:?}");
