@@ -1,4 +1,4 @@
-//! Crash, recover, crash: whatever was acknowledged is there, and nothing else than what was told.
+//! Cycles of crash and recovery. Everything acknowledged survives, and nothing appears that was not appended.
 
 use crate::common;
 use crate::common::{NODE, Naming, Rig, seeds, tiny, whole};
@@ -30,7 +30,7 @@ fn a_log_is_written_closed_and_read_back() {
     rig.check_all();
 }
 
-/// Ten times a second, a log under load once wrote a batch that held nothing but high-water marks.
+/// Regression test: ten times a second, a WAL under load wrote a batch that held only high-water marks.
 #[test]
 fn high_water_marks_get_no_batch_of_their_own_while_entries_come() {
     let mut rig = Rig::new(1, Options { checkpoint_every: 1 << 30, segment_bytes: 64 << 20, ..tiny() });
@@ -50,8 +50,8 @@ fn high_water_marks_get_no_batch_of_their_own_while_entries_come() {
     assert_eq!(rig.wal().stats().batches - before, 1, "an idle log writes them, and proves its end");
 }
 
-/// Simulation, seed 95012: an opening wrote the base again and not the record before it. The opening after that took
-/// the replica for the one that had left.
+/// Regression test (simulation seed 95012). An opening rewrote the base but not the `Joined` record before it. The next
+/// opening took the replica for the one that had left.
 #[test]
 fn a_replica_that_joined_and_began_behind_a_base_is_still_that_replica() {
     let mut rig = Rig::new(1, whole());
@@ -69,7 +69,7 @@ fn a_replica_that_joined_and_began_behind_a_base_is_still_that_replica() {
     }
 }
 
-/// An opening wrote again that a replica had left, and not that it had joined.
+/// Regression test: an opening rewrote a replica's `Left` record, but not its `Joined` record.
 #[test]
 fn a_replica_that_joined_and_left_is_still_that_replica() {
     let mut rig = Rig::new(1, whole());
@@ -85,8 +85,7 @@ fn a_replica_that_joined_and_left_is_still_that_replica() {
     }
 }
 
-/// A short script with everything in it: two partitions, promises, entries, a cut with
-/// new entries, a mark, rest.
+/// A short script with two partitions, hard state, entries, a truncation with new entries, a mark and idle time.
 fn script(rig: &mut Rig) {
     let steps: [fn(&mut Rig); 12] = [
         |r| _ = r.entry(0, &[1; 300]),
@@ -110,7 +109,7 @@ fn script(rig: &mut Rig) {
     }
 }
 
-/// Enough to fill segments: rolls, and the making of segments, are among the crash points.
+/// A script that fills segments, so that rolls and the preparation of segments are among the crash points.
 fn rolling_script(rig: &mut Rig) {
     for i in 0..14u8 {
         if !rig.alive() || rig.fenced.is_some() {
@@ -123,8 +122,8 @@ fn rolling_script(rig: &mut Rig) {
     }
 }
 
-/// Runs a script with a crash at each of its operations, three ways; recovers; and again with a crash at
-/// operations of that recovery.
+/// Crashes a script before, inside and after each of its operations, and recovers. With `again`, the recovery is
+/// crashed too.
 fn exhaust(options: &Options, script: fn(&mut Rig), seeds: u64, again: bool) {
     let mut first = 0;
     let boundaries = {
@@ -163,7 +162,7 @@ fn exhaust(options: &Options, script: fn(&mut Rig), seeds: u64, again: bool) {
     assert!(crashes > 60, "{crashes} crashes");
 }
 
-/// Crashes without having written anything, then at each operation of the recovery from that.
+/// Crashes with an unfinished write, and then at each operation of the recovery.
 fn recover_with_crashes(rig: &mut Rig, seed: u64) {
     let _ = rig.entry(0, &[9; 100]);
     rig.flush();
@@ -217,7 +216,7 @@ fn every_crash_point_with_four_batches_in_flight() {
     exhaust(&Options { in_flight_max: 4, ..tiny() }, script, 6, false);
 }
 
-/// Four large batches, acknowledged and not proven by a later one: writing them again takes several batches.
+/// Four large batches are acknowledged but not proven by a later one. Rewriting them takes several batches.
 #[test]
 fn every_crash_point_of_writing_a_long_window_again() {
     let options = Options { in_flight_max: 4, segment_bytes: 512 << 10, ..whole() };
@@ -250,9 +249,8 @@ fn every_crash_point_of_writing_a_long_window_again() {
     }
 }
 
-/// An opening writes the last life's tail again, and the device does not confirm it; the next opening, in the
-/// same process, can read it all the same. If the power goes before that one has come to its end, only the
-/// last life's own segments have the tail.
+/// An opening rewrites the previous epoch's tail, and its sync fails. The next opening in the same process can still
+/// read the copy. If power fails before that opening finishes, only the old segments have the tail.
 #[test]
 fn every_crash_point_of_an_opening_behind_one_that_was_not_confirmed() {
     // The last batch is the first one of a segment, and nothing proves it.
@@ -279,7 +277,7 @@ fn every_crash_point_of_an_opening_behind_one_that_was_not_confirmed() {
             let mut rig = make();
             rig.world.fail_at(NODE, number, DiskFault::SyncError);
             if rig.open().is_ok() {
-                break; // it was no sync
+                break; // the operation was not a sync
             }
             rig.world.crash_at(NODE, rig.world.disk_ops(NODE) + boundary, MOMENTS[boundary as usize % 3]);
             let _ = rig.open();
@@ -295,8 +293,8 @@ fn every_crash_point_of_an_opening_behind_one_that_was_not_confirmed() {
     assert!(crashes > 50, "{crashes}");
 }
 
-/// Lives of random length with random acts, ended by power loss, death of the process, a
-/// clean stop, or a disk error.
+/// Runs of random length with random acts, each ended by power loss, death of the process, a clean stop or a disk
+/// error.
 fn lives(seed: u64, options: Options, partitions: u64, payload_max: u64, faults: Option<DiskFaults>) {
     let _naming = Naming(seed);
     let mut random = Random::new(seed);
@@ -364,8 +362,8 @@ fn random_lives_with_large_records() {
     }
 }
 
-/// The seeds at the end left, of several batches in flight, the last one of a segment missing and something
-/// of the first one of the next segment; the log was taken to have gone on there, and did not open.
+/// The extra seeds are regressions. With several batches in flight, a segment's last batch was missing, and part of the
+/// next segment's first batch was there. Recovery assumed a roll, and the WAL did not open.
 #[test]
 fn random_lives_with_batches_in_flight() {
     for seed in seeds(80).chain([2071, 2146, 3266, 4221, 4979, 5301]) {
@@ -373,7 +371,7 @@ fn random_lives_with_batches_in_flight() {
     }
 }
 
-/// Seed 140 has a short write while an opening makes a segment.
+/// Seed 140 has a short write while an opening prepares a segment.
 #[test]
 fn random_lives_with_disk_errors() {
     for seed in seeds(120).chain([140]) {
@@ -389,7 +387,7 @@ fn random_lives_with_disk_errors() {
     }
 }
 
-/// Segments at the log's end in which nothing was ever written.
+/// The number of segments at the WAL's end in which nothing was ever written.
 fn blanks(rig: &Rig) -> usize {
     let ours = |f: &str| f.starts_with(common::DIR) && f.ends_with(".wal") && !f.contains("free-");
     let blank = |f: &str| {
@@ -398,14 +396,13 @@ fn blanks(rig: &Rig) -> usize {
     rig.world.files(NODE).iter().filter(|f| ours(&f.0) && blank(&f.0)).count()
 }
 
-/// Opening removes segments that were never written from the highest down, each durably before the next. It
-/// removed them in any order once, and after a crash in between, the hole was taken for a lost segment by
-/// every later opening.
+/// Opening removes blank segments from the highest down, each durably before the next. It once removed them in any
+/// order, and after a crash in between, every later opening took the gap for a lost segment.
 #[test]
 fn every_crash_point_of_removing_several_blank_segments() {
     let crashed = |boundary: u64| {
         let mut rig = Rig::new(boundary, whole());
-        rig.foretold = boundary == 0; // a look takes time, and few crashes leave two
+        rig.foretold = boundary == 0; // an inspection takes time, and few crashes leave two blanks
         rig.world.crash_at(NODE, boundary, Moment::Before);
         if rig.open().is_ok() {
             rolling_script(&mut rig);

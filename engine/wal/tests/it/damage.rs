@@ -1,4 +1,4 @@
-//! Damage is told from torn tails, named, and never served; what is harmless is survived.
+//! Damage is distinguished from torn tails, reported and never served. Harmless damage is survived.
 
 use crate::common;
 use crate::common::{DIR, NODE, Rig, whole};
@@ -10,7 +10,7 @@ use tidelog_types::{Incarnation, Index, Lsn, NodeId, PartitionId, RecordKind, Sh
 use tidelog_wal::inspect::{self, Item};
 use tidelog_wal::{OpenError, Options, ReadError, Verdict};
 
-/// A log with several batches of two partitions, a cut, a second life, closed.
+/// A closed WAL with several batches of two partitions, a truncation and a second epoch.
 fn closed_log(seed: u64) -> Rig {
     let mut rig = Rig::new(seed, whole());
     rig.open().unwrap();
@@ -59,18 +59,18 @@ fn boot(rig: &mut Rig) -> tidelog_sim::SimIo {
     rig.world.node(NODE)
 }
 
-/// What damage came to.
+/// The outcome of opening a damaged WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Outcome {
     /// Everything is there.
     Whole,
-    /// It opened, everything is there or known to be lost, and once it was given back everything was whole.
+    /// The WAL opened, every entry was there or known to be lost, and the repair restored everything.
     Healed,
-    /// It did not open, named a file, and changed nothing.
+    /// The opening failed, named a file, and changed nothing.
     Refused,
 }
 
-/// Damage done, what comes of it? And does `verify` say the same?
+/// Opens a damaged WAL, returns the outcome, and checks that `verify` agrees.
 fn outcome(rig: &mut Rig, what: &str) -> Outcome {
     let before = rig.world.files(NODE);
     let verify = |rig: &mut Rig| inspect::verify(&mut boot(rig), Path::new(DIR), inspect::Eyes::default());
@@ -82,8 +82,8 @@ fn outcome(rig: &mut Rig, what: &str) -> Outcome {
             assert_eq!(report.lost, rig.lost.len() as u64, "{what}: {:?} {:?}", report.findings, rig.lost);
             assert!(report.stopped.is_none(), "{what}: {:?}", report.stopped);
             rig.check_all();
-            // Opened again before anything is healed, it is the same.
-            // (What the last life could only know from an echo is a suspect now: both count the same.)
+            // Reopening before any repair gives the same lost entries. Those known only from an echo are suspect now,
+            // which counts the same.
             let keys = |rig: &Rig| rig.lost.keys().copied().collect::<Vec<_>>();
             let lost = keys(rig);
             rig.close();
@@ -143,8 +143,8 @@ fn flipped_bits_are_named_and_healed() {
     assert!(healed > 30 && whole > 50, "{healed} healed, {whole} whole");
 }
 
-/// Every single byte of a small log with a cut, promises, two lives and several
-/// batches of several partitions.
+/// Flips every single byte of a small WAL with a truncation, hard state, two epochs and several batches of several
+/// partitions.
 #[test]
 fn a_slice_of_all_flipped_bytes_is_survived() {
     let mut rig = closed_log(20);
@@ -185,8 +185,7 @@ fn a_damaged_entry_is_named() {
     assert_eq!(rig.lost, [((0, 3), false)].into(), "what is good of it is kept");
 }
 
-/// Two batches that both lost something, and a third whose records, header and footer
-/// are gone: its echo names it.
+/// Two adjacent damaged batches. One is zeroed completely, and only its echo names its contents.
 #[test]
 fn damage_beside_damage_is_told_apart() {
     let mut rig = closed_log(15);
@@ -262,16 +261,15 @@ fn unreadable_pages_are_damage_and_never_an_end() {
     }
 }
 
-/// A page right behind the last batch that the device does not give was left by the file's earlier use: of a
-/// batch that was whole, its footer would lie behind it. It was taken for what is left of one, and the log
-/// was not opened.
+/// An unreadable page right after the last batch stems from the file's earlier use, because a complete batch would have
+/// a footer after it. It was once taken for the remains of a batch, and the WAL did not open.
 #[test]
 fn one_unreadable_page_at_the_logs_end_is_not_all_that_is_left_of_a_batch() {
     let mut rig = closed_log(6);
     let (file, offset, len, _) = batches(&mut rig).last().unwrap().clone();
     rig.world.make_unreadable(NODE, &file, offset + len, 4096);
     assert_eq!(outcome(&mut rig, "behind the last batch"), Outcome::Whole);
-    // The smallest batch there is, acknowledged, and nothing behind it says so.
+    // The smallest possible batch, acknowledged but not proven by anything after it.
     for page in 0..2 {
         let mut rig = closed_log(6);
         rig.open().unwrap();
@@ -295,7 +293,7 @@ fn one_unreadable_page_at_the_logs_end_is_not_all_that_is_left_of_a_batch() {
     }
 }
 
-/// A file that was a segment before may have such pages where the log has not come to yet.
+/// A recycled file may have unreadable pages that the WAL has not reached yet.
 #[test]
 fn a_page_that_no_batch_begins_in_is_no_reason_not_to_open() {
     let (file, offset, len, _) = batches(&mut closed_log(6)).last().unwrap().clone();
@@ -307,8 +305,7 @@ fn a_page_that_no_batch_begins_in_is_no_reason_not_to_open() {
         assert!(rig.world.make_unreadable(NODE, &behind, 8192 + page * 4096, 4096));
         assert_eq!(outcome(&mut rig, &format!("page {page}")), Outcome::Whole);
     }
-    // The first batch of the next segment may have lain there, and be all that there was behind this; but not
-    // in one page.
+    // Two unreadable pages may hide the next segment's first and only batch. One page cannot.
     for (pages, expected) in [(1, Outcome::Whole), (2, Outcome::Refused)] {
         let mut rig = closed_log(6);
         let (behind, _) = next(&rig).expect("a segment that is ready");
@@ -317,7 +314,7 @@ fn a_page_that_no_batch_begins_in_is_no_reason_not_to_open() {
     }
 }
 
-/// Only the batch behind it says that the log had gone on to another segment.
+/// Only the following batch shows that the WAL had rolled to another segment.
 #[test]
 fn the_first_batch_of_a_segment_that_is_not_there_at_all() {
     let make = || {
@@ -368,7 +365,7 @@ fn a_missing_segment_is_no_end() {
     rig.close();
     let files = wal_files(&rig);
     assert!(files.len() >= 4);
-    // All but the last two: the newest one, and the one prepared behind it.
+    // All but the last two, which are the newest one and the one prepared after it.
     for (file, _) in &files[..files.len() - 2] {
         let mut rig = Rig::new(8, whole());
         rig.open().unwrap();
@@ -431,7 +428,7 @@ fn a_suspect_tail_of_a_quorum_member_is_kept_as_lost() {
     assert_eq!(rig.now[&1].promise, (9, 2), "its promise is kept");
     assert_eq!(rig.now[&0].entries.len(), 2, "its entry is known");
     assert_eq!(rig.lost, [((0, 2), true)].into());
-    rig.entry(0, &[3; 10]).unwrap(); // what a leader sends behind it
+    rig.entry(0, &[3; 10]).unwrap(); // the leader's next entry
     rig.drain();
     rig.close();
     let report = rig.open().unwrap();
@@ -441,7 +438,7 @@ fn a_suspect_tail_of_a_quorum_member_is_kept_as_lost() {
     rig.open().unwrap();
     assert!(rig.lost.is_empty());
     rig.check_all();
-    // And a lost one that is cut is gone.
+    // A lost entry that is truncated no longer counts.
     let mut rig = suspect_tail(Rig::new(11, whole()));
     rig.open().unwrap();
     rig.cut(0, 1).unwrap();
@@ -590,8 +587,8 @@ fn a_walk_shows_what_is_there() {
     assert!(ends[0] > Lsn(0));
 }
 
-/// The bytes of a base are lost, and the spans of its batch still say where the log begins. What lies behind
-/// is there, now and after the next start.
+/// The payload of a base is lost, but the spans of its batch still say where the log begins. Later entries survive this
+/// opening and the next.
 #[test]
 fn a_base_that_is_damaged_still_says_where_the_log_begins() {
     for keeps in [false, true] {

@@ -1,4 +1,4 @@
-//! Evidence in a directory that a part of it is gone: the loss of the newest written segment is noticed.
+//! Evidence of missing files: the loss of the newest written segment is noticed.
 
 use crate::common::{DIR, NODE, Rig, segments, tiny, whole};
 use std::time::Duration;
@@ -15,7 +15,7 @@ fn remove(rig: &mut Rig, file: &str) {
     fg.finish();
 }
 
-/// A log of `lives` lives with some entries in each, and the names of its segments.
+/// A WAL of `lives` epochs with some entries in each, and the names of its segments.
 fn lived(options: &Options, lives: u64, entries: u8) -> (Rig, Vec<String>) {
     let mut rig = Rig::new(lives, options.clone());
     for life in 0..lives {
@@ -38,9 +38,8 @@ fn lived(options: &Options, lives: u64, entries: u8) -> (Rig, Vec<String>) {
     (rig, files)
 }
 
-/// The life after a restart has written to one segment, and the one behind it is prepared. Without the first,
-/// the second looked like what an opening that did not end leaves behind: the log opened as it had been
-/// before that life.
+/// Regression test. The epoch after a restart has written one segment and prepared the next. Without the first, the
+/// second looked like the leftover of an unfinished opening, and the WAL opened in its earlier state.
 #[test]
 fn the_only_written_segment_of_an_epoch_does_not_vanish_in_silence() {
     for options in [tiny(), whole()] {
@@ -57,7 +56,7 @@ fn the_only_written_segment_of_an_epoch_does_not_vanish_in_silence() {
     }
 }
 
-/// Whichever segment goes that holds something: it is missed.
+/// The loss of any segment with live data is noticed.
 #[test]
 fn no_written_segment_vanishes_in_silence() {
     let mut missed = 0;
@@ -81,8 +80,8 @@ fn no_written_segment_vanishes_in_silence() {
     assert!(missed > 20, "{missed}");
 }
 
-/// What was written behind the header of the next segment is what that one says was durable: a file that is
-/// put back as it was before is told from one that was never written.
+/// The next segment's header records how far the WAL was durable. So a file restored to an older state is told from one
+/// that was never written.
 #[test]
 fn the_newest_segment_is_not_what_it_was_before() {
     let mut rig = Rig::new(3, whole());

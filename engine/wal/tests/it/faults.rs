@@ -23,8 +23,8 @@ fn script(rig: &mut Rig) {
     rig.drain();
 }
 
-/// Every operation fails once, in each way. The log fences or does not open; opened again, in the same
-/// process or after a power loss, it has all that was acknowledged.
+/// Every operation fails once, in each way. The WAL fails or does not open. Reopened in the same process or after a
+/// power loss, it has everything that was acknowledged.
 #[test]
 fn a_fault_at_every_operation() {
     let operations = {
@@ -90,7 +90,7 @@ fn nothing_is_durable_after_a_failed_sync_and_the_tail_is_written_again() {
     rig.rest(Duration::from_millis(50));
     assert_eq!(rig.durable_events, told);
     rig.close();
-    // The same process opens it again: what it reads may be in memory only, so it is written again.
+    // The same process reopens the WAL. The tail that it reads may not be durable, so it is rewritten.
     let report = rig.open().unwrap();
     if rig.now[&0].entries.len() == 2 {
         assert!(report.rewritten >= 1);
@@ -110,7 +110,7 @@ fn a_full_disk_refuses_entries_and_takes_promises() {
     rig.drain();
     let used = rig.world.disk_used(NODE);
     rig.world.set_capacity(NODE, Some(used + 64 * 1024));
-    // Entries go on until the log must roll into its reserve.
+    // Append entries until the WAL would have to roll into its reserve.
     let mut tries = 0;
     while !rig.full {
         if let Err(e) = rig.entry(0, &[2; 30_000]) {
@@ -142,7 +142,7 @@ fn a_full_disk_refuses_entries_and_takes_promises() {
     rig.drain();
     assert!(rig.check_all());
 
-    // Space comes back, and nobody has to do anything.
+    // Space comes back, and the WAL resumes by itself.
     rig.world.set_capacity(NODE, None);
     let mut waited = 0;
     while rig.full {
@@ -157,7 +157,7 @@ fn a_full_disk_refuses_entries_and_takes_promises() {
     assert!(rig.check_all());
 }
 
-/// Entries that lead to a log start use the space of work that makes room, and leave a segment for promises.
+/// Entries that lead to a log start may use the reserve for work that frees space, but leave a segment for hard state.
 #[test]
 fn a_full_disk_takes_entries_that_lead_to_a_log_start() {
     let mut rig = Rig::new(5, tiny());
@@ -193,7 +193,7 @@ fn a_full_disk_takes_entries_that_lead_to_a_log_start() {
     assert!(rig.check_all());
 }
 
-/// Any number of lives on a disk that stays full: each votes, and none needs more than the one before.
+/// Any number of restarts on a disk that stays full: each can vote, and none needs more space than the one before.
 #[test]
 fn a_full_disk_is_opened_again_and_again() {
     let mut rig = Rig::new(13, tiny());
@@ -201,7 +201,7 @@ fn a_full_disk_is_opened_again_and_again() {
     for partition in 0..3 {
         rig.entry(partition, &[1; 100]).unwrap();
     }
-    // More than is written again as a whole.
+    // Too much for the epoch to be rewritten whole.
     for _ in 0..60 {
         rig.entry(2, &[1; 20_000]).unwrap();
         rig.drain();
@@ -248,14 +248,14 @@ fn a_full_disk_is_opened_again_and_again() {
     assert!(rig.check_all());
 }
 
-/// A node that was restarted on a full disk once refused for ever when one segment's space had come back,
-/// though the segment that it wrote was empty: what was there was kept for votes, all of it.
+/// Regression test. A node restarted on a full disk refused entries for ever after one segment's space had come back.
+/// Its active segment was empty, but all of it was reserved for votes.
 #[test]
 fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
     let mut rig = Rig::new(14, Options { segment_bytes: 1 << 20, ..whole() });
     rig.open().unwrap();
     rig.promise(1, 1, 0).unwrap();
-    // More than is written again as a whole.
+    // Too much for the epoch to be rewritten whole.
     for _ in 0..120 {
         rig.entry(0, &[1; 20_000]).unwrap();
         rig.drain();
@@ -278,7 +278,7 @@ fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
         rig.world.crash(NODE);
         let report = rig.open().unwrap_or_else(|e| panic!("life {life}: {e}"));
         rig.tick();
-        // The first life is too long to be written again. Of a later one that was, the segment has come back.
+        // The first epoch is too long to be rewritten. A later one that was rewritten has freed its segment.
         assert!(rig.full || life > 0 && report.rewritten > 10, "life {life}: {report:?}");
         fill(&mut rig);
         let before = rig.part(0).entries.len();
@@ -288,7 +288,7 @@ fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
         assert!(!rig.full, "life {life}: {:?}", rig.wal().stats());
         fill(&mut rig);
         assert!(rig.part(0).entries.len() > before + 10, "life {life}");
-        // Whatever was taken, there is a segment for this life's votes, and one for the next life.
+        // One segment always remains for this epoch's votes, and one for the next epoch.
         assert_eq!(rig.wal().stats().spares, 2, "life {life}");
         for _ in 0..3 {
             let generation = rig.part(1).promise.0 + 1;
@@ -299,8 +299,8 @@ fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
     }
 }
 
-/// No space in the middle of a batch: nothing of it is acknowledged, the log is opened again, and takes no
-/// entries for as long as its driver doubts that there is space; promises it takes.
+/// A batch that finds no space is not acknowledged. The reopened WAL refuses entries until the time that its caller
+/// sets, but accepts hard state.
 #[test]
 fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
     let mut batches = 0;
@@ -315,7 +315,7 @@ fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
             }
             rig.drain();
         }
-        // What is not a write fails in its own way.
+        // An operation other than a write fails with another error.
         let no_space = |error: &tidelog_wal::WalError| error.error.kind == tidelog_io::IoErrorKind::NoSpace;
         if !rig.fenced.as_ref().is_some_and(no_space) {
             continue;
@@ -341,7 +341,7 @@ fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
     assert!(batches > 5, "{batches}");
 }
 
-/// Zeros that are written in part are taken for a full disk, not for a device that fails.
+/// A short write of zeros counts as a full disk, not as a device failure.
 #[test]
 fn a_short_write_of_zeros_is_no_failure() {
     let mut shorts = 0;
@@ -443,8 +443,7 @@ fn an_idle_log_is_sealed_and_then_quiet() {
     assert_eq!(report.rewritten, 1, "only the hint was not proven");
 }
 
-/// A read of a disk that does not answer, and a failed write: the log is opened again without waiting for the
-/// read, however late it ends.
+/// A write fails while a read hangs. The WAL is reopened without waiting for the read, however late it ends.
 #[test]
 fn a_fenced_log_does_not_wait_for_a_read_that_hangs() {
     let mut rig = Rig::new(7, Options { cache_bytes_max: 0, ..tiny() });
@@ -469,7 +468,7 @@ fn a_fenced_log_does_not_wait_for_a_read_that_hangs() {
     assert!(took < Duration::from_secs(5), "{took:?}");
     rig.open().unwrap();
     assert!(rig.check_all());
-    // The read ends when a later life has the ring.
+    // The read ends while a later epoch uses the ring.
     rig.rest(Duration::from_secs(3_000));
     rig.entry(0, &[10; 100]).unwrap();
     rig.drain();
@@ -478,7 +477,8 @@ fn a_fenced_log_does_not_wait_for_a_read_that_hangs() {
     rig.open().unwrap();
 }
 
-/// One failed read of whole bytes was taken for damage, and a single voter took no appends any more (seed 143 of the simulator).
+/// Regression test (simulator seed 143). One failed read of intact bytes was taken for damage, and a single voter
+/// stopped taking appends.
 #[test]
 fn a_read_that_fails_once_is_no_damage() {
     let mut rig = Rig::new(6, whole());

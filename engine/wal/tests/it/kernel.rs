@@ -1,5 +1,4 @@
-//! The log on the machine's own kernel and disk, over both back-ends. What it can lose is
-//! the simulator's business.
+//! The WAL on the machine's own kernel and disk, over both back-ends. Data loss is tested in the simulator.
 
 use std::path::Path;
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};

@@ -1,5 +1,4 @@
-//! Logs that go on and on: checkpoints, summaries, segments given back and used again, live records moved;
-//! and crashes at every step of it.
+//! Long-running WALs: checkpoints, summaries, recycled segments and moved records, with crashes at every step.
 
 use crate::common::scripts::{busy, busy_options, stream};
 use crate::common::{DIR, NODE, Naming, Rig, batches, judge, seeds, tiny, whole};
@@ -26,7 +25,7 @@ fn a_log_that_is_let_go_stays_short() {
     let stats = rig.wal().stats();
     assert!(stats.checkpoints > 2, "{stats:?}");
     assert!(stats.reclaimed > 5, "{stats:?}");
-    // Two checkpoints are kept, and one comes only when sixteen times its size was written.
+    // Two checkpoints are kept, and a new one is written only after sixteen times its size of other data.
     assert!(segments(&rig) <= 14, "{} segments of a log that keeps 24 entries", segments(&rig));
     assert!(rig.check_all());
     rig.close();
@@ -43,10 +42,10 @@ fn a_log_that_is_let_go_stays_short() {
     assert!(!report.is_damaged(), "{report:?}");
 }
 
-/// Old entries are read by the summaries of their segments, also behind a restart.
+/// Old entries are read through the summaries of their segments, also after a restart.
 #[test]
 fn old_segments_are_read_by_their_summaries() {
-    // The whole log stays: no segment is given back to make it shorter.
+    // Keep the whole WAL, so that no segment is reclaimed.
     let mut rig = Rig::new(2, Options { log_bytes_target: 1 << 40, steady: false, ..tiny() });
     rig.open().unwrap();
     stream(&mut rig, 3, 150, 1 << 40);
@@ -58,7 +57,7 @@ fn old_segments_are_read_by_their_summaries() {
     let report = rig.open().unwrap();
     assert!(report.checkpoint.is_some());
     assert!(rig.check_all());
-    // Cuts reach into old segments, and what comes after them is found where it is.
+    // A truncation reaches into old segments, and the entries appended after it are found.
     rig.promise(0, 2, 1).unwrap();
     rig.cut(0, 5).unwrap();
     stream(&mut rig, 1, 3, 1 << 40);
@@ -68,7 +67,7 @@ fn old_segments_are_read_by_their_summaries() {
     assert!(rig.check_all());
 }
 
-/// A summary is no authority: without it the segment itself is read.
+/// A summary is not essential: without it the segment itself is scanned.
 #[test]
 fn a_bad_summary_is_done_without() {
     let mut rig = Rig::new(3, tiny());
@@ -94,7 +93,7 @@ fn a_bad_summary_is_done_without() {
     assert!(rig.check_all());
 }
 
-/// The newest checkpoint may be bad, and the one before it; both at once are damage, and named.
+/// If the newest checkpoint is bad, the previous one is used. If all are bad, the opening reports damage.
 #[test]
 fn a_bad_checkpoint_is_replaced_by_the_one_before_it() {
     let damaged = |which: usize| {
@@ -120,7 +119,7 @@ fn a_bad_checkpoint_is_replaced_by_the_one_before_it() {
         })
         .unwrap();
         assert!(named.0 > named.1 && named.1 > 0);
-        // The chunks of the newest ones, by the position that each is of.
+        // The chunks of the newest checkpoints, identified by their positions.
         let mut at: Vec<u64> = ends.iter().map(|e| e.0).collect();
         at.dedup();
         for victim in at.iter().rev().take(which) {
@@ -141,8 +140,7 @@ fn a_bad_checkpoint_is_replaced_by_the_one_before_it() {
     assert!(matches!(error, OpenError::Checkpoint { .. }), "{error}");
 }
 
-/// Chunks of all checkpoints, by the position that each is of: (position, file, offset); and the newest one
-/// that a batch names.
+/// The chunks of all checkpoints as (checkpoint position, file, offset), and the newest checkpoint that a batch names.
 fn checkpoints(rig: &mut Rig) -> (Vec<(u64, String, u64)>, Option<u64>) {
     let (mut chunks, mut ends, mut named) = (Vec::new(), Vec::new(), 0);
     rig.io = None;
@@ -169,15 +167,15 @@ fn checkpoints(rig: &mut Rig) -> (Vec<(u64, String, u64)>, Option<u64>) {
     (chunks, ends.iter().find(|end| end.0 == named).map(|end| end.1))
 }
 
-/// What the newest checkpoint that batches name needs may go only when durable batches name a newer one as
-/// well: the newest that is named may be bad.
+/// A segment is reclaimed only when durable batches name two checkpoints that do not need it, because the newest one
+/// may be bad.
 #[test]
 fn a_segment_is_given_back_when_batches_name_both_that_are_kept() {
     let mut crashes = 0;
     for reclaimed in 1..40 {
         let mut rig = Rig::new(4, tiny());
         rig.open().unwrap();
-        // Step by step, up to the moment at which that many segments went.
+        // Run step by step until that many segments were reclaimed.
         let mut last = 0;
         while rig.wal().stats().reclaimed < reclaimed {
             if rig.acked == rig.acts.len() {
@@ -193,7 +191,7 @@ fn a_segment_is_given_back_when_batches_name_both_that_are_kept() {
                 rig.poll(Wait::Forever);
             }
         }
-        // Until its name is gone, and no more.
+        // Run only until the segment's name is gone.
         let names = segments(&rig);
         let end = rig.io.as_ref().unwrap().clock().now.after(Duration::from_millis(3));
         while segments(&rig) == names && rig.io.as_ref().unwrap().clock().now < end {
@@ -212,7 +210,7 @@ fn a_segment_is_given_back_when_batches_name_both_that_are_kept() {
     assert!(crashes > 3, "{crashes}");
 }
 
-/// Quiet partitions hold nothing back: what is live in the oldest segment is moved, within the bound.
+/// Idle partitions pin no segments: the live entries of the oldest segment are moved, within the bound.
 #[test]
 fn quiet_partitions_pin_no_segments() {
     let options = Options { log_bytes_target: 1 << 20, ..tiny() };
@@ -245,9 +243,9 @@ fn quiet_partitions_pin_no_segments() {
     assert!(!report.is_damaged(), "{report:?}");
 }
 
-/// A log far below its budget gives space back as low-water marks rise, though quiet partitions have entries
-/// in its oldest segment, and uses again what comes back. It once waited for the budget, gave everything back
-/// at once, and filled every new segment with zeros.
+/// A WAL far below its budget reclaims and recycles segments as low-water marks rise, even if idle partitions have
+/// entries in its oldest segment. It once waited for the budget, reclaimed everything at once, and zero-filled every
+/// new segment.
 #[test]
 fn space_comes_back_long_before_the_budget_and_is_used_again() {
     let options =
@@ -282,8 +280,8 @@ fn space_comes_back_long_before_the_budget_and_is_used_again() {
     let most = write(&mut rig, 1200);
     let (after, now) = (rig.world.disk_written(NODE), rig.wal().stats());
     assert!(now.reclaimed >= 6 && now.moved_records >= 20, "{now:?}");
-    // The model's checkpoints hold its payloads, so they come seldom: two lie some segments apart, and what
-    // comes back does so in bursts.
+    // The model's checkpoints hold its payloads, so they are rare and some segments apart. Segments are therefore
+    // reclaimed in bursts.
     assert!(most <= 16, "{most} segments of a log that keeps an entry");
     let payload = now.payload_bytes - stats.payload_bytes;
     assert!((after - before) * 100 <= payload * 160, "{} bytes written for {payload}", after - before);
@@ -293,9 +291,8 @@ fn space_comes_back_long_before_the_budget_and_is_used_again() {
     assert!(rig.check_all());
 }
 
-/// Simulation, seed 2115: a segment of which a third was wanted held up all segments behind it, though next
-/// to nothing was live in them, until the budget was used up. Segments that wait behind a fuller one count as
-/// well.
+/// Regression test (simulation seed 2115). A segment that was one third live held up all later, nearly empty segments
+/// until the budget was used up. Segments that wait behind a fuller one must count as well.
 #[test]
 fn one_full_segment_holds_up_no_empty_ones() {
     let mut rig = Rig::new(24, tiny());
@@ -321,8 +318,8 @@ fn one_full_segment_holds_up_no_empty_ones() {
     assert!(rig.check_all());
 }
 
-/// Each new segment had five old ones measured again, though nothing was ever removed from them. With thousands of
-/// partitions that took 8 % of the processor.
+/// Regression test. Each new segment had five old ones measured again, though nothing was removed from them. With
+/// thousands of partitions that took 8 % of the processor.
 #[test]
 fn segments_are_not_measured_again_while_nothing_is_removed() {
     let mut rig = Rig::new(25, Options { log_bytes_target: 1 << 40, ..whole() });
@@ -331,12 +328,12 @@ fn segments_are_not_measured_again_while_nothing_is_removed() {
         rig.entry(0, &[i as u8; 8000]).unwrap();
         rig.drain();
     }
-    // For each new segment: itself, and the oldest one.
+    // Each new segment causes two measurements: its own and the oldest segment's.
     let (stats, segments) = (rig.wal().stats(), segments(&rig) as u64);
     assert!(segments > 30 && (segments..=2 * segments).contains(&stats.measured), "{segments}: {stats:?}");
 }
 
-/// Segments that nobody reads are closed, and opened again for who does.
+/// Segments that nobody reads are closed, and reopened by a read.
 #[test]
 fn cold_segments_are_closed_and_opened_when_they_are_read() {
     let mut rig = Rig::new(23, whole());
@@ -369,7 +366,7 @@ fn snapshots_are_asked_for_before_much_is_moved() {
             rig.drain();
         }
     }
-    // Segments behind the live ones hold nothing: after three requests these are moved.
+    // The later segments hold nothing live, so the live ones are moved after three requests.
     let (mut asked, mut moved_before) = (0, false);
     for _ in 0..40 {
         for _ in 0..40 {
@@ -393,8 +390,7 @@ fn snapshots_are_asked_for_before_much_is_moved() {
     assert!(rig.check_all());
 }
 
-/// A crash at every operation of a script in which all of it happens, and another
-/// one in the opening after it.
+/// Crashes at every operation of a script with all kinds of background work, and sometimes in the following opening.
 #[test]
 fn every_crash_point_of_a_long_log() {
     let options = busy_options();
@@ -431,7 +427,7 @@ fn every_crash_point_of_a_long_log() {
     }
 }
 
-/// Lives with everything at once, in a log that is always over its budget.
+/// Random runs with all kinds of steps, in a WAL that is always over its budget.
 #[test]
 fn random_long_lives() {
     for seed in seeds(40) {
@@ -475,8 +471,8 @@ fn random_long_lives() {
     }
 }
 
-/// Traffic that fills every batch does not keep the log from its own work: it once did, because what found no
-/// room always had the next batch left to it.
+/// Traffic that fills every batch does not starve background work. It once did, because a record that found no room
+/// always got the next batch.
 #[test]
 fn full_batches_starve_nothing() {
     let options = Options { log_bytes_target: 1 << 20, ..tiny() };
@@ -505,8 +501,8 @@ fn full_batches_starve_nothing() {
     assert!(rig.check_all());
 }
 
-/// What was found lost by one opening may be there again for the next, if only the device was in trouble:
-/// nothing that is written meanwhile says that it is lost for good. A segment's summary once did.
+/// Entries that one opening found lost may be readable at the next, after a transient device fault. Nothing written
+/// meanwhile may record the loss as permanent, as a segment's summary once did.
 #[test]
 fn what_comes_back_is_not_lost_any_more() {
     let mut rig = Rig::new(21, whole());
@@ -532,7 +528,7 @@ fn what_comes_back_is_not_lost_any_more() {
     rig.open().unwrap();
     assert!(rig.lost.is_empty());
     rig.check_all();
-    // Once its entries are there again, it has a summary like any other.
+    // Once its entries are repaired, the segment gets a summary like any other.
     rig.close();
     rig.world.flip(NODE, &file, offset + 5000);
     rig.open().unwrap();

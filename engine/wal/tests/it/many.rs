@@ -1,5 +1,5 @@
-//! Ten thousand partitions on one log, nearly all of them quiet: it goes on, it is opened, segments are given
-//! back, and a quiet partition costs little memory.
+//! Ten thousand partitions on one WAL, nearly all of them idle. Appends, opening and reclaiming work, and an idle
+//! partition costs little memory.
 
 use crate::common::{NODE, Rig, tiny};
 use std::time::Duration;
@@ -10,19 +10,19 @@ use tidelog_wal::Options;
 static ALLOCATOR: Counting = Counting;
 
 const PARTITIONS: u64 = 10_000;
-/// The busy one.
+/// The one busy partition.
 const BUSY: u64 = PARTITIONS;
-/// Most bytes of memory that a quiet partition may take, its place in every table included.
+/// Maximum bytes of memory for an idle partition, including its entries in every table.
 const QUIET_BYTES_MAX: usize = 500;
 
-/// What the log holds in memory, by what is given back when it goes.
+/// Measures the WAL's memory by the bytes freed when it is dropped.
 fn held(rig: &mut Rig) -> usize {
     let before = allocated();
     rig.wal = None;
     usize::try_from(before - allocated()).unwrap()
 }
 
-/// So many large entries of the busy partition, of which it keeps few.
+/// Appends this many large entries to the busy partition, which keeps only a few.
 fn stream(rig: &mut Rig, entries: u64) {
     for i in 0..entries {
         while rig.entry(BUSY, &vec![i as u8; 60_000]).is_err() {
@@ -61,8 +61,8 @@ fn ten_thousand_partitions() {
     let report = rig.open().unwrap();
     assert!(report.records >= 2 * PARTITIONS, "a promise and an entry each: {report:?}");
 
-    // Traffic of one makes the segments of all others old; they are asked for snapshots,
-    // have none, and are moved.
+    // The busy partition's traffic ages the segments of all others. They are asked for snapshots and make none, so
+    // their entries are moved.
     for _ in 0..6 {
         stream(&mut rig, 300);
         rig.rest(Duration::from_secs(6));

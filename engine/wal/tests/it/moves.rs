@@ -1,4 +1,4 @@
-//! Copies that the caller puts: entries that the log has, written once more at its end as they are.
+//! Copies that the caller appends: existing entries, rewritten unchanged at the WAL's end.
 
 use crate::common::{DIR, NODE, Rig, kept, tiny, whole};
 use std::path::Path;
@@ -8,7 +8,7 @@ use tidelog_sim::{Moment, WriteShape};
 use tidelog_types::{EntryMeta, Index, PartitionId, RecordKind, record};
 use tidelog_wal::{Options, inspect};
 
-/// Entries read from the log, as they would come from anywhere.
+/// Entries read from the WAL, in the form in which a peer would send them.
 #[derive(Clone)]
 struct Copies {
     bytes: Vec<u8>,
@@ -33,7 +33,7 @@ fn put(rig: &mut Rig, partition: u64, copies: &Copies) -> usize {
     rig.wal().append_moved(PartitionId(partition), &copies.bytes, &copies.metas).unwrap()
 }
 
-/// Until the batch that is growing now is durable. False: the power went first.
+/// Waits until the growing batch is durable. Returns `false` if power failed first.
 fn put_durably(rig: &mut Rig) -> bool {
     let batch = rig.wal().growing_batch();
     rig.flush();
@@ -43,7 +43,7 @@ fn put_durably(rig: &mut Rig) -> bool {
     rig.alive()
 }
 
-/// Where the copies of an entry lie, in the order of the log: file, and offset of the record.
+/// The copies of an entry as (file, offset of the record), in WAL order.
 fn places(rig: &mut Rig, partition: u64, index: u64) -> Vec<(String, u64)> {
     rig.io = None;
     let mut found = Vec::new();
@@ -65,8 +65,8 @@ fn ten_entries(rig: &mut Rig) {
     }
 }
 
-/// What was read may be cut, let go, or replaced by another generation's before it is put: only what the log
-/// still has of these generations is put.
+/// Entries may be truncated, released or replaced by another generation between the read and the write. Only those that
+/// the log still has with the same generation are written.
 #[test]
 fn what_is_gone_when_it_is_put_is_dropped() {
     let mut rig = Rig::new(1, whole());
@@ -111,8 +111,7 @@ fn what_is_gone_when_it_is_put_is_dropped() {
     assert!(rig.check_all());
 }
 
-/// Of two equal copies the later one counts, at once and behind a restart: the earlier one may go bad and
-/// nobody notices.
+/// Of two equal copies the later one counts, at once and after a restart. Damage to the earlier one has no effect.
 #[test]
 fn the_later_copy_counts() {
     let mut rig = Rig::new(2, whole());
@@ -121,7 +120,7 @@ fn the_later_copy_counts() {
     let copies = read(&mut rig, 1, 2, 3);
     assert_eq!(put(&mut rig, 1, &copies), 2);
     assert!(put_durably(&mut rig));
-    // What proves the copies durable.
+    // A later batch proves the copies durable.
     rig.entry(0, &[99; 10]).unwrap();
     rig.drain();
     rig.rest(Duration::from_millis(20));
@@ -136,7 +135,7 @@ fn the_later_copy_counts() {
     rig.open().unwrap();
     assert!(rig.lost.is_empty(), "{:?}", rig.lost);
     assert!(rig.check_all());
-    // And the other way round: it is the later one that is missed.
+    // Now the later copy is the damaged one.
     rig.close();
     rig.io = None;
     assert!(rig.world.flip(NODE, &at[0].0, at[0].1 + 100), "the first is whole again");
@@ -149,8 +148,8 @@ fn the_later_copy_counts() {
     assert!(rig.lost.is_empty() && rig.check_all());
 }
 
-/// A crash at every operation of putting copies, with every subset of the sectors of a batch: there are one
-/// copy or two, and the log is the same. Behind it, what is put again is put again.
+/// Crashes at every operation of writing copies, with every subset of a batch's sectors. Afterwards there are one or
+/// two copies, the log is the same, and copying still works.
 #[test]
 fn every_crash_point_of_putting_copies() {
     let prepared = || {
@@ -223,7 +222,7 @@ fn what_moves_at_this_moment_is_read_a_moment_later() {
     }
     let copies = read(&mut rig, 0, 1, 2);
     assert_eq!(put(&mut rig, 0, &copies), 2);
-    // Their place is in the growing batch now: neither on the disk nor in the cache.
+    // The copies are in the growing batch now, so neither on the disk nor in the cache.
     let early = rig.start_read(0, 1, 4, 1 << 20);
     rig.tick();
     assert!(!rig.reads.contains_key(&early), "it waits");

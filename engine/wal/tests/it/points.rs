@@ -1,10 +1,9 @@
-//! Every crash point of a log in which everything happens, and of the openings behind it.
+//! Every crash point of a WAL with all kinds of background work, and of the following openings.
 //!
-//! A point is an operation that changes the disk, and what of it is there afterwards: nothing, all of it, or
-//! some sectors of a write, every subset of them where the write has few that make a difference. After each,
-//! what WAL logs must keep is checked: what was acknowledged is there, nothing else than what was told,
-//! recovering again gives the same, every entry is found where the lookup says, and a reading of the whole
-//! log from its oldest segment agrees.
+//! A point is an operation that changes the disk, and the part of it that survives: nothing, all of it, or some sectors
+//! of a write. If few sectors change, every subset is tried. After each point the test checks that everything
+//! acknowledged is there, nothing appears that was not appended, a second recovery gives the same state, every entry is
+//! where the index says, and a scan of the whole WAL from its oldest segment agrees.
 //!
 //! Each test runs one [`slice`] of its points. `.ci/long` runs the other slices.
 
@@ -13,9 +12,9 @@ use crate::common::{NODE, Rig, SLICES, judge, slice};
 use tidelog_sim::{Moment, WriteShape};
 
 const MOMENTS: [Moment; 3] = [Moment::Before, Moment::Inside, Moment::After];
-/// Writes of which so many sectors make a difference are torn in every way.
+/// Writes that change at most this many sectors are torn in every way.
 const SECTORS_MAX: u32 = 8;
-/// How often the others, and what is not a write, are torn by draw.
+/// The number of random tears for larger writes and for other operations.
 const DRAWN: u64 = 6;
 
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +34,7 @@ fn subsets(of: u64) -> impl Iterator<Item = u64> {
     })
 }
 
-/// The points of an operation: whole and not at all, and in every way that `shape` says.
+/// The points of an operation: not done, done, and torn in every way that `shape` allows.
 fn points_at(boundary: u64, shape: Option<&WriteShape>, out: &mut Vec<Point>) {
     let mut point = |seed, moment| out.push(Point { seed, boundary, moment });
     point(1, Moment::Before);
@@ -96,7 +95,7 @@ fn a_slice_of_the_crash_points_of_a_long_log() {
     assert!(struck_points > 500, "{struck_points} crash points");
 }
 
-/// An opening that is crashed at `boundary`. Whether it got so far.
+/// Crashes an opening at `boundary`. Returns whether it got that far.
 fn crash_opening(rig: &mut Rig, boundary: u64, moment: Moment) -> bool {
     rig.io = None;
     rig.wal = None;
@@ -113,8 +112,8 @@ fn crash_opening(rig: &mut Rig, boundary: u64, moment: Moment) -> bool {
     crashed
 }
 
-/// The log is crashed at each of its operations, and the opening behind it at each of its own. The next opening is
-/// crashed too: behind every second crash of the log at every fifth operation, otherwise at the same one.
+/// The WAL is crashed at each of its operations, and the following opening at each of its own. The next opening is
+/// crashed too: at every fifth operation after every second crash of the WAL, and otherwise at the same operation.
 #[test]
 fn a_slice_of_the_openings_of_a_long_log() {
     let (pairs, thin) = (2, 5);
@@ -122,7 +121,7 @@ fn a_slice_of_the_openings_of_a_long_log() {
     let (mut crashes, mut twice, mut longest) = (0u64, 0u64, 0);
     for (nth, boundary) in (0..boundaries).enumerate().skip(slice()).step_by(SLICES) {
         let first = Point { seed: 1, boundary, moment: MOMENTS[nth % 3] };
-        // What the opening does, by one that is let through.
+        // Learn the opening's operations from an undisturbed run.
         let (operations, shapes) = {
             let mut rig = struck(first);
             rig.world.watch_writes(NODE);
@@ -134,7 +133,7 @@ fn a_slice_of_the_openings_of_a_long_log() {
         longest = longest.max(operations);
         let mut ways = Vec::new();
         for at in 0..operations {
-            // Every subset of the sectors only where the pairs are: it would be hours.
+            // Try every subset of sectors only for every second crash, because all of them would take hours.
             let shape = shapes.iter().find(|shape| shape.number == at);
             match shape {
                 Some(_) if nth % pairs == 0 => points_at(at, shape, &mut ways),

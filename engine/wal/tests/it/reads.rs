@@ -1,4 +1,4 @@
-//! Reads: from memory while a batch is in flight, from the disk afterwards, never what was cut.
+//! Reads come from memory while a batch is in flight and from the disk afterwards, and never return truncated entries.
 
 use crate::common;
 use crate::common::{Rig, tiny};
@@ -102,8 +102,8 @@ fn a_cut_that_races_a_read_wins() {
     assert!(rig.check_all());
 }
 
-/// A peer that is behind needs the same part of the log for every partition. Their entries lie side by side, and are read about
-/// once, not once for each partition.
+/// A lagging peer needs the same part of the WAL for every partition. The interleaved entries are read about once, not
+/// once for each partition.
 #[test]
 fn entries_of_many_partitions_are_read_together() {
     for paced in [false, true] {
@@ -112,14 +112,14 @@ fn entries_of_many_partitions_are_read_together() {
     }
 }
 
-/// A partition of 250 KB moved to another node, and 48 MB were read for it.
+/// Regression test: 48 MB were read to move a partition of 250 KB to another node.
 #[test]
 fn a_partition_that_moves_does_not_read_the_entries_of_all_others() {
     let (whole, paced) = (amplification(1, false), amplification(1, true));
     assert!(paced <= 8 && whole > 24, "{paced} and {whole} bytes were read for each one");
 }
 
-/// Bytes read from the disk for each byte that so many of 48 partitions want.
+/// Bytes read from the disk per requested byte, when `readers` of 48 partitions are read.
 fn amplification(readers: u64, paced: bool) -> u64 {
     const PARTITIONS: u64 = 48;
     const ENTRIES: u64 = 100;
@@ -157,7 +157,7 @@ fn amplification(readers: u64, paced: bool) -> u64 {
                 );
             })
             .collect();
-        rig.tick(); // what is in memory is there at once
+        rig.tick(); // cached results are ready at once
         while rig.reads.len() < reads.len() {
             rig.poll(Wait::Forever);
             rig.tick();

@@ -20,16 +20,16 @@ fn segments(rig: &Rig) -> Vec<u64> {
     bases
 }
 
-/// What the log's batches say about checkpoints.
+/// The checkpoints that the WAL's batches name or contain.
 #[derive(Default, Debug)]
 struct Named {
-    /// The one that the first batch of the newest written segment names: the batch that ends it.
+    /// The checkpoint that the first batch of the newest written segment names, by the batch that ends it.
     first: u64,
-    /// The two that the last batch names.
+    /// The two checkpoints that the last batch names.
     last: (u64, u64),
-    /// Of each whose end is there: its position, by the batch that ends it.
+    /// The position of each checkpoint whose end record exists, by the batch that ends it.
     at: BTreeMap<u64, u64>,
-    /// Files and offsets of their chunks, by their position.
+    /// The chunks, as (checkpoint position, file, offset).
     chunks: Vec<(u64, String, u64)>,
 }
 
@@ -63,7 +63,7 @@ fn named(rig: &mut Rig) -> Named {
     named
 }
 
-/// A log on a disk that is filled up. A quiet partition's entry lies in its second segment.
+/// A WAL on a full disk. An idle partition's entry lies in its second segment.
 fn full_log(options: Options) -> Rig {
     let mut rig = Rig::new(1, options);
     rig.open().unwrap();
@@ -88,8 +88,8 @@ fn full_log(options: Options) -> Rig {
     rig
 }
 
-/// Lets go of everything but the last entry, and of what the quiet partition has, if `quiet`; until the first
-/// segments have gone.
+/// Releases all but the last entry, and with `quiet` also the idle partition's entry. Then waits until the first
+/// segments are reclaimed.
 fn let_go(rig: &mut Rig, quiet: bool) {
     let parts: &[u64] = if quiet { &[0, 9] } else { &[0] };
     for &partition in parts {
@@ -108,14 +108,13 @@ fn let_go(rig: &mut Rig, quiet: bool) {
     }
 }
 
-/// On a full disk checkpoints follow each other in one segment, so its first batch may name one that begins
-/// in a segment that has gone, or has been used again under another name. An opening passes over that, which
-/// is no damage, and takes one that the later batches name; if they are bad it says so, and does not begin
-/// with half a log.
+/// On a full disk checkpoints follow each other in one segment, so its first batch may name one that begins in a
+/// removed or recycled segment. That is not damage: an opening skips it and takes one that later batches name. If those
+/// are bad, it reports that and does not start with half a WAL.
 #[test]
 fn an_opening_passes_over_a_checkpoint_that_begins_in_what_was_given_back() {
-    // The segment's first batch names one that is gone as a whole; one of which the end is there still, and
-    // some chunks, or all.
+    // Three cases for the checkpoint that the segment's first batch names: it is gone, its end and some chunks remain,
+    // or its end and all chunks remain.
     let mut kinds = [0; 3];
     for every in (60..188).step_by(4) {
         for (quiet, wait) in [(true, 0), (true, 100), (false, 0), (false, 3), (false, 100)] {
@@ -129,13 +128,13 @@ fn an_opening_passes_over_a_checkpoint_that_begins_in_what_was_given_back() {
                 let what = format!("{every} KiB, quiet {quiet}, {wait} ms, {bad} bad: {named:x?}");
                 let at = named.at.get(&named.first).copied();
                 assert!(named.first > 0, "{what}");
-                // A name that had gone may be there again, and so may all that the first one needs.
+                // The crash may have undone a removal, so the first checkpoint may have all that it needs.
                 if oldest == 0
                     || named.first == named.last.0
                     || named.first == named.last.1
                     || at.is_some_and(|at| at >= oldest)
                 {
-                    continue; // it is one of the two
+                    continue; // it is one of the two that are kept
                 }
                 let whole = at.is_some_and(|at| named.chunks.iter().filter(|c| c.0 == at).count() >= 3);
                 kinds[usize::from(at.is_some()) + usize::from(whole)] += 1;
@@ -185,8 +184,7 @@ fn an_opening_without_a_good_checkpoint_reads_everything() {
     assert!(rig.check_all());
 }
 
-/// A full log of which the last segment is filled up by promises as well: `promises` of them, or as many as
-/// there is room for.
+/// A full WAL whose last segment is also filled with hard states: `promises` of them, or as many as fit.
 fn filled_up(promises: u64) -> Rig {
     let mut rig = full_log(Options { checkpoint_every: 96 << 10, ..tiny() });
     for generation in 2..2 + promises {
@@ -195,7 +193,7 @@ fn filled_up(promises: u64) -> Rig {
         }
         rig.drain();
     }
-    // There is one last batch that lets everything go, or none.
+    // One last batch releases everything, if it fits.
     for partition in [0, 9] {
         let last = rig.part(partition).entries.len() as u64;
         rig.mark(partition, last);
@@ -205,8 +203,8 @@ fn filled_up(promises: u64) -> Rig {
     rig
 }
 
-/// Until the oldest segment's name is gone, or for so long; promises fill the log further meanwhile, if
-/// `busy`. Whether it is gone.
+/// Waits up to `most` for the oldest segment's name to go, and returns whether it did. If `busy`, hard states keep
+/// filling the WAL meanwhile.
 fn until_one_goes(rig: &mut Rig, most: Duration, busy: bool) -> bool {
     let oldest = segments(rig)[0];
     let end = rig.io.as_ref().unwrap().clock().now.after(most);
@@ -224,7 +222,7 @@ fn until_one_goes(rig: &mut Rig, most: Duration, busy: bool) -> bool {
     false
 }
 
-/// Whether there is a place for one more batch: behind the last one, or in a segment behind that.
+/// Whether there is room for one more batch, after the last one or in a later segment.
 fn has_room(rig: &mut Rig) -> bool {
     let (mut end, mut newest) = (0, 0);
     inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default(), &mut |item| {
@@ -236,10 +234,9 @@ fn has_room(rig: &mut Rig) -> bool {
     end + 8192 <= newest + tiny().segment_bytes || segments(rig).iter().any(|base| *base > newest)
 }
 
-/// The newest checkpoint may have no batch that names it, because there is no place for one: then something
-/// has to go without it. Otherwise nothing does before such a batch is durable, though it be the last one
-/// that there is room for: should the newest of those that are named be bad, there is the other one. And
-/// whatever is stuck goes on when there is space again.
+/// If there is no room for a batch that names the newest checkpoint, a segment must be reclaimed without one. Otherwise
+/// nothing is reclaimed before that batch is durable, even if it takes the last room, so that the older checkpoint
+/// remains if the newest is bad. A stuck WAL resumes when there is space again.
 #[test]
 fn what_goes_when_there_is_no_room_for_a_batch() {
     let (mut named_first, mut nowhere, mut stuck) = (0, 0, 0);
@@ -279,7 +276,7 @@ fn what_goes_when_there_is_no_room_for_a_batch() {
     assert!(named_first > 20 && nowhere > 0 && stuck > 0);
 }
 
-/// There is space again: the log takes entries, and gives segments back.
+/// Restores the space, and checks that the WAL accepts entries and reclaims segments.
 fn goes_on(rig: &mut Rig, what: &str) {
     rig.world.set_capacity(NODE, None);
     let mut waited = 0;
@@ -315,9 +312,9 @@ fn goes_on(rig: &mut Rig, what: &str) {
     assert!(rig.check_all());
 }
 
-/// Two batches in a row that cannot be read, of which the first is told of by nothing that is left: what can
-/// be given back is, and two checkpoints are begun behind them. The next opening begins with one of these,
-/// although its segment's first batch names an older one.
+/// Two consecutive batches are unreadable, so nothing says what the first held. Recoverable entries are repaired, and
+/// two checkpoints are begun after the damage. The next opening starts from one of them, although its segment's first
+/// batch names an older one.
 #[test]
 fn an_opening_begins_behind_what_nothing_tells_of() {
     let scrubbed = Options { scrub_rate: 64 << 20, scrub_every: Duration::from_secs(10), ..tiny() };
@@ -363,8 +360,8 @@ fn an_opening_begins_behind_what_nothing_tells_of() {
     assert!(opened > 30 && older > 10, "{opened} opened, of {older} the first batch names an older one");
 }
 
-/// Each start begins a segment. If the one of the last start holds little, its records are written again and it is
-/// given back at once: nothing else runs here that could make room later.
+/// Each start begins a segment. If the previous start's segment holds little, its records are rewritten and it is
+/// reclaimed at once. Nothing else runs in this test that could free space later.
 #[test]
 fn a_start_gives_back_the_segment_of_a_start_that_added_little() {
     let mut rig = Rig::new(1, tiny());

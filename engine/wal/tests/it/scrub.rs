@@ -1,5 +1,4 @@
-//! Damage in what was written long ago is found while the log runs: what is live is told or written again,
-//! what is not is counted.
+//! Scrubbing finds old damage while the WAL runs. Live entries are reported or rewritten, and other damage is counted.
 
 use crate::common::scripts::stream;
 use crate::common::{DIR, NODE, Rig, tiny};
@@ -12,15 +11,15 @@ use tidelog_types::RecordKind;
 use tidelog_wal::inspect::{self, Item};
 use tidelog_wal::{Options, ScrubStats};
 
-/// The first pass is over an empty log; the next one begins after this.
+/// The first pass sees an empty WAL, and the next one begins after this time.
 const EVERY: Duration = Duration::from_secs(10);
 
 fn scrubbed() -> Options {
     Options { scrub_rate: 64 << 20, scrub_every: EVERY, steady: false, ..tiny() }
 }
 
-/// A log of several segments: entries of three partitions, promises, a cut, low-water
-/// marks, checkpoints, summaries.
+/// A WAL of several segments, with entries of three partitions, hard state, a truncation, low-water marks, checkpoints
+/// and summaries.
 fn long_log(options: &Options) -> Rig {
     long_log_of(11, options)
 }
@@ -59,7 +58,7 @@ struct Batch {
     kinds: Vec<RecordKind>,
 }
 
-/// What lies where in that log.
+/// The batches of the WAL that `long_log` builds.
 fn layout(options: &Options) -> Vec<Batch> {
     let mut rig = long_log(options);
     rig.close();
@@ -89,7 +88,7 @@ fn stats(rig: &mut Rig) -> ScrubStats {
     rig.wal().scrubbed().clone()
 }
 
-/// Lets the scrubber come round once more.
+/// Runs until the scrubber has completed another pass.
 fn pass(rig: &mut Rig) {
     let before = stats(rig).passes;
     for _ in 0..100 {
@@ -101,7 +100,8 @@ fn pass(rig: &mut Rig) {
     panic!("no pass: {:?}", stats(rig));
 }
 
-/// What is lost comes back as from a peer, and the log is whole: in memory, to a tool, and to the next life.
+/// Repairs the lost entries as a peer would, and checks that the WAL is intact: while it runs, under inspection, and
+/// after reopening.
 fn whole_again(rig: &mut Rig, what: &str) {
     rig.heal();
     rig.check_all();
@@ -128,7 +128,7 @@ fn a_log_without_damage_has_no_findings() {
     assert_eq!((found.lost, found.moved, found.superseded, found.last.as_str()), (0, 0, 0, ""));
     let bytes: u64 = rig.wal().stats().segments as u64 * (192 << 10);
     assert!(found.bytes > bytes / 2, "it read {} bytes of segments of {bytes}", found.bytes);
-    // Through other lives, whose ends are no damage.
+    // The ends of earlier epochs are not damage.
     for life in 0..4u8 {
         for i in 0..20 {
             rig.entry(0, &vec![i; 5000]).unwrap();
@@ -156,7 +156,7 @@ fn a_flipped_byte_anywhere_is_found_and_nothing_stays_lost() {
         for place in [9, 70, 128 + 9, 128 + 64 + 5, batch.footer + 10] {
             let short = batch.kinds.is_empty() || (place == 197 && !batch.kinds.contains(&RecordKind::Data));
             if short && place > 128 && place != batch.footer + 10 {
-                continue; // zeros, which nobody looks at
+                continue; // padding, which is not checked
             }
             let mut rig = long_log(&options);
             let what = format!("{batch:?}, byte {place}, batch {at}");
@@ -228,7 +228,7 @@ fn a_bad_copy_of_a_header_is_written_again() {
             );
             pass(&mut rig);
             assert_eq!(stats(&mut rig).superseded, 1, "it is not found again");
-            // And the other one may go now.
+            // Now the other copy may be damaged.
             rig.world.flip(NODE, file, (1 - copy) * 4096 + 33);
             rig.close();
             rig.open().unwrap();
@@ -249,7 +249,7 @@ fn a_header_of_which_both_copies_are_bad_is_not_written() {
     assert_eq!((stats(&mut rig).superseded, stats(&mut rig).rewritten), (2, 0));
 }
 
-/// The power goes, or the write fails, at each step of it: the log is never worse than it was.
+/// A power loss or a failed write at any step of a header repair leaves the WAL no worse than before.
 #[test]
 fn a_copy_of_a_header_that_could_not_be_written() {
     let options = scrubbed();
@@ -292,13 +292,13 @@ fn a_copy_of_a_header_that_could_not_be_written() {
             rig.rest(EVERY / 10);
         }
         if rig.fenced.is_some() || stats(&mut rig).rewritten == 1 {
-            continue; // it was another one's
+            continue; // the fault hit another operation
         }
         // A write that fails may have arrived all the same: then there is nothing left to write.
         let page = rig.world.read_raw(NODE, &file).unwrap();
         let left = u64::from(page[..4096] != page[4096..8192]);
         failed += left;
-        // Nothing rests on it: the log goes on, and the next pass finds it again.
+        // Nothing depends on the repair. The WAL continues, and the next pass finds the damage again.
         rig.entry(0, b"on").unwrap();
         rig.drain();
         pass(&mut rig);
@@ -310,7 +310,7 @@ fn a_copy_of_a_header_that_could_not_be_written() {
     assert!(failed > 0);
 }
 
-/// The places of all pieces of summaries: by segment, (file, offset of the record, of its batch).
+/// The pieces of all summaries as (file, offset of the record), by segment.
 fn summaries(rig: &mut Rig) -> BTreeMap<u64, Vec<(String, u64)>> {
     let mut found: BTreeMap<u64, Vec<(String, u64)>> = BTreeMap::new();
     rig.io = None;
@@ -336,7 +336,7 @@ fn a_bad_summary_is_written_again() {
         for reader in [false, true] {
             let mut rig = long_log(&options);
             if reader {
-                // Before the scrubber comes by: whoever wants an entry finds it.
+                // Without the scrubber, a reader finds the damage.
                 rig.close();
                 rig.options.scrub_rate = 0;
                 rig.open().unwrap();
@@ -350,7 +350,7 @@ fn a_bad_summary_is_written_again() {
             }
             rig.rest(Duration::from_millis(50));
             let found = stats(&mut rig);
-            // What holds nothing that is live any more needs none.
+            // A segment without live entries needs no summary.
             let known = rig.wal().stats().segments > 0;
             assert!(known && (found.rewritten == 1), "{of}, {places:?}: {found:?}");
             rig.check_all();
@@ -361,7 +361,7 @@ fn a_bad_summary_is_written_again() {
             rig.close();
             let now = summaries(&mut rig);
             assert!(!now[of].is_empty() && now[of][0] != places[0], "{of}: {now:?}");
-            // The old one is no loss any more, for the next life as well.
+            // The old summary is no longer needed, also after reopening.
             rig.open().unwrap();
             rig.check_all();
             assert_eq!(stats(&mut rig).rewritten, 0, "{of}");
@@ -374,8 +374,8 @@ fn segment(base: u64) -> String {
     format!("{DIR}/{base:016x}.wal")
 }
 
-/// The summary goes bad, and a page of the segment: what the device does give of it is summed up, so that no
-/// later life has to read it all again; the rest is told.
+/// A segment's summary and one of its pages are damaged. The readable part gets a new summary, so that no later epoch
+/// has to scan it again. The rest is reported.
 #[test]
 fn a_bad_summary_of_a_segment_with_a_bad_page() {
     let options = scrubbed();
@@ -387,7 +387,7 @@ fn a_bad_summary_of_a_segment_with_a_bad_page() {
     for (base, places) in &summed {
         let inside: Vec<&Batch> = all.iter().filter(|batch| batch.file == segment(*base)).collect();
         let last = inside.len() - 1;
-        // Of the first batch, of one in the middle, and of the last one, its first page or its last one.
+        // The first or last page of the first, a middle and the last batch.
         for (batch, end) in
             [0, last / 2, last].into_iter().flat_map(|at| [(inside[at], false), (inside[at], true)])
         {
@@ -420,8 +420,8 @@ fn a_bad_summary_of_a_segment_with_a_bad_page() {
     assert!(tried > 10 && lost > 5, "{tried} tried, {lost} lost");
 }
 
-/// The oldest segment, which is to be emptied, has lost its summary and a page: what can be read is moved,
-/// the rest is given back by peers, and it goes.
+/// The oldest segment, which is to be emptied, has lost its summary and a page. Readable entries are moved, peers
+/// repair the rest, and the segment is reclaimed.
 #[test]
 fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
     let live = |rig: &mut Rig| rig.wal().stats().reclaimed;
@@ -467,8 +467,8 @@ fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
     rig.check_all();
 }
 
-/// A summary is made from a segment in which a cut cannot be read: what comes again behind it has taken the
-/// place of what was cut.
+/// A summary is rebuilt from a segment with an unreadable truncation. The later entries must replace the truncated
+/// ones.
 #[test]
 fn a_summary_of_a_segment_with_an_unreadable_cut() {
     let options = scrubbed();
@@ -501,7 +501,7 @@ fn a_bad_checkpoint_is_replaced_before_the_other_one_goes_bad() {
     rig.world.flip(NODE, &newest.file, newest.offset + 128 + 80);
     pass(&mut rig);
     for _ in 0..30 {
-        // The log has to be between two batches, with somebody there to save.
+        // A checkpoint needs a flush that saves state, between two batches.
         rig.rest(Duration::from_millis(200));
         rig.flush();
     }
@@ -513,7 +513,7 @@ fn a_bad_checkpoint_is_replaced_before_the_other_one_goes_bad() {
 fn a_promise_in_a_bad_batch_is_written_again() {
     let options = scrubbed();
     let all = layout(&options);
-    // The newest of partition 1: only damage to record, span and echo would lose it.
+    // The newest hard state of partition 1. Only damage to record, span and echo together would lose it.
     let holder = all.iter().rfind(|b| b.kinds.contains(&RecordKind::Promise)).unwrap().clone();
     let mut rig = long_log(&options);
     rig.world.flip(NODE, &holder.file, holder.offset + 128 + 9);
@@ -570,7 +570,7 @@ fn it_goes_on_beside_a_log_that_is_never_idle() {
     let mut appended = 0;
     while rig.wal().scrubbed().passes < before + 2 {
         assert!(rig.io.as_ref().unwrap().clock().now < end, "{:?}", rig.wal().scrubbed());
-        // The next batch leaves with the completion of the one before.
+        // The next batch is submitted when the previous one completes.
         if rig.entry(0, &[1; 900]).is_ok() {
             appended += 1;
             let last = rig.part(0).entries.len() as u64;

@@ -1,5 +1,5 @@
-//! Sound logs that were called damaged, and openings that refused after a power cut that changed nothing that
-//! was acknowledged.
+//! Regression tests: intact WALs that were reported as damaged, and openings that failed after a power cut that lost
+//! nothing acknowledged.
 
 use crate::common;
 use crate::common::scripts::{busy_options, stream};
@@ -11,7 +11,7 @@ use tidelog_types::{Index, PartitionId, RecordKind, record};
 use tidelog_wal::inspect::{self, Eyes};
 use tidelog_wal::{Options, ReadError};
 
-/// Quiet partitions whose entries are moved, and that go on behind the moves.
+/// Idle partitions whose entries are moved, and that append again after the moves.
 fn busy(rig: &mut Rig, seed: u64) {
     for round in 0..4 {
         for partition in 10..(12 + seed % 7) {
@@ -38,7 +38,7 @@ fn prepared(seed: u64) -> Rig {
     rig
 }
 
-/// A moved copy was the first that `verify` came by of its partition: it set the end, and the next ordinary
+/// A moved copy was the first record of its partition that `verify` saw. It set the log's end, so the next ordinary
 /// entry did not follow.
 #[test]
 fn a_moved_copy_does_not_say_where_a_log_ends() {
@@ -84,8 +84,8 @@ fn batches(rig: &mut Rig) -> Vec<(String, u64, u64, u64, u64, bool)> {
     found
 }
 
-/// Power cuts while copies are at the log's end, of which the last batch or the one before it goes bad: the
-/// log opens, and so does it in the next life, whether the older copies are still there or not.
+/// Power fails while copies are at the WAL's end, and the last batch or the one before it is damaged. The WAL opens,
+/// and opens again afterwards, whether or not the older copies still exist.
 #[test]
 fn a_slice_of_the_copies_at_the_logs_end_that_only_an_unproven_echo_names() {
     let stride = 23;
@@ -116,8 +116,8 @@ fn a_slice_of_the_copies_at_the_logs_end_that_only_an_unproven_echo_names() {
                 }
                 let what = format!("seed {seed}, operation {at}, last but {}", which - 1);
                 rig.world.make_unreadable(NODE, &file, offset, len);
-                // The last batch is not proven, and all that is left of it is unreadable: whether it was
-                // whole nothing tells. Nor does anything name the batch before it if the power cut tore its footer.
+                // Nothing shows whether an unproven, unreadable last batch was complete. The batch before it is unknown
+                // too if the power cut tore the last batch's footer.
                 let Ok(_) = rig.open() else {
                     assert!(which == 1 || !list.last().unwrap().5, "{what}: refused");
                     continue;
@@ -140,8 +140,8 @@ fn a_slice_of_the_copies_at_the_logs_end_that_only_an_unproven_echo_names() {
     assert!(struck > 5, "{struck}");
 }
 
-/// A bad header hides all that lies behind it in its span. A read named one entry, which was fetched and
-/// written again, and the next read failed at the next one, as often as there were entries.
+/// A bad header hides the rest of its span. A read used to report one entry, which was repaired, and the next read then
+/// failed at the next entry, and so on for each of them.
 #[test]
 fn a_failed_read_names_all_that_a_bad_header_hides() {
     let mut rig = Rig::new(3, Options { cache_bytes_max: 0, ..common::whole() });
@@ -176,8 +176,8 @@ fn a_failed_read_names_all_that_a_bad_header_hides() {
     assert_eq!(named(rig.read(0, 2, 40, 1 << 20).map(|_| ())), (2, 40), "and not named any more");
 }
 
-/// A file that was cut short: what is missing is damage, found and told, by the opening and by one pass of
-/// the scrubber, which used to ask for it for ever.
+/// The missing part of a short file is damage. Both the opening and one pass of the scrubber report it; the scrubber
+/// used to retry the read for ever.
 #[test]
 fn a_segment_that_was_cut_short() {
     let (scrub_rate, scrub_every) = (1 << 30, Duration::from_secs(60));

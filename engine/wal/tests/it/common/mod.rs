@@ -1,4 +1,4 @@
-//! A log on the simulated disk beside a model of what it was told and what it acknowledged.
+//! A WAL on the simulated disk, with a model of what it was given and what it acknowledged.
 
 #![allow(dead_code, unreachable_pub, unused_imports)] // each test file uses its part
 
@@ -30,7 +30,7 @@ pub const NODE: u64 = 1;
 pub const DIR: &str = "/data/wal";
 pub const STORE: u64 = 0x5eed;
 
-/// A way of the log to take a peer's records.
+/// One of the WAL's calls that append a peer's records.
 pub type TakeRecords = fn(&mut Wal, Ticket, PartitionId, &[u8], &[EntryMeta]) -> Result<(), Busy>;
 
 /// Small segments and batches: rolls, full batches and missing spares are common.
@@ -46,7 +46,7 @@ pub fn tiny() -> Options {
     }
 }
 
-/// The same without checkpoints: an opening reads everything.
+/// Like `tiny`, but without checkpoints, so that an opening reads everything.
 pub fn whole() -> Options {
     Options { checkpoint_every: 1 << 50, ..tiny() }
 }
@@ -66,7 +66,7 @@ pub fn slice() -> usize {
     std::env::var("TIDELOG_TEST_SLICE").map_or(0, |n| n.parse::<usize>().expect("a number") % SLICES)
 }
 
-/// Says of which seed a life was that failed.
+/// Prints the seed if the test panics.
 pub struct Naming(pub u64);
 
 impl Drop for Naming {
@@ -77,14 +77,14 @@ impl Drop for Naming {
     }
 }
 
-/// Invariant 23: what the tools say about a directory agrees with what an opening does with it.
+/// Checks invariant 23: the tools' report on a directory agrees with what an opening does with it.
 fn foretold(
     said: Result<inspect::Report, OpenError>,
     opened: &Result<(Wal, RecoveryReport, Vec<Completion>), OpenError>,
     told: &Told,
 ) {
     match (opened, said) {
-        // It was the disk, or the power.
+        // A disk error or a power loss is not predictable.
         (Err(OpenError::Io(_) | OpenError::NoSpace { .. }), _) => {}
         (Err(error), Ok(said)) => assert!(
             said.stopped.is_some() && said.is_damaged()
@@ -121,7 +121,7 @@ fn foretold(
                 let part = told.state.get(&partition.0).cloned().unwrap_or_default();
                 assert_eq!(end.last, part.last(), "invariant 23: the end of partition {partition}");
                 let promise = (end.generation.0, end.vote.map_or(0, |v| v.0));
-                // A single voter's suspect promises are adopted behind the end.
+                // A single voter adopts suspect hard state from beyond the end.
                 assert!(promise <= part.promise, "invariant 23: promise of partition {partition}");
                 assert!(
                     promise == part.promise || said.suspect_tail(),
@@ -137,22 +137,22 @@ fn foretold(
     }
 }
 
-/// The log and the model.
+/// The WAL and the model.
 pub struct Rig {
     pub world: World,
     pub options: Options,
     pub io: Option<SimIo>,
     pub wal: Option<Wal>,
-    /// State at the last completed opening, and what was told since.
+    /// The state at the last completed opening. `acts` has the steps since then.
     pub base: State,
     pub acts: Vec<Act>,
     /// Numbers of acts at the end of each submitted batch.
     pub batches: Vec<usize>,
-    /// Acts that were reported durable.
+    /// The number of acts that were reported durable.
     pub acked: usize,
     pub now: State,
     pub marks: BTreeMap<u64, u64>,
-    /// The highest marks, also those that a crash has forgotten: nothing below them is cut.
+    /// The highest marks, including those that a crash has lost. Nothing below them is truncated.
     pub marked: BTreeMap<u64, u64>,
     tickets: BTreeMap<u64, Vec<(u64, usize)>>,
     next_ticket: u64,
@@ -161,12 +161,12 @@ pub struct Rig {
     pub reads: BTreeMap<u64, Result<Run, tidelog_wal::ReadError>>,
     next_read: u64,
     pub durable_events: u64,
-    /// As told at the last opening.
+    /// The lost entries, as the last opening reported them.
     pub lost: BTreeMap<(u64, u64), bool>,
-    /// Partitions that snapshots were asked of.
+    /// Partitions for which snapshots were requested.
     pub wanted: Vec<u64>,
-    /// Before each opening the tools say what it will come to (invariant 23). Not where the disk may answer
-    /// two looks differently.
+    /// Whether each opening is compared with the tools' report (invariant 23). This must be off if the disk may answer
+    /// two reads differently.
     pub foretold: bool,
 }
 
@@ -197,7 +197,7 @@ impl Rig {
         }
     }
 
-    /// Boots the node if it is down and opens the log; on success compares it with the model.
+    /// Boots the node if it is down and opens the WAL. On success, compares it with the model.
     pub fn open(&mut self) -> Result<RecoveryReport, OpenError> {
         self.wal = None;
         if self.io.as_ref().is_none_or(|io| !io.is_alive()) {
@@ -220,8 +220,8 @@ impl Rig {
         Ok(report)
     }
 
-    /// The recovered state is that after some batch, at or behind everything acknowledged;
-    /// it is the base from now on.
+    /// Checks that the recovered state is that after some batch that includes everything acknowledged, and makes it the
+    /// new base.
     fn settle(&mut self, told: Told) {
         let mut state = self.base.clone();
         let (mut at, mut matched) = (0, false);
@@ -280,7 +280,7 @@ impl Rig {
         }
     }
 
-    /// Entries are the model's; promises are, or were raised by one that was written later.
+    /// Whether the entries match the model, and each hard state matches or was raised by a later one.
     fn matches(&self, model: &State, at: usize, told: &Told) -> bool {
         let (told, lost, lost_bases) = (&told.state, &told.lost, told.lost_bases);
         let empty = Part::default();
@@ -293,7 +293,7 @@ impl Rig {
                         if partition == p && (*generation, *vote) == told.promise)
                 })
             };
-            // A single voter that cuts suspect entries begins a new era.
+            // A single voter that truncates suspect entries begins a new era.
             let is_cut = |a: &Act| matches!(a, Act::Entry { partition, .. } if partition == p);
             let new_era = self.options.single_voter
                 && self.acts[at..].iter().any(is_cut)
@@ -356,7 +356,7 @@ impl Rig {
         self.told(Act::Promise { partition, generation, vote }, result)
     }
 
-    /// An entry as a leader, in the promised generation; promises one first if there is none.
+    /// Appends an entry as a leader, in the current generation. Writes a hard state first if there is none.
     pub fn entry(&mut self, partition: u64, payload: &[u8]) -> Result<(), Busy> {
         if self.part(partition).promise.0 == 0 {
             self.promise(partition, 1, 0)?;
@@ -368,12 +368,12 @@ impl Rig {
         self.told(Act::Entry { partition, generation, payload: payload.to_vec() }, result)
     }
 
-    /// Entries as a follower: (generation, payload) each.
+    /// Appends entries as a follower, each given as (generation, payload).
     pub fn records(&mut self, partition: u64, entries: &[(u64, Vec<u8>)]) -> Result<(), Busy> {
         self.records_by(Wal::append_records, partition, entries)
     }
 
-    /// The same by one of the log's ways to take records.
+    /// Appends entries as a follower through the given call.
     pub fn records_by(
         &mut self,
         append: TakeRecords,
@@ -415,7 +415,7 @@ impl Rig {
         self.told(Act::Cut { partition, keep }, result)
     }
 
-    /// Gives every lost entry its bytes back, one by one, as a peer would.
+    /// Repairs every lost entry, one by one, as a peer would.
     pub fn heal(&mut self) {
         for (partition, index) in std::mem::take(&mut self.lost).into_keys() {
             let part = self.part(partition).clone();
@@ -474,7 +474,7 @@ impl Rig {
         self.told(Act::Joined { partition, added }, result.map(drop))
     }
 
-    /// Begins the log behind an entry that it has, or anew behind a later one or another.
+    /// Begins the log after an entry that it has (`keeps`), or anew after a later or different one.
     pub fn begin(&mut self, partition: u64, index: u64, keeps: bool, base: &[u8]) -> Result<(), Busy> {
         let part = self.part(partition);
         let start = Position::new(Index(index), Generation(part.promise.0));
@@ -500,7 +500,7 @@ impl Rig {
         let (wal, io) = (self.wal.as_mut().unwrap(), self.io.as_mut().unwrap());
         let before = wal.stats().batches;
         if !self.lost.is_empty() {
-            // What is lost is found again by reading the log, which a checkpoint would spare.
+            // Write no checkpoint, because the next opening finds lost entries only by reading the WAL.
             wal.flush(io);
             if wal.stats().batches > before {
                 self.batches.push(self.acts.len());
@@ -517,7 +517,7 @@ impl Rig {
         }
     }
 
-    /// Polls and hands completions to the log.
+    /// Polls and hands completions to the WAL.
     pub fn poll(&mut self, wait: Wait) {
         let mut got = Vec::new();
         self.io.as_mut().unwrap().poll(wait, &mut got);
@@ -577,7 +577,7 @@ impl Rig {
         self.io.as_ref().is_some_and(SimIo::is_alive)
     }
 
-    /// Until all that was told is durable, the log is fenced, or the node is down.
+    /// Runs until all acts are durable, the WAL has failed, or the node is down.
     pub fn drain(&mut self) {
         while self.alive() && self.fenced.is_none() {
             self.flush();
@@ -588,8 +588,7 @@ impl Rig {
         }
     }
 
-    /// Lets time pass, with ticks at deadlines.
-    /// As a shard does now and then.
+    /// Reports the disk's space to the WAL, as a shard does now and then.
     pub fn tell_space(&mut self) {
         if let Some(space) = self.world.disk_space(NODE) {
             self.wal.as_mut().unwrap().note_space(space);

@@ -1,4 +1,4 @@
-//! A model of a log: the steps that the log was given, and the state that they make.
+//! A model of a WAL: the steps that it was given, and the resulting state.
 
 use std::collections::BTreeMap;
 use tidelog_types::{Generation, Index, Position};
@@ -8,16 +8,16 @@ use tidelog_types::{Generation, Index, Position};
 pub struct Part {
     pub entries: Vec<(u64, Vec<u8>)>,
     pub promise: (u64, u64),
-    /// First index kept; 0: all.
+    /// First index kept. 0 means that everything is kept.
     pub low: u64,
-    /// The base behind which it begins, if it does.
+    /// The base after which the log begins, if any.
     pub base: Vec<u8>,
-    /// Index and generation of the entry that added the replica, zeros for a founder's.
+    /// Index and generation of the entry that added the replica, or zeros for an initial member.
     pub added: (u64, u64),
 }
 
 impl Part {
-    /// What a shard would save of it.
+    /// Encodes the state that a shard would save in a checkpoint.
     pub fn save(&self, mark: u64, out: &mut Vec<u8>) {
         let (promise, added, count) = (self.promise, self.added, self.entries.len() as u64);
         for number in [promise.0, promise.1, added.0, added.1, self.low, mark, count] {
@@ -31,7 +31,7 @@ impl Part {
         }
         out.extend_from_slice(&self.base);
     }
-    /// Without the payloads of what is not kept any more.
+    /// A copy without the payloads below the low-water mark.
     pub fn kept(&self) -> Part {
         let mut kept = self.clone();
         for entry in kept.entries.iter_mut().take(self.low.saturating_sub(1) as usize) {
@@ -58,11 +58,11 @@ impl Part {
         part.base = bytes.to_vec();
         (part, mark)
     }
-    /// Another replica takes its place: only the promise stays.
+    /// Replaces the replica by a new one. Only the hard state stays.
     pub fn join(&mut self, added: (u64, u64)) {
         *self = Part { promise: self.promise, added, ..Part::default() };
     }
-    /// It begins behind an entry.
+    /// Begins the log after an entry.
     pub fn begin(&mut self, index: u64, generation: u64, keeps: bool, base: &[u8]) {
         if !keeps {
             self.entries = vec![(generation, Vec::new()); index as usize];
@@ -81,7 +81,7 @@ impl Part {
 
 pub type State = BTreeMap<u64, Part>;
 
-/// What the log was told.
+/// A step that the WAL was given.
 #[derive(Clone, Debug)]
 pub enum Act {
     Entry {
@@ -102,12 +102,12 @@ pub enum Act {
         partition: u64,
         first: u64,
     },
-    /// A replica begins that an entry added.
+    /// The start of a replica that an entry added.
     Joined {
         partition: u64,
         added: (u64, u64),
     },
-    /// The log begins behind an entry. `keeps`: it has that entry.
+    /// The log begins after an entry, which it has if `keeps`.
     Base {
         partition: u64,
         index: u64,
@@ -139,12 +139,12 @@ pub fn apply(state: &mut State, act: &Act) {
     }
 }
 
-/// A state without the payloads of what is not kept any more.
+/// A copy of the state without the payloads below the low-water marks.
 pub fn kept(state: &State) -> State {
     state.iter().map(|(id, part)| (*id, part.kept())).collect()
 }
 
-/// A state in few words.
+/// A short description of a state.
 pub fn brief(state: &State) -> BTreeMap<u64, String> {
     state
         .iter()

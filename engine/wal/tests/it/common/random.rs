@@ -1,4 +1,4 @@
-//! Random acts: what a log may be told, whatever that is.
+//! Random valid steps for a WAL.
 
 use super::Rig;
 use std::time::Duration;

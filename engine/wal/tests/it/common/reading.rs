@@ -7,7 +7,7 @@ use tidelog_types::{Index, PartitionId, record};
 use tidelog_wal::format::BatchHeader;
 use tidelog_wal::{ReadError, ReadId, Run, inspect};
 
-/// The batches of a log that is closed: file, offset, header.
+/// The batches of a closed WAL, as (file, offset, header).
 pub fn batches(rig: &mut Rig) -> Vec<(String, u64, BatchHeader)> {
     rig.io = None;
     let mut found = Vec::new();
@@ -20,7 +20,7 @@ pub fn batches(rig: &mut Rig) -> Vec<(String, u64, BatchHeader)> {
     found
 }
 
-/// The names of a log's segments, in order.
+/// The names of a WAL's segments, in order.
 pub fn segments(rig: &Rig) -> Vec<String> {
     let ours = |f: &str| f.starts_with(DIR) && f.ends_with(".wal") && !f.contains("free-");
     let mut files: Vec<_> = rig.world.files(NODE).into_iter().map(|f| f.0).filter(|f| ours(f)).collect();
@@ -76,7 +76,7 @@ impl Rig {
         assert_eq!(run.bytes, run.pieces.iter().map(bytes::Bytes::len).sum::<usize>());
     }
 
-    /// Reads every entry back. False: the node went down meanwhile.
+    /// Reads every entry back. Returns `false` if the node went down meanwhile.
     pub fn check_all(&mut self) -> bool {
         for (partition, part) in self.now.clone() {
             let sequenced = self.wal().sequenced(PartitionId(partition)).0;

@@ -1,10 +1,10 @@
-//! Scripts of steps that several tests play on a log.
+//! Scripts of steps that several tests run on a WAL.
 
 use super::Rig;
 use std::time::Duration;
 use tidelog_wal::Options;
 
-/// Writes `count` entries to each of `partitions`, and lets go of all but the last `keep`.
+/// Writes `count` entries to each of `partitions`, and releases all but the last `keep`.
 pub fn stream(rig: &mut Rig, partitions: u64, count: u64, keep: u64) {
     for i in 0..count {
         for partition in 0..partitions {
@@ -28,8 +28,7 @@ pub fn stream(rig: &mut Rig, partitions: u64, count: u64, keep: u64) {
     rig.drain();
 }
 
-/// Enough for a summary, checkpoints, moves, and segments that are used again; without
-/// what the random lives draw.
+/// A deterministic load that causes a summary, checkpoints, moves and recycled segments.
 pub fn busy(rig: &mut Rig) {
     for partition in 10..14 {
         let _ = rig.entry(partition, &[7; 300]);
@@ -41,7 +40,7 @@ pub fn busy(rig: &mut Rig) {
     }
 }
 
-/// A log in which all of it happens to [`busy`].
+/// Options with which [`busy`] causes all its background work.
 pub fn busy_options() -> Options {
     Options { log_bytes_target: 600 << 10, checkpoint_every: 150 << 10, ..super::tiny() }
 }

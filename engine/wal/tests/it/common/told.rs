@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
 use tidelog_wal::{Lost, Replay};
 
-/// What a replay told.
+/// The state that a replay reported.
 #[derive(Default)]
 pub struct Told {
     pub state: State,

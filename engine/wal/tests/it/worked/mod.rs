@@ -1,5 +1,4 @@
-//! The worked examples of `docs/formats`: their bytes, and the means to read them without the code that they
-//! are to judge.
+//! The worked examples of `docs/formats`: their bytes, and helpers that read them independently of the code under test.
 
 #![allow(dead_code, unreachable_pub)] // each test file uses its part
 
@@ -17,7 +16,7 @@ pub fn example(document: &str, nth: usize) -> Vec<u8> {
     bytes
 }
 
-/// The same, for a person to paste into the document.
+/// Formats bytes as an example, to be pasted into the document.
 fn dump(bytes: &[u8]) -> String {
     let mut out = String::new();
     for (line, chunk) in bytes.chunks(16).enumerate() {
