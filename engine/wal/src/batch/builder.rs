@@ -3,7 +3,6 @@
 //! Records are copied once, into aligned chunks that go unchanged to the disk and to the peers. A record never crosses
 //! two chunks. If one does not fit, a padding record fills the chunk up to the next page boundary, where it ends. The
 //! first chunk is as large as recent batches were, and later ones double. `spans` has the lists for the footer.
-//! for the footer.
 
 use crate::batch::frozen::{Frozen, Identity, Link};
 use crate::batch::layout::{Class, Shape, measure};
