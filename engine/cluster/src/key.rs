@@ -33,7 +33,7 @@ pub fn partition_of(key: &[u8], partitions: u64) -> PartitionId {
     share_of(key_hash(key), partitions)
 }
 
-/// The same for a key of which only the hash is there.
+/// Returns the partition of a key, given only the key's hash.
 ///
 /// # Panics
 /// If `partitions` is 0.

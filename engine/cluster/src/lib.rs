@@ -1,8 +1,8 @@
 //! Placement: the partition of a key, and the nodes that hold a partition.
 //!
 //! A key is hashed to one of a fixed number of partitions ([`partition_of`]). A partition is assigned to
-//! nodes through the virtual nodes of a [`Ring`]. The result is a [`Placement`]. It is computed once, from
-//! the founding members. Later changes are lists of the few moves that a new or a leaving node needs.
+//! nodes through the virtual nodes of a [`Ring`]. The result is a [`Placement`]. It is computed once, from the initial
+//! members. Later changes are lists of the few moves that a new or a leaving node needs.
 //!
 //! - **Promises.** Every node and every version computes the same result from the same input
 //!   ([`KEY_HASH_VERSION`], [`PLACEMENT_VERSION`]). The loads of two nodes differ by at most one replica. A

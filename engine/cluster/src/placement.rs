@@ -4,20 +4,19 @@
 //! with the preferences of the ring and is then *levelled*: replicas move one by one from the fullest node to
 //! the emptiest, until no two nodes differ by more than one.
 //!
-//! A change starts from the placement in force, not from the ring. When a node comes, only the replicas that
-//! it must get are moved. When a node leaves, only its own replicas move, and rarely a few more to level the
-//! rest. So the placement is state with a version. A replicated metadata log, which is not built yet, will
-//! store it.
+//! A change starts from the current placement, not from the ring. When a node joins, only the replicas that it must get
+//! are moved. When a node leaves, only its own replicas move, and rarely a few more to level the rest. So the placement
+//! is state with a version.
 
 use crate::ring::Ring;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::{PARTITIONS_MAX, VOTERS_MAX};
 use tidelog_types::{NodeId, PartitionId};
 
-/// Version of the map from founding members to the first placement. All founders must compute the same one.
+/// Version of the map from the initial members to the first placement. All of them must compute the same one.
 pub const PLACEMENT_VERSION: u32 = 1;
 
-/// Why there is no such placement.
+/// The reason why a placement cannot be computed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PlacementError {
     /// More replicas than nodes.
@@ -25,38 +24,38 @@ pub enum PlacementError {
     TooFewNodes {
         /// Replicas of each partition.
         replication: usize,
-        /// Nodes there are.
+        /// The number of nodes.
         nodes: usize,
     },
-    /// Out of 1..=limit.
+    /// A count is outside `1..=limit`.
     #[error("{what} = {value} is not within 1..={limit}")]
     OutOfBounds {
-        /// Which count.
+        /// The name of the count.
         what: &'static str,
-        /// What was asked.
+        /// The requested value.
         value: u64,
-        /// The most.
+        /// The largest allowed value.
         limit: u64,
     },
 }
 
-/// One replica that goes from a node to another.
+/// The move of one replica from one node to another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Move {
-    /// Of which partition.
+    /// The partition of the replica.
     pub partition: PartitionId,
-    /// Who holds it before.
+    /// The node that holds the replica before the move.
     pub from: NodeId,
-    /// Who holds it after.
+    /// The node that holds the replica after the move.
     pub to: NodeId,
 }
 
-/// Which nodes hold each partition, in order of preference for leading it.
+/// The nodes that hold each partition, in order of preference for leading it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placement {
     /// Counts changes; the first placement is 1.
     version: u64,
-    /// By partition; all of the same length, without repetition.
+    /// Indexed by partition. All lists have the same length and no duplicates.
     replicas: Vec<Vec<NodeId>>,
 }
 
@@ -88,7 +87,7 @@ impl Placement {
         Ok(Placement { version: 1, replicas: levelling.replicas })
     }
 
-    /// The placement after a change of nodes, and what moves: as little as leaves the loads level.
+    /// Returns the placement after a change of nodes, and the fewest moves that leave the loads level.
     ///
     /// # Errors
     /// If fewer nodes are left than there are replicas.
@@ -120,7 +119,7 @@ impl Placement {
         self.replicas.first().map_or(0, Vec::len)
     }
 
-    /// The nodes that hold a partition, the preferred leader first; none if there is no such partition.
+    /// Returns the nodes that hold a partition, the preferred leader first, or `None` if there is no such partition.
     pub fn replicas(&self, partition: PartitionId) -> Option<&[NodeId]> {
         self.replicas.get(usize::try_from(partition.get()).ok()?).map(Vec::as_slice)
     }
@@ -130,7 +129,7 @@ impl Placement {
         (0..).zip(&self.replicas).filter(move |(_, nodes)| nodes.contains(&node)).map(|(p, _)| PartitionId(p))
     }
 
-    /// Pairs, partition by partition, who left with who came.
+    /// Pairs each removed node with an added node, partition by partition.
     fn moves_to(&self, after: &[Vec<NodeId>]) -> Vec<Move> {
         let mut moves = Vec::new();
         for (partition, (before, after)) in (0..).zip(self.replicas.iter().zip(after)) {
@@ -154,7 +153,7 @@ fn bounded(what: &'static str, value: u64, limit: u64) -> Result<(), PlacementEr
     }
 }
 
-/// A placement in the making: every step is deterministic, ties go to the lower node and the lower partition.
+/// A placement under construction. Every step is deterministic: ties go to the lower node and the lower partition.
 struct Levelling {
     replicas: Vec<Vec<NodeId>>,
     /// Partitions (as positions in `replicas`) that each node of the new ring holds.
@@ -175,8 +174,8 @@ impl Levelling {
         Levelling { replicas, held }
     }
 
-    /// Gives the replicas of nodes that are not in the ring to the emptiest ones that may have them, the
-    /// ring's preference deciding between equals.
+    /// Moves the replicas of nodes that are not in the ring to the emptiest eligible nodes. The ring's preference
+    /// breaks ties.
     fn replace_leavers(&mut self, ring: &Ring) {
         for (partition, nodes) in self.replicas.iter_mut().enumerate() {
             for position in 0..nodes.len() {
@@ -196,9 +195,9 @@ impl Levelling {
         }
     }
 
-    /// Moves replicas from the fullest node to the emptiest until they differ by at most one. Each move
-    /// lowers the sum of the squared loads, so it ends; there is always something to move, because the
-    /// fullest holds more partitions than the emptiest and therefore one that the emptiest lacks.
+    /// Moves replicas from the fullest node to the emptiest until they differ by at most one. Each move lowers the sum
+    /// of the squared loads, so the loop ends. A move is always possible, because the fullest node holds more
+    /// partitions than the emptiest and therefore one that the emptiest lacks.
     fn level(&mut self) {
         loop {
             let fullest = self.held.iter().rev().max_by_key(|(_, held)| held.len());
@@ -221,13 +220,13 @@ impl Levelling {
         }
     }
 
-    /// Evens out who comes first, by exchanging places within partitions: nothing moves for it.
+    /// Balances the preferred leaders by reordering the nodes within partitions. No replica moves.
     fn spread_preferred_leaders(&mut self) {
         let mut leads: BTreeMap<NodeId, usize> = self.held.keys().map(|n| (*n, 0)).collect();
         for first in self.replicas.iter().filter_map(|nodes| nodes.first()) {
             *leads.entry(*first).or_default() += 1;
         }
-        // A pass may open the way for the next; it is a preference, so a few passes are enough.
+        // One pass may enable further swaps in the next. This is only a preference, so a few passes are enough.
         for _ in 0..4 {
             let mut changed = false;
             for nodes in &mut self.replicas {
@@ -314,7 +313,7 @@ mod tests {
                         let (left, moves) = joined.changed(&rest).unwrap();
                         assert_sound(&left, &rest, partitions, replication);
                         assert!(moves.len() >= held);
-                        // Few replicas cannot be divided finely: what the leaver held always has to move.
+                        // Few replicas cannot be divided finely: all replicas of the leaving node always have to move.
                         let (share, most) = moved(&moves, &joined, usize::try_from(nodes).unwrap());
                         assert!(
                             share <= most || moves.len() == held,
@@ -340,7 +339,7 @@ mod tests {
         assert!(spread(&leads.into_values().collect::<Vec<_>>()) <= 2);
     }
 
-    /// Three founders, three replicas: each leads its share, whatever the number of partitions.
+    /// With three nodes and three replicas, each node leads its share, whatever the number of partitions.
     #[test]
     fn preferred_leaders_of_three() {
         for partitions in 1..=64u64 {
@@ -351,7 +350,7 @@ mod tests {
         }
     }
 
-    /// Written down when version 1 was made: every founder must compute these, in every later release.
+    /// Recorded when version 1 was made. Every initial member must compute this placement, in every later release.
     #[test]
     fn pinned_placement() {
         let placement = Placement::initial(&ring(1..=5), 8, 3).unwrap();

@@ -104,7 +104,7 @@ mod tests {
         }
     }
 
-    /// A new node is put in between: the others keep their order.
+    /// Adding a node keeps the relative order of the others.
     #[test]
     fn a_new_node_does_not_reorder_the_others() {
         let (before, after) = (ring(5), ring(6));
