@@ -1,5 +1,5 @@
-//! A backup of a partition's log that is written to meanwhile: read call by call under a pin, so that no
-//! snapshot lets go of what is still to be copied.
+//! Backs up a partition's log while it is being written. The log is read call by call under a pin, so that no snapshot
+//! removes entries that are still to be copied.
 //!
 //! `cargo run --release -p tidelog --example backup -- /tmp/log /tmp/copy`
 
@@ -8,10 +8,10 @@ use std::io::{BufWriter, Write};
 use tidelog::config::Config;
 use tidelog::{Engine, Index, Level, Partition, PinFor, RequestError};
 
-/// Copies everything that is committed when it begins to read: index, length and payload
-/// of each record. How many.
+/// Copies the index, length and payload of every record that is committed at the first read. Returns the number of
+/// records.
 fn back_up(log: &Partition, out: &mut impl Write) -> Result<u64, Box<dyn std::error::Error>> {
-    // From the first entry that is kept; the log may be shortened in this very moment.
+    // Start at the first retained entry. Retry, because the log may be truncated concurrently.
     let pin = loop {
         match log.pin(log.marks().low_water, PinFor::Backup) {
             Err(RequestError::Truncated { .. }) => {}
@@ -30,7 +30,7 @@ fn back_up(log: &Partition, out: &mut impl Write) -> Result<u64, Box<dyn std::er
             copied += 1;
         }
         next = read.next;
-        // What is copied may go. A backup that stands still for too long, or holds too much, is told so.
+        // Release the copied entries. This fails if the backup has paused for too long or pins too much.
         if !pin.advance(next) {
             return Err("the backup took too long: see retention.pin_age and retention.pin_bytes".into());
         }

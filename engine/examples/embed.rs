@@ -1,5 +1,5 @@
-//! A key-value store that survives restarts, on one partition and without a network. A `put` returns the
-//! value that the key had before: the state machine's result travels back to whoever appended the entry.
+//! A key-value store that survives restarts, on one partition and without a network. A `put` returns the previous value
+//! of the key: the state machine's result goes back to the caller that appended the entry.
 //!
 //! `cargo run --release -p tidelog --example embed -- /tmp/store colour=red colour=blue shape=round`
 
@@ -15,8 +15,7 @@ struct Store(BTreeMap<String, String>);
 
 impl StateMachine for Store {
     fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
-        // Each entry is a line "key=value". One that is none changes nothing; it is
-        // no reason to stop the node.
+        // Each entry is a line "key=value". A malformed entry changes nothing and is no reason to stop the node.
         let line = String::from_utf8_lossy(entry.payload);
         let Some((key, value)) = line.split_once('=') else { return Ok(()) };
         if let Some(previous) = self.0.insert(key.into(), value.into()) {
@@ -26,7 +25,7 @@ impl StateMachine for Store {
     }
 
     fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
-        // A few keys are written out at once; examples/kv.rs shows how a large state does it.
+        // A few keys can be written out at once. See examples/kv for a large state.
         let lines: String = self.0.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
         Ok(Box::new(Cursor::new(lines)))
     }

@@ -3,11 +3,11 @@
 //!
 //! `cargo run --release -p tidelog --example kv -- /tmp/kv [KEYS] [SECONDS]`
 //!
-//! Appends are made at a fixed rate, for so many seconds without a snapshot and as long with one under way after
-//! another, and their times compared. At the end the store is opened again: it is restored from the snapshot and the
-//! log behind it, and must be the same by its hash.
+//! The program appends at a fixed rate, for SECONDS without a snapshot and for as long again with back-to-back
+//! snapshots, and compares the latencies. At the end it reopens the store, which is restored from the snapshot and the
+//! later log entries and must have the same hash.
 
-#![allow(clippy::disallowed_methods)] // a program of its own that takes times: nothing here is replayed
+#![allow(clippy::disallowed_methods)] // a standalone program that measures time; nothing here is replayed
 
 mod store;
 
@@ -22,7 +22,7 @@ use tidelog::{Appended, Engine};
 
 /// Size of a value.
 const VALUE_BYTES: usize = 100;
-/// Appends a second while times are taken.
+/// Appends per second during the measurement.
 const RATE: u64 = 2000;
 
 fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
@@ -31,7 +31,7 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     let keys: u64 = args.next().map_or(Ok(1_000_000), |n| n.parse())?;
     let time = Duration::from_secs(args.next().map_or(Ok(10), |n| n.parse())?);
     let mut config = Config::single(dir);
-    config.snapshot.every = 1 << 40; // when this program says so, not by itself
+    config.snapshot.every = 1 << 40; // only explicit snapshots
 
     let kv = Kv::default();
     let own = kv.clone();

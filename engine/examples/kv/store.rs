@@ -46,7 +46,7 @@ impl StateMachine for Kv {
     fn restore(&mut self, _: Index, snapshot: &mut dyn Read) -> Result<()> {
         let mut store = Store::default();
         let mut key = [0; 8];
-        // The end is where no key begins.
+        // The snapshot ends where no further key begins.
         while snapshot.read(&mut key[..1])? > 0 {
             snapshot.read_exact(&mut key[1..])?;
             let mut len = [0; 4];
@@ -61,7 +61,7 @@ impl StateMachine for Kv {
     }
 }
 
-/// The map as it was, read from key to key.
+/// A frozen copy of the map, read in key order.
 struct View {
     map: OrdMap<u64, Value>,
     next: Option<u64>,
@@ -93,7 +93,7 @@ impl Read for View {
 }
 
 impl Kv {
-    /// (keys, hash of everything, keys restored, entries applied)
+    /// Returns the number of keys, a hash of the whole map, the keys restored and the entries applied.
     pub(crate) fn state(&self) -> (usize, u32, u64, u64) {
         let store = self.0.lock().unwrap();
         let hash = store.map.iter().fold(0, |hash, (key, value)| {
@@ -103,7 +103,7 @@ impl Kv {
     }
 }
 
-/// An entry that gives `key` a value of `value_bytes`, another one in each round.
+/// Returns an entry that sets `key` to a value of `value_bytes`. The value differs in each round.
 pub(crate) fn set(key: u64, round: u64, value_bytes: usize) -> Vec<u8> {
     let mut bytes = key.to_le_bytes().to_vec();
     bytes.resize(8 + value_bytes.max(8), round as u8);
@@ -111,8 +111,8 @@ pub(crate) fn set(key: u64, round: u64, value_bytes: usize) -> Vec<u8> {
     bytes
 }
 
-/// Appends `rate` entries a second, and returns how long each took, sorted. Each time is from when the entry was
-/// due, so that a stall counts for all who waited in it. `append` returns a wait for the acknowledgement.
+/// Appends `rate` entries per second and returns the sorted latencies. Each latency counts from when the entry was due,
+/// so that a stall counts for every append that it delayed. `append` returns a wait for the acknowledgement.
 pub(crate) fn measured<W: FnOnce() -> Result<()>>(
     append: impl Fn(u64) -> W,
     rate: u64,

@@ -1,11 +1,11 @@
-//! Answers on their way from the shard's thread to the caller.
+//! Delivery of responses from the shard's thread to the caller.
 //!
 //! Storing an answer and waking its caller are two steps: the shard stores all answers of a turn, and then
 //! wakes the callers. With a channel, the first of many callers would wake up for one answer, take it, sleep,
 //! and be woken again for the next. A caller with many requests can have its answers put into a queue, and is
 //! then woken once for all of them.
 //!
-//! An asker that is dropped without an answer answers `Unknown`, so no caller waits for ever.
+//! An `Asker` that is dropped without an answer answers `Unknown`, so no caller waits for ever.
 
 use crate::request::{RequestError, Response};
 use atomic_waker::AtomicWaker;
@@ -15,10 +15,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_io::wait_on_this_thread;
 
-/// The shard's side: who asked.
+/// The shard's handle for answering one request.
 #[derive(Debug)]
 pub(crate) struct Asker {
-    /// None: answered.
+    /// `None` once the request is answered.
     to: Option<To>,
 }
 
@@ -36,13 +36,13 @@ struct One {
 
 #[derive(Debug)]
 struct Queue {
-    /// As large as there may be unanswered requests: there is always room.
+    /// Has room for the maximum number of unanswered requests, so it is never full.
     answers: Sender<(u64, Response)>,
     waiting: AtomicWaker,
 }
 
 impl Asker {
-    /// Stores the answer. Who waits for it is to be woken, by the caller.
+    /// Stores the answer. Returns the waker of the waiting task, which the caller must wake.
     #[must_use = "somebody waits"]
     pub(crate) fn answer(mut self, response: Response) -> Option<Waker> {
         self.to.take()?.put(response)
@@ -50,7 +50,7 @@ impl Asker {
 }
 
 impl Asker {
-    /// Whether anybody is there to take the answer.
+    /// Whether the receiver of the answer still exists.
     pub(crate) fn is_awaited(&self) -> bool {
         match &self.to {
             Some(To::One(one)) => Arc::strong_count(one) > 1,
@@ -78,7 +78,7 @@ impl To {
                 one.waiting.take()
             }
             To::Queue { tag, queue } => match queue.answers.try_send((tag, response)) {
-                // Without its receiver: the owner is gone, and nobody waits.
+                // Disconnected means that the owner is gone and nobody waits.
                 Ok(()) | Err(TrySendError::Disconnected(_)) => queue.waiting.take(),
                 Err(TrySendError::Full(_)) => panic!("a queue has room for every unanswered request"),
             },
@@ -86,7 +86,7 @@ impl To {
     }
 }
 
-/// The side of who asked once.
+/// The caller's end for a single request.
 #[derive(Debug)]
 pub(crate) struct Answer {
     one: Arc<One>,
@@ -98,13 +98,13 @@ pub(crate) fn channel() -> (Asker, Answer) {
 }
 
 impl Answer {
-    /// The answer, once it is there; until then `cx` is woken when it comes.
+    /// Returns the answer if it has arrived. Otherwise `cx` is woken when it arrives.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Response> {
         if let Some(response) = self.take() {
             return Poll::Ready(response);
         }
         self.one.waiting.register(cx.waker());
-        // It may have come between the two.
+        // The answer may have arrived before the waker was registered.
         self.take().map_or(Poll::Pending, Poll::Ready)
     }
 
@@ -113,7 +113,7 @@ impl Answer {
         self.wait_for(None).unwrap_or(Err(RequestError::Unknown))
     }
 
-    /// The same for `time_max` at most. None: the answer is not there by then.
+    /// Blocks for at most `time_max`. Returns `None` on a timeout.
     pub(crate) fn wait_timeout(self, time_max: Duration) -> Option<Response> {
         self.wait_for(Some(time_max))
     }
@@ -122,7 +122,7 @@ impl Answer {
         crate::handle::own_thread::assert_may_wait("Pending::wait");
         let response = wait_on_this_thread(time_max, |cx| self.poll(cx));
         if response.is_none() {
-            // The answer, when it comes, wakes nobody.
+            // Unregister the waker, so that a late answer wakes nobody.
             drop(self.one.waiting.take());
         }
         response
@@ -130,43 +130,42 @@ impl Answer {
 
     fn take(&mut self) -> Option<Response> {
         match Arc::get_mut(&mut self.one) {
-            // The asker is done with it.
+            // The `Asker` has dropped its reference.
             Some(one) => one.response.take(),
             None => self.one.response.get().cloned(),
         }
     }
 }
 
-/// The side of who asks many times.
+/// The caller's end for many requests.
 #[derive(Debug)]
 pub(crate) struct Answers {
     queue: Arc<Queue>,
     arrived: Receiver<(u64, Response)>,
 }
 
-/// A queue for the answers of at most `unanswered_max` requests at a time; the owner keeps to it.
+/// Creates an answer queue. Its owner must keep at most `unanswered_max` requests outstanding.
 pub(crate) fn queue(unanswered_max: usize) -> Answers {
     let (answers, arrived) = crossbeam_channel::bounded(unanswered_max);
     Answers { queue: Arc::new(Queue { answers, waiting: AtomicWaker::new() }), arrived }
 }
 
 impl Answers {
-    /// The asker with this tag.
+    /// Returns an `Asker` that puts its answer into this queue under `tag`.
     pub(crate) fn asker(&self, tag: u64) -> Asker {
         Asker { to: Some(To::Queue { tag, queue: Arc::clone(&self.queue) }) }
     }
 
-    /// Answers that are there.
+    /// The number of queued answers.
     pub(crate) fn len(&self) -> usize {
         self.arrived.len()
     }
 
-    /// The next answer that is there.
     pub(crate) fn next(&self) -> Option<(u64, Response)> {
         self.arrived.try_recv().ok()
     }
 
-    /// Has `cx` woken when an answer comes, and looks once more: it may have come meanwhile.
+    /// Registers `cx` to be woken by the next answer, then checks again for one that arrived meanwhile.
     pub(crate) fn next_or_wake(&self, cx: &mut Context<'_>) -> Option<(u64, Response)> {
         self.queue.waiting.register(cx.waker());
         self.next()
@@ -211,7 +210,7 @@ mod tests {
         assert_eq!(count.0.load(Ordering::Relaxed), 0);
         assert!(woken.is_some_and(|waker| waker.will_wake(cx.waker())));
         assert_eq!(answer.poll(&mut cx), Poll::Ready(at(7)));
-        // Nobody waited yet, or nobody does any more.
+        // There is no waker if the caller has not polled yet, or is gone.
         let (asker, mut answer) = channel();
         assert!(asker.answer(at(8)).is_none());
         assert_eq!(answer.poll(&mut cx), Poll::Ready(at(8)));

@@ -5,10 +5,10 @@ use crate::error::Error;
 use tidelog_io::{BackEnd, Io, IoOptions, SyncMode, open_back_end};
 use tidelog_types::filled;
 
-/// Opens it.
+/// Opens the configured back-end.
 ///
 /// # Errors
-/// If the host does not allow it, with what to change.
+/// If the host does not allow the back-end. The error says what to change.
 pub(crate) fn open(config: &Config) -> Result<Box<dyn Io>, Error> {
     let kind = match config.io.backend {
         config::BackEnd::Uring => BackEnd::Uring,

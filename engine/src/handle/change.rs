@@ -1,4 +1,4 @@
-//! Waits for a change of the node's state: a leader that becomes known, a log that is served, the node's end.
+//! Futures that wait for a change of the node's state: a leader becomes known, the node starts serving, or it ends.
 //!
 //! Each wait is a future that any executor can run or spawn. A thread without an executor calls `wait`, or
 //! `wait_timeout` with a bound. A wait that is dropped, or whose time is up, leaves nothing behind.
@@ -67,7 +67,7 @@ impl Future for LeaderKnown {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let life_cycle = self.inbox.life_cycle();
-        // Registered before it looks: a change in between wakes it.
+        // Register before checking, so that a change in between is not missed.
         life_cycle.wake_at_change(&self.waker, cx);
         let leader = self.partition.leadership().and_then(|known| known.leader);
         match (leader, life_cycle.outcome()) {
@@ -85,11 +85,11 @@ pub struct Serves<F> {
     inbox: Inbox,
     waker: Arc<AtomicWaker>,
     told: F,
-    /// The obstacle that `told` has heard of last.
+    /// The last obstacle that was passed to `told`.
     why: Option<String>,
 }
 
-// Nothing in it is pinned.
+// No field is structurally pinned.
 impl<F> Unpin for Serves<F> {}
 
 impl<F: FnMut(&str)> Serves<F> {
@@ -131,7 +131,7 @@ impl<F: FnMut(&str)> Future for Serves<F> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Serves { inbox, waker, told, why } = &mut *self;
         let life_cycle = inbox.life_cycle();
-        // Registered before it looks: a change in between wakes it.
+        // Register before checking, so that a change in between is not missed.
         life_cycle.wake_at_change(waker, cx);
         match (life_cycle.serving(), life_cycle.outcome()) {
             (_, Some(_)) => Poll::Ready(Err(inbox.ended())),
@@ -161,7 +161,7 @@ impl Ended {
         Ended { life_cycle, waker: Arc::default() }
     }
 
-    /// Blocks this thread until the node has ended, for `time_max` at most. None: it has not ended by then.
+    /// Blocks this thread until the node has ended, for at most `time_max`. Returns `None` on a timeout.
     ///
     /// # Panics
     /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
@@ -172,7 +172,7 @@ impl Ended {
 }
 
 impl Future for Ended {
-    /// As [`crate::Engine::join`] returns it.
+    /// The same outcome that [`crate::Engine::join`] returns.
     type Output = Result<(), Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

@@ -1,8 +1,8 @@
-//! The end of a queue with many senders: whatever was sent is taken by the receiver, or by its sender.
+//! The closed flag of a queue with many senders. Every message is removed by the receiver or by a sender.
 //!
-//! The receiver shuts the door, then empties the queue. A sender puts its message into the queue, then looks at
-//! the door: if it is shut, the sender empties the queue itself. So no message stays there unanswered, whatever
-//! the order is. `tests/it/doors.rs` compiles this file against the atomics of a model checker.
+//! The receiver sets the flag, then drains the queue. A sender enqueues its message, then reads the flag. If the flag
+//! is set, the sender drains the queue itself. So no message stays unanswered in any interleaving. `tests/it/doors.rs`
+//! compiles this file against the atomics of a model checker.
 
 use super::atomic::{AtomicBool, Ordering, fence};
 
@@ -14,19 +14,19 @@ impl Door {
         Door(AtomicBool::new(false))
     }
 
-    /// For the receiver, before it empties the queue for the last time.
+    /// Sets the flag. The receiver calls this before it drains the queue for the last time.
     pub(crate) fn shut(&self) {
         self.0.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// For a sender, behind its message: whether it has to empty the queue.
+    /// Whether a sender that has just enqueued its message must drain the queue.
     pub(crate) fn is_shut_behind_it(&self) -> bool {
         fence(Ordering::SeqCst);
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Whether the receiver has ended, as far as is known here.
+    /// Whether the receiver has ended. The result may be stale.
     pub(crate) fn is_shut(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }

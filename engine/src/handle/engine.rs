@@ -4,7 +4,7 @@
 //! last clone of [`Engine`] is dropped (which closes it), or until it fails. [`Partition`], [`RequestQueue`],
 //! [`Pin`](crate::Pin) and [`Events`] do not keep it open; after its end they answer *unavailable*.
 //!
-//! Closing answers everything in flight, seals the log and releases the directory. When [`Engine::close`] or
+//! Closing answers everything in flight, seals the WAL and releases the directory. When [`Engine::close`] or
 //! [`Engine::join`] returns, the directory can be opened again. Both may be called on any number of threads
 //! and as often as needed, and return the same outcome. A panic in a state machine, or in a waker that the
 //! shard calls, ends the node with [`Error::Panicked`]; the requests in flight are then *unknown*.
@@ -40,20 +40,20 @@ use tidelog_types::PartitionId;
 /// Makes the transport of each shard, on the shard's thread.
 pub type MakeTransport = Box<dyn Fn(&Options) -> Result<Box<dyn Transport>, Error> + Send + Sync>;
 
-/// An open node. Clones share it; the last one's drop closes it as [`Engine::close`] does, and waits for that
-/// (on the node's own thread it only asks for it).
+/// An open node, shared by all clones. Dropping the last clone closes the node and waits, as [`Engine::close`] does. On
+/// the node's own thread, the drop only requests the stop.
 #[derive(Clone, Debug)]
 pub struct Engine {
     owner: Arc<Owner>,
 }
 
-/// Closes the node when it goes.
+/// Closes the node when dropped.
 #[derive(Debug)]
 struct Owner {
     shared: Arc<Shared>,
 }
 
-/// The part of a node that handles use; it keeps nothing open.
+/// The part of a node that handles use. It does not keep the node open.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) inboxes: Inboxes,
@@ -62,13 +62,13 @@ pub(crate) struct Shared {
     ready: Ready,
 }
 
-/// The result of an opening.
+/// The result of opening a node.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Ready {
-    /// The address on which shard 0 listens; none without a network.
+    /// The address on which shard 0 listens, or `None` without a network.
     pub address: Option<SocketAddr>,
-    /// The findings of recovery, in words; empty before the cluster's formation.
+    /// A description of what recovery found. Empty before the cluster's bootstrap.
     pub recovery: String,
 }
 
@@ -118,7 +118,7 @@ impl Engine {
         Engine::start(config, Box::new(|_| Ok(Box::new(NoTransport))), machines)
     }
 
-    /// Opens a node over a transport: what the network crate calls.
+    /// Opens a node over a transport. The network crate calls this.
     ///
     /// # Errors
     /// As [`Self::open`], and the transport's own.
@@ -145,7 +145,7 @@ impl Engine {
                 let shared = Arc::new(Shared { inboxes, marks, partitions, ready });
                 Ok(Engine { owner: Arc::new(Owner { shared }) })
             }
-            // It ended before it was open, and says why.
+            // The node ended before it was open. Its outcome has the reason.
             Err(_) => Err(match life_cycle.wait() {
                 Err(error) => error,
                 Ok(()) => Error::Host { why: "the node ended while opening".into() },
@@ -153,7 +153,7 @@ impl Engine {
         }
     }
 
-    /// The result of the opening.
+    /// The result of opening the node.
     pub fn ready(&self) -> &Ready {
         &self.owner.shared.ready
     }
@@ -164,7 +164,7 @@ impl Engine {
             .expect("a key's partition is one of the cluster's")
     }
 
-    /// A partition by number; none if the cluster has fewer.
+    /// Returns the partition with this number, or `None` if there is no such partition.
     pub fn partition_by_id(&self, id: PartitionId) -> Option<Partition> {
         Partition::of(&self.owner.shared, id)
     }
@@ -175,15 +175,14 @@ impl Engine {
         RequestQueue::new(self.owner.shared.inboxes.clone(), in_flight_max)
     }
 
-    /// Subscribes to the events of this node from now on: changes of leadership, a disk that stalls or
-    /// fails, low space, the node's end. At most `capacity` events (and 65 536) wait; past that the
-    /// newest are lost and counted.
+    /// Subscribes to the future events of this node: changes of leadership, a disk that stalls or fails, low space, the
+    /// node's end. At most `capacity` events (and at most 65 536) are buffered. Further events are dropped and counted.
     pub fn events(&self, capacity: usize) -> Events {
         self.owner.shared.inboxes.first().life_cycle().events.subscribe(capacity)
     }
 
-    /// Counters and levels of this node, without asking it: as of its last turn, and cheap
-    /// enough to call at any rate.
+    /// Returns the counters and gauges of this node as of its last turn. The call sends no request and is cheap enough
+    /// to make at any rate.
     ///
     /// # Examples
     /// ```
@@ -226,8 +225,8 @@ impl Engine {
         .without_effect()
     }
 
-    /// Waits until the node serves its log: the cluster is formed, the log is open, and the peers do not
-    /// refuse the node. Meanwhile `told` gets the obstacle in words, and again each time when it changes.
+    /// Waits until the node serves its log: the cluster is bootstrapped, the WAL is open, and the peers do not refuse
+    /// the node. Meanwhile `told` is called with a description of the obstacle, and again whenever it changes.
     ///
     /// # Examples
     /// ```
@@ -241,8 +240,8 @@ impl Engine {
         Serves::new(self.owner.shared.inboxes.first().clone(), told)
     }
 
-    /// Stops the node and waits for its end: new work is refused, requests in flight are answered, the log is
-    /// sealed. The directory is free then.
+    /// Stops the node and waits for its end. New work is refused, requests in flight are answered, and the WAL is
+    /// sealed. The directory is then free.
     ///
     /// # Errors
     /// The reason of an earlier end, if the node had failed. [`Error::OwnThread`] inside a state machine or a
@@ -281,7 +280,7 @@ impl Engine {
         self.owner.shared.inboxes.first().life_cycle().wait()
     }
 
-    /// The same for a task, or with a bound: a future that is ready when the node has ended.
+    /// Returns a future that is ready when the node has ended, for use in a task or with a timeout.
     ///
     /// # Examples
     /// ```
@@ -307,15 +306,15 @@ impl Engine {
 impl Drop for Owner {
     fn drop(&mut self) {
         self.shared.inboxes.stop();
-        // A failure is in the log already. On the node's own thread the node ends when this turn is over.
+        // A failure has already been logged. On the node's own thread, the node ends after the current turn.
         if !own_thread::on_shard_thread() {
             drop(self.shared.inboxes.first().life_cycle().wait());
         }
     }
 }
 
-/// The queue to a node that its holder turns itself, as the simulator does, instead of a thread of its own;
-/// and its end for [`Node::open`].
+/// Creates the command queue of a node that the caller drives itself, as the simulator does, without a thread of its
+/// own. Returns the sending end and the receiving end for [`Node::open`].
 #[doc(hidden)]
 pub fn commands(capacity: usize, waker: Waker) -> (Handing, Commands) {
     let (inbox, commands) = inbox(capacity, waker, Arc::default());
@@ -330,12 +329,12 @@ pub struct Handing {
 }
 
 impl Handing {
-    /// The handles of the node that was opened with the other end, of a cluster with so many partitions.
+    /// Returns the handles of the node that was opened with the other end. `partitions` is the cluster's count.
     pub fn handles(self, node: &Node, partitions: u64) -> Handles {
         self.handles_with(Vec::new(), node, partitions)
     }
 
-    /// The same of a node with several shards: `others` are those beside shard 0, in their order.
+    /// Returns the handles of a node with several shards. `others` lists the shards after shard 0, in order.
     pub fn handles_with(self, others: Vec<(Handing, &Sibling)>, node: &Node, partitions: u64) -> Handles {
         let ready = Ready { address: node.address(), recovery: String::new() };
         let mut marks = node.shared_marks();
@@ -350,7 +349,7 @@ impl Handing {
     }
 }
 
-/// Connects the shards of a node, before they are opened with these ends: the first is that of shard 0.
+/// Connects the shards of a node before they are opened with these queue ends. The first end belongs to shard 0.
 #[doc(hidden)]
 pub fn connect_shards(ends: &mut [(Handing, Commands)]) -> Arc<Board> {
     let board = Arc::<Board>::default();
@@ -359,8 +358,8 @@ pub fn connect_shards(ends: &mut [(Handing, Commands)]) -> Arc<Board> {
     board
 }
 
-/// The handles that an [`Engine`] gives, of a shard that its holder turns itself. They keep nothing open, and
-/// nothing may wait on them.
+/// The handles of an [`Engine`], for a shard that the caller drives itself. They do not keep the node open, and nothing
+/// may block on them.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Handles {

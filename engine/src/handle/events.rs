@@ -15,7 +15,7 @@ use tidelog_consensus::Role;
 use tidelog_io::wait_on_this_thread;
 use tidelog_types::{Generation, NodeId, PartitionId};
 
-/// Most events that wait for one subscriber.
+/// The maximum number of events buffered for one subscriber.
 pub(crate) const EVENTS_MAX: usize = 1 << 16;
 
 /// Something that happened at this node.
@@ -28,37 +28,36 @@ pub enum Event {
         partition: PartitionId,
         /// The newest generation known here.
         generation: Generation,
-        /// Its leader, if it is known.
+        /// The leader of that generation, if it is known.
         leader: Option<NodeId>,
         /// The role of this node's replica.
         role: Role,
     },
-    /// A write or sync failed: nothing is acknowledged until the log is open again.
+    /// A write or sync failed. Nothing is acknowledged until the WAL is open again.
     Fenced {
         /// The failure.
         why: String,
     },
-    /// The log is open again after [`Event::Fenced`], or after it waited for space;
-    /// its replicas are followers.
+    /// The WAL is open again after [`Event::Fenced`], or after it waited for space. Its replicas are followers.
     Reopened,
-    /// The disk has stalled: it reports no error, and the oldest write is not durable after
-    /// `replication.stall_timeout`. Appends wait; this node hands its leaderships over where another
-    /// replica's disk is steady.
+    /// The disk has stalled: it reports no error, but the oldest write is not durable after
+    /// `replication.stall_timeout`. Appends wait. This node transfers its leaderships to replicas whose disks are
+    /// healthy.
     DiskStalled {
-        /// Time for which that write has waited.
+        /// The time for which the oldest write has waited.
         oldest: Duration,
     },
     /// The disk takes writes again after [`Event::DiskStalled`].
     DiskSteady {
-        /// Time for which it had stalled.
+        /// The duration of the stall.
         stalled: Duration,
     },
-    /// The disk has less free space than the log may need for its next segments. Appends are still taken;
-    /// with no space for a segment left, [`Event::DiskFull`] follows.
+    /// The disk has less free space than the WAL may need for its next segments. Appends are still accepted.
+    /// [`Event::DiskFull`] follows when there is no space left for a segment.
     SpaceLow {
         /// Free bytes of the file system.
         free_bytes: u64,
-        /// Bytes that the log wants to be free.
+        /// The free bytes that the WAL needs.
         needed_bytes: u64,
     },
     /// There is enough free space again after [`Event::SpaceLow`].
@@ -75,17 +74,17 @@ pub enum Event {
         /// Number of lost events.
         count: u64,
     },
-    /// The node has ended; the last event.
+    /// The node has ended. This is the last event.
     Stopped {
-        /// The failure that ended it; none if it was asked to stop.
+        /// The failure that ended the node, or `None` if it was asked to stop.
         why: Option<Error>,
     },
 }
 
-/// Where events are published.
+/// Distributes the node's events to the subscribers.
 #[derive(Debug, Default)]
 pub(crate) struct EventHub {
-    /// How many subscribe.
+    /// The number of subscribers.
     count: AtomicUsize,
     inner: Mutex<Inner>,
 }
@@ -93,7 +92,7 @@ pub(crate) struct EventHub {
 #[derive(Debug, Default)]
 struct Inner {
     subscribers: Vec<Subscriber>,
-    /// The last event: nothing comes behind it.
+    /// The final event, once the node has ended.
     end: Option<Event>,
 }
 
@@ -107,7 +106,7 @@ struct Subscriber {
 struct Shared {
     lost: AtomicU64,
     waiting: AtomicWaker,
-    /// The subscriber went away.
+    /// Set when the subscriber is dropped.
     gone: std::sync::atomic::AtomicBool,
 }
 
@@ -130,14 +129,14 @@ impl EventHub {
         self.count.store(inner.subscribers.len(), Ordering::Release);
     }
 
-    /// The last event: also what later subscribers are told.
+    /// Publishes the final event. Later subscribers also receive it.
     pub(crate) fn end(&self, event: Event) {
         let mut inner = self.lock();
         inner.tell(&event);
         inner.end = Some(event);
         for subscriber in inner.subscribers.drain(..) {
             let waiting = Arc::clone(&subscriber.shared);
-            // Without its sender the queue ends.
+            // Dropping the sender closes the queue.
             drop(subscriber);
             waiting.waiting.wake();
         }
@@ -145,7 +144,7 @@ impl EventHub {
     }
 
     pub(crate) fn subscribe(&self, capacity: usize) -> Events {
-        // One place more than asked for: it is kept for the end.
+        // One extra slot is reserved for the final event.
         let (sender, receiver) = bounded(capacity.clamp(1, EVENTS_MAX) + 1);
         let shared = Arc::<Shared>::default();
         let mut inner = self.lock();
@@ -172,9 +171,9 @@ impl Inner {
     }
 }
 
-/// A subscription, from [`crate::Engine::events`]: a blocking iterator for a thread, [`Events::recv`] for a
-/// task. It ends behind
-/// [`Event::Stopped`]. Dropping it ends the subscription; it does not keep the engine open.
+/// A subscription, from [`crate::Engine::events`]. A thread uses it as a blocking iterator, and a task calls
+/// [`Events::recv`]. It ends after [`Event::Stopped`]. Dropping it ends the subscription. It does not keep the engine
+/// open.
 ///
 /// # Examples
 /// ```
@@ -200,28 +199,28 @@ impl Inner {
 pub struct Events {
     events: Receiver<Event>,
     shared: Arc<Shared>,
-    /// Lost events that were reported.
+    /// The number of lost events already reported.
     told: u64,
 }
 
 impl Events {
-    /// Waits for the next event without blocking the thread; none behind the last. No event is lost if the
-    /// future is dropped.
+    /// Waits for the next event without blocking the thread. Returns `None` after the last event. No event is lost if
+    /// the future is dropped.
     pub async fn recv(&mut self) -> Option<Event> {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// The next event if there is one; none behind the last. For an implementation of `Stream`.
+    /// Polls for the next event, for an implementation of `Stream`. Yields `None` after the last event.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Event>> {
         if let Poll::Ready(next) = self.take() {
             return Poll::Ready(next);
         }
         self.shared.waiting.register(cx.waker());
-        // It may have come between the two.
+        // An event may have arrived before the waker was registered.
         self.take()
     }
 
-    /// The next event that is there already.
+    /// Returns the next buffered event, without waiting.
     ///
     /// # Examples
     /// ```
@@ -240,12 +239,12 @@ impl Events {
         }
     }
 
-    /// Lost ones are told when those that were queued before them have been taken.
+    /// Returns the next event. A loss is reported after the events that were queued before it.
     fn take(&mut self) -> Poll<Option<Event>> {
         let lost = self.shared.lost.load(Ordering::Acquire) - self.told;
         match self.events.try_recv() {
             Ok(event @ Event::Stopped { .. }) if lost > 0 => {
-                // Behind the report of what was lost; there is nothing more to come that could be in its way.
+                // Requeue the final event so that it follows the loss report. No other event can arrive.
                 self.told += lost;
                 let (sender, receiver) = bounded(1);
                 drop(sender.try_send(event));
@@ -266,7 +265,7 @@ impl Events {
 impl Iterator for Events {
     type Item = Event;
 
-    /// Waits for the next event; none behind the last.
+    /// Waits for the next event. Returns `None` after the last event.
     ///
     /// # Panics
     /// On a shard's own thread, where it would wait for itself.

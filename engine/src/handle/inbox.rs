@@ -19,7 +19,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 use tidelog_io::Waker;
 
-/// One request of this process, to be answered.
+/// A request from this process, with the handle for its answer.
 #[derive(Debug)]
 pub(crate) struct Command {
     pub(crate) request: Request,
@@ -34,17 +34,18 @@ pub struct Commands {
     pub(crate) life_cycle: Arc<LifeCycle>,
     /// Appends for which room was reserved.
     pub(crate) lane: Arc<Lane>,
-    /// State machines to attach and detach. Dropping it drops what is queued, which tells the callers.
+    /// Orders to attach and detach state machines. Dropping the receiver drops the queued orders, which notifies their
+    /// callers.
     machines: mpsc::Receiver<MachineOrder>,
-    /// The shard runs on a thread of its own, and may have others work for it.
+    /// Whether the shard runs on a thread of its own and may use worker threads.
     pub(crate) has_threads: bool,
     pub(crate) metrics: Arc<SharedMetrics>,
-    /// What connects the shards of a node that has several.
+    /// The state shared between the shards, if the node has several.
     pub(crate) board: Option<Arc<Board>>,
 }
 
 impl Commands {
-    /// For a shard that only its transport gives work to.
+    /// Creates an empty queue, for a shard that gets work only from its transport.
     pub fn none() -> Commands {
         Commands {
             queue: crossbeam_channel::never(),
@@ -58,7 +59,6 @@ impl Commands {
         }
     }
 
-    /// The next order for a state machine.
     pub(crate) fn next_order(&self) -> Option<MachineOrder> {
         self.machines.try_recv().ok()
     }
@@ -84,14 +84,14 @@ impl Drop for Commands {
     }
 }
 
-/// Refuses the requests that the shard did not take before it ended: none of them was carried out.
+/// Refuses the requests that the shard did not take before it ended. None of them was carried out.
 fn refuse_all(queue: &Receiver<Command>, life_cycle: &LifeCycle) {
     while let Ok(Command { asker, .. }) = queue.try_recv() {
         refuse(asker, life_cycle);
     }
 }
 
-/// The same for the lane of reserved appends.
+/// Refuses the reserved appends that the shard did not take before it ended.
 fn refuse_reserved(lane: &Lane, life_cycle: &LifeCycle) {
     while let Ok(reserved) = lane.arrived.try_recv() {
         if let Reserved::Append { command, .. } = reserved {
@@ -106,7 +106,7 @@ fn refuse(asker: Asker, life_cycle: &LifeCycle) {
     }
 }
 
-/// The answer of a node that has ended.
+/// Returns the error for requests to a node that has ended.
 fn ended(life_cycle: &LifeCycle) -> RequestError {
     let why = match life_cycle.outcome() {
         Some(Err(error)) => format!("the engine has stopped: {error}"),
@@ -119,7 +119,7 @@ fn ended(life_cycle: &LifeCycle) -> RequestError {
 #[derive(Clone, Debug)]
 pub(crate) struct Inbox {
     queue: Sender<Command>,
-    /// The other end, for what the shard does not take any more.
+    /// A second receiver, for draining the queue after the shard has ended.
     left: Receiver<Command>,
     door: Arc<Door>,
     waker: Waker,
@@ -152,8 +152,7 @@ pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -
 }
 
 impl Inbox {
-    /// Queues a request; its answer arrives where the result waits for it. A full queue answers *busy*, a
-    /// stopped shard *unavailable*.
+    /// Queues a request and returns its pending answer. A full queue answers *busy*, a stopped shard *unavailable*.
     pub(crate) fn request(&self, request: Request) -> Answer {
         let (asker, answer) = answer::channel();
         if self.hand_over(request, asker) {
@@ -162,7 +161,7 @@ impl Inbox {
         answer
     }
 
-    /// Queues a request without waking the shard; false if it is answered already.
+    /// Queues a request without waking the shard. Returns `false` if the request is already answered.
     pub(crate) fn hand_over(&self, request: Request, asker: Asker) -> bool {
         let (asker, error) = match self.queue.try_send(Command { request, asker }) {
             Ok(()) => {
@@ -177,16 +176,16 @@ impl Inbox {
             }
             Err(error) => (error.into_inner().asker, self.ended()),
         };
-        // This is the asker's own thread: if it waits elsewhere as well, it is to look.
+        // This is the requester's own thread, but the answer may also be awaited elsewhere.
         if let Some(waker) = asker.answer(Err(error)) {
             waker.wake();
         }
         false
     }
 
-    /// Tells the shard of a reservation, or of an append with one.
+    /// Sends a reservation, or an append that uses one, to the shard.
     pub(crate) fn hand_reserved(&self, reserved: Reserved) {
-        // The lane keeps both of its ends.
+        // The send cannot fail, because the lane owns both ends of its channel.
         drop(self.lane.to_shard.send(reserved));
         if self.door.is_shut_behind_it() {
             refuse_reserved(&self.lane, &self.life_cycle);
@@ -194,8 +193,7 @@ impl Inbox {
         self.ring();
     }
 
-    /// Queues an order for a state machine. One that the shard does not take is refused, and gives the state
-    /// machine back.
+    /// Queues an order for a state machine. An order that cannot be queued is refused, which returns the state machine.
     pub(crate) fn order(&self, order: MachineOrder) {
         match self.machines.try_send(order) {
             Ok(()) => self.ring(),
@@ -204,7 +202,7 @@ impl Inbox {
         }
     }
 
-    /// The shard's counters and levels, as of its last turn.
+    /// The shard's counters and gauges, as of its last turn.
     pub(crate) fn metrics(&self) -> Metrics {
         self.metrics.load()
     }
@@ -213,7 +211,7 @@ impl Inbox {
         &self.lane
     }
 
-    /// Wakes the shard for what was handed over.
+    /// Wakes the shard to process the queued requests.
     pub(crate) fn ring(&self) {
         self.waker.wake();
     }
@@ -228,7 +226,7 @@ impl Inbox {
         &self.life_cycle
     }
 
-    /// The answer of a node that has ended.
+    /// Returns the error for requests to a node that has ended.
     pub(crate) fn ended(&self) -> RequestError {
         ended(&self.life_cycle)
     }

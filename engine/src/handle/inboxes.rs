@@ -1,4 +1,4 @@
-//! The inboxes of all shards of a node. A handle finds the one of a partition's shard without asking anybody.
+//! The inboxes of all shards of a node. A handle computes locally which one serves a partition.
 
 use crate::handle::inbox::Inbox;
 use crate::handle::metrics::Metrics;
@@ -6,7 +6,6 @@ use crate::node::router;
 use std::sync::Arc;
 use tidelog_types::PartitionId;
 
-/// See the module.
 #[derive(Clone, Debug)]
 pub(crate) struct Inboxes {
     first: Inbox,
@@ -14,12 +13,12 @@ pub(crate) struct Inboxes {
 }
 
 impl Inboxes {
-    /// Those of shard 0 and of the others, in their order.
+    /// Takes the inbox of shard 0 and those of the other shards, in order.
     pub(crate) fn new(first: Inbox, others: Vec<Inbox>) -> Inboxes {
         Inboxes { first, others: others.into() }
     }
 
-    /// Shard 0's, for what concerns the whole node.
+    /// The inbox of shard 0, which handles node-wide requests.
     pub(crate) fn first(&self) -> &Inbox {
         &self.first
     }
@@ -48,7 +47,7 @@ impl Inboxes {
         1 + self.others.len()
     }
 
-    /// Counters and levels of all shards together.
+    /// Counters and gauges of all shards together.
     pub(crate) fn metrics(&self) -> Metrics {
         self.others.iter().fold(self.first.metrics(), |all, inbox| all.with(&inbox.metrics()))
     }

@@ -1,8 +1,7 @@
 //! State machines that are attached to a partition, and detached from it, while the node runs.
 //!
-//! The handles send a [`MachineOrder`] to the shard, which carries it out between two turns' worth of other
-//! work (`shard::machines`). A state machine always has one owner: the program, the order, or the shard. A
-//! refused order gives it back.
+//! The handles send a [`MachineOrder`] to the shard, which carries it out between its other work (`shard::machines`). A
+//! state machine always has one owner: the program, the order, or the shard. A refused order gives it back.
 
 use crate::handle::inbox::Inbox;
 use crate::handle::own_thread::assert_may_wait;
@@ -18,10 +17,10 @@ use std::time::Duration;
 use tidelog_io::wait_on_this_thread;
 use tidelog_types::{Index, PartitionId};
 
-/// Most orders that wait for the shard, and as many again that wait on the shard for their moment.
+/// The maximum number of queued orders. The shard may defer the same number again.
 pub(crate) const ORDERS_MAX: usize = 1024;
 
-/// A state machine that is on no partition, and how far its state is.
+/// A state machine that is not attached to a partition, with the index that it has applied.
 ///
 /// [`Partition::detach`](crate::Partition::detach) returns one, and
 /// [`Partition::attach`](crate::Partition::attach) takes one. A new state machine is turned into one with
@@ -32,28 +31,28 @@ pub(crate) const ORDERS_MAX: usize = 1024;
 pub struct Detached {
     pub(crate) machine: Box<dyn StateMachine>,
     pub(crate) applied: Index,
-    /// Cluster and partition whose entries it has applied; none: it is new.
+    /// The cluster tag and partition whose entries it has applied, or `None` for a new state machine.
     pub(crate) of: Option<(u32, PartitionId)>,
-    /// Holds the entries behind its state.
+    /// Retains the entries after `applied`.
     pub(crate) pin: Option<Pin>,
 }
 
 impl Detached {
-    /// The last entry in its state.
+    /// The last entry that the state machine has applied.
     pub fn applied(&self) -> Index {
         self.applied
     }
 
-    /// The first entry that the node keeps for it. None if it is new, or if it was kept for longer, or held
-    /// more bytes, than a pin may.
+    /// Returns the first entry that the node retains for this state machine. Returns `None` if the state machine is
+    /// new, or if its pin exceeded the age or byte limit.
     pub fn holds_from(&self) -> Option<Index> {
         self.pin.as_ref().and_then(Pin::first)
     }
 
-    /// The state machine itself.
+    /// Converts to the concrete state machine.
     ///
     /// # Errors
-    /// Itself, unchanged, if the state machine is of another type.
+    /// Returns `self` unchanged if the state machine has another type.
     pub fn downcast<M: StateMachine>(self) -> Result<M, Detached> {
         let machine: &dyn Any = &*self.machine;
         if !machine.is::<M>() {
@@ -136,10 +135,10 @@ pub enum MachineRefusal {
         /// The failure.
         why: String,
     },
-    /// The time for which the caller wanted to wait is over.
+    /// The caller's timeout expired.
     #[error("there was no answer within {0:?}. An attachment is still carried out, a detachment is not")]
     Late(Duration),
-    /// The node cannot do it, or not now.
+    /// The node cannot carry out the request, or not now.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
@@ -149,8 +148,7 @@ pub enum MachineRefusal {
 #[error("{reason}")]
 pub struct MachineError {
     reason: MachineRefusal,
-    /// Locked by nobody: it lets threads share the error, as errors are expected to, though state machines
-    /// cannot be shared.
+    /// Never locked. The mutex only makes the error `Sync`, as errors are expected to be; state machines are not.
     machine: Mutex<Option<Detached>>,
 }
 
@@ -164,9 +162,9 @@ impl MachineError {
         &self.reason
     }
 
-    /// The state machine that was not attached. None after a refused detachment, and if the node ended
-    /// meanwhile or the state machine panicked: it is gone then. If [`MachineRefusal::Snapshot`] is the
-    /// reason, its state may be incomplete.
+    /// Returns the state machine that was not attached. Returns `None` after a refused detachment, or if the state
+    /// machine was lost because the node ended or it panicked. If [`MachineRefusal::Snapshot`] is the reason, its state
+    /// may be incomplete.
     pub fn into_machine(self) -> Option<Detached> {
         self.machine.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
@@ -244,7 +242,7 @@ impl MachineOrder {
         }
     }
 
-    /// Tells the caller why it is not carried out. One that has given up is not told.
+    /// Tells the caller, if it still waits, why the order is not carried out.
     pub(crate) fn refuse(self, reason: impl Into<MachineRefusal>) {
         match self {
             MachineOrder::Attach { machine, answer, .. } => {

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use tidelog_consensus::Role;
 use tidelog_types::{Generation, Index, NodeId};
 
-/// `low_water - 1 <= applied <= min(high_water, durable)`, always.
+/// The marks of a partition on this node. `low_water - 1 <= applied <= min(high_water, durable)` always holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Marks {
@@ -30,15 +30,15 @@ pub struct Marks {
 pub struct Leadership {
     /// The newest generation known here.
     pub generation: Generation,
-    /// Its leader, if it is known.
+    /// The leader of that generation, if it is known.
     pub leader: Option<NodeId>,
     /// The role of this node's replica.
     pub role: Role,
 }
 
-/// Written by the owning shard at the end of a turn, read by handles. Each mark is exact as of some recent
-/// turn; the four are not read at one instant. The high-water mark is never behind an answer: it is raised
-/// before whoever waits for an entry is told that it is committed.
+/// The marks that the owning shard writes at the end of a turn and handles read. Each mark is exact as of some recent
+/// turn, but they are not read atomically. The high-water mark never lags an answer: it is raised before a caller is
+/// told that its entry is committed.
 #[derive(Debug, Default)]
 pub(crate) struct SharedMarks {
     low_water: AtomicU64,
@@ -46,7 +46,7 @@ pub(crate) struct SharedMarks {
     applied: AtomicU64,
     durable: AtomicU64,
     high_water: AtomicU64,
-    /// The tag of the cluster, above a bit that says that it is known.
+    /// The cluster tag shifted left by one. The low bit is set once the tag is known.
     cluster: AtomicU64,
     /// The pins that handles hold.
     pub(crate) pins: Pins,
@@ -55,21 +55,21 @@ pub(crate) struct SharedMarks {
 }
 
 impl SharedMarks {
-    /// Entries up to there are committed. They stay so, also while a log that was opened
-    /// again has yet to learn it.
+    /// Marks the entries up to `to` as committed. The mark never falls, even while a reopened WAL has yet to learn it
+    /// again.
     pub(crate) fn raise_high_water(&self, to: Index) {
-        // Nobody else writes it.
+        // The shard is the only writer.
         if self.high_water.load(Ordering::Relaxed) < to.0 {
             self.high_water.store(to.0, Ordering::Release);
         }
     }
 
-    /// The log of a cluster with this tag is open.
+    /// Records the cluster tag when the WAL is opened.
     pub(crate) fn note_cluster(&self, tag: u32) {
         self.cluster.store(u64::from(tag) << 1 | 1, Ordering::Release);
     }
 
-    /// The tag of the cluster, once its log was open.
+    /// The cluster tag, or `None` if the WAL has never been open.
     pub(crate) fn cluster(&self) -> Option<u32> {
         let cluster = self.cluster.load(Ordering::Acquire);
         u32::try_from(cluster >> 1).ok().filter(|_| cluster & 1 == 1)

@@ -1,16 +1,16 @@
-//! A node's counters and levels, as a plain value for any thread.
+//! A node's counters and gauges, as a plain value for any thread.
 //!
-//! Each shard publishes its own at the end of each turn, into one of two copies in turns; a reader takes the
-//! newest whole one. Neither waits for the other: a reader looks again only if the shard has published twice
-//! meanwhile. The cost to a turn is one store for each number.
+//! Each shard publishes its metrics at the end of each turn, alternating between two copies. A reader takes the newest
+//! complete copy. Neither waits for the other: a reader retries only if the shard has published meanwhile. The cost to
+//! a turn is one store for each number.
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::time::Duration;
 
-/// Declares the numbers once: as fields, and as words in their order.
+/// Declares each metric once, as a field and as a word of the shared copy.
 macro_rules! metrics {
     ($($(#[$doc:meta])* $field:ident,)*) => {
-        /// Counters and levels of a node, from [`crate::Engine::metrics`]: all of one moment, the end of the
+        /// Counters and gauges of a node, from [`crate::Engine::metrics`]. All are from one moment, the end of the
         /// node's last turn.
         ///
         /// Counters begin at 0 when the node is opened, and only rise. Each record that was acknowledged
@@ -19,14 +19,14 @@ macro_rules! metrics {
         #[non_exhaustive]
         pub struct Metrics {
             $($(#[$doc])* pub $field: u64,)*
-            /// Durations of durable writes to the log, from submission to completion.
+            /// Durations of durable writes to the WAL, from submission to completion.
             pub durable_writes: Latencies,
         }
 
         const FIELDS: usize = [$(stringify!($field)),*].len();
 
         impl Metrics {
-            /// The order of [`Self::from_words`].
+            /// Stores the values in the order that [`Self::from_words`] reads.
             fn store(&self, copy: &Words) {
                 let (fields, buckets) = copy;
                 for (word, value) in fields.iter().zip([$(self.$field),*]) {
@@ -37,7 +37,7 @@ macro_rules! metrics {
                 }
             }
 
-            /// The counters and levels of two shards together.
+            /// Combines the metrics of two shards.
             pub(crate) fn with(&self, other: &Metrics) -> Metrics {
                 let buckets = |at: usize| {
                     self.durable_writes.buckets[at] + other.durable_writes.buckets[at]
@@ -61,26 +61,25 @@ macro_rules! metrics {
 }
 
 metrics! {
-    /// Records written to the log. Those received from a leader count, and so do the node's own control
-    /// records.
+    /// Records written to the WAL, including those received from a leader and the node's own control records.
     records,
-    /// Bytes of their payloads.
+    /// Payload bytes of the written records.
     payload_bytes,
-    /// Bytes written to the log, with headers and padding.
+    /// Bytes written to the WAL, with headers and padding.
     log_bytes,
     /// Batches submitted: records that come together are written together.
     batches,
     /// Durable writes completed.
     syncs,
-    /// Level: batches on their way to the disk.
+    /// Gauge: batches submitted to the disk and not yet completed.
     batches_in_flight,
-    /// Level: requests of this process that the node has not taken yet.
+    /// Gauge: requests of this process that the node has not taken yet.
     requests_waiting,
-    /// Level: callers who wait for room ([`crate::Partition::reserve`]).
+    /// Gauge: callers that wait for room ([`crate::Partition::reserve`]).
     reservations_waiting,
-    /// Level: reads that wait for their turn, or for the disk.
+    /// Gauge: reads that wait for their turn, or for the disk.
     reads_waiting,
-    /// Level: bytes of records from peers that wait for room in the log.
+    /// Gauge: bytes of records from peers that wait for room in the WAL.
     peer_bytes_waiting,
     /// Changes of a partition's leader, or of this node's role, that this node has seen.
     leadership_changes,
@@ -88,22 +87,22 @@ metrics! {
     elections_won,
     /// How often the disk has stalled without an error.
     stalls,
-    /// Level: for how many milliseconds it has stalled now; 0: it has not.
+    /// Gauge: the duration of the current disk stall in milliseconds, or 0 if there is none.
     stalled_ms,
-    /// How often a write or a sync failed, so that the log was opened again.
+    /// How often a write or a sync failed, so that the WAL was opened again.
     fences,
     /// How often this process was found to have been paused.
     pauses,
-    /// Entries that scrubbing found damaged, and had repaired from a peer or wrote again.
+    /// Entries that scrubbing found damaged and that were repaired from a peer or rewritten.
     repaired,
-    /// Level: free bytes of the disk, as far as they are known.
+    /// Gauge: free bytes of the disk, as far as they are known.
     free_bytes,
-    /// Level: bytes that the log takes on the disk, its prepared segments included.
+    /// Gauge: bytes that the WAL takes on the disk, its prepared segments included.
     disk_bytes,
 }
 
 impl Metrics {
-    /// What two shards say of the disk that they share, and of their process, is not to be added up.
+    /// Corrects the metrics of the shared disk and process, which must not be summed over shards.
     fn sharing_a_disk(self, one: &Metrics, other: &Metrics) -> Metrics {
         Metrics {
             free_bytes: if one.free_bytes == 0 { other.free_bytes } else { one.free_bytes },
@@ -116,9 +115,9 @@ impl Metrics {
 
 /// Buckets for each doubling of the duration.
 const PER_OCTAVE: usize = 2;
-/// The first bucket ends here, as a power of two in microseconds: 8.
+/// The base-2 logarithm of the first bucket's upper bound, 8 microseconds.
 const FIRST: u32 = 3;
-/// The last one has no end; those before reach to 8 seconds.
+/// The last bucket is unbounded. The others reach to 8 seconds.
 const BUCKETS: usize = 2 + 20 * PER_OCTAVE;
 /// A word for each field, and one for each bucket.
 type Words = ([AtomicU64; FIELDS], [AtomicU64; BUCKETS]);
@@ -149,7 +148,7 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Adds one.
+    /// Records one duration.
     pub(crate) fn add(&mut self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let at = match micros.checked_ilog2() {
@@ -172,7 +171,7 @@ impl Latencies {
         Latencies { buckets: std::array::from_fn(|at| self.buckets[at].saturating_sub(earlier.buckets[at])) }
     }
 
-    /// A duration that a part `q` of them does not exceed, 0.99 for instance; none without any.
+    /// Returns an upper bound for the quantile `q`, such as 0.99, or `None` if the histogram is empty.
     /// [`Duration::MAX`] stands for more than 8 seconds.
     pub fn quantile(&self, q: f64) -> Option<Duration> {
         let rank = (self.count() as f64 * q.clamp(0.0, 1.0)).ceil().max(1.0) as u64;
@@ -183,7 +182,7 @@ impl Latencies {
         })
     }
 
-    /// The end of each bucket, and how many durations are in it: for systems that keep histograms themselves.
+    /// Returns the upper bound and count of each bucket, for systems that keep histograms themselves.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
         self.buckets.iter().enumerate().map(|(at, count)| {
             let end = match at {
@@ -198,10 +197,10 @@ impl Latencies {
     }
 }
 
-/// The copies: written by the shard, read by anybody.
+/// Two copies of the metrics, written by the shard and read by any thread.
 #[derive(Debug)]
 pub(crate) struct SharedMetrics {
-    /// How often they were published; the newest is in the copy of this number's parity.
+    /// The number of publications. Its parity selects the newest copy.
     published: AtomicU64,
     copies: [Words; 2],
 }
@@ -215,16 +214,16 @@ impl Default for SharedMetrics {
 }
 
 impl SharedMetrics {
-    /// Publishes them. Only one thread does.
+    /// Publishes the metrics. Only one thread may call this.
     pub(crate) fn publish(&self, metrics: &Metrics) {
         let next = self.published.load(Ordering::Relaxed) + 1;
-        // Whoever reads a word that is written below sees that the copy before this one is published already.
+        // A reader that sees any word written below also sees the previous publication.
         fence(Ordering::Release);
         metrics.store(&self.copies[(next % 2) as usize]);
         self.published.store(next, Ordering::Release);
     }
 
-    /// The newest ones.
+    /// Returns the newest metrics.
     pub(crate) fn load(&self) -> Metrics {
         loop {
             let published = self.published.load(Ordering::Acquire);
@@ -232,7 +231,7 @@ impl SharedMetrics {
             let mut words = fields.iter().chain(buckets).map(|word| word.load(Ordering::Relaxed));
             let metrics = Metrics::from_words(&mut words);
             fence(Ordering::Acquire);
-            // This copy is written again only behind the next publication.
+            // This copy is overwritten only after the next publication.
             if self.published.load(Ordering::Relaxed) == published {
                 return metrics;
             }

@@ -12,12 +12,12 @@ pub(crate) fn on_shard_thread() -> bool {
     ON_SHARD.get()
 }
 
-/// From now on this thread is one of the node's, which the node's end waits for.
+/// Marks this thread as one of the node's own, which must finish before the node ends.
 pub(crate) fn enter_node_thread() {
     ON_SHARD.set(true);
 }
 
-/// Refuses a wait that would never end.
+/// Panics on a shard's thread, where a wait would never end.
 pub(crate) fn assert_may_wait(call: &str) {
     assert!(
         !on_shard_thread(),

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{AppendOptions, Index, NodeId, PartitionId, Position, SessionId, SessionKey, SessionRef};
 
-/// For so long at most, a read waits until this node's log is fresh enough.
+/// The longest time for which a read waits until this node's log is fresh enough.
 pub(super) const READ_TIME: Duration = Duration::from_secs(30);
 
 /// One log of the cluster: a handle, cheap to clone, usable from any thread. It does not keep the
@@ -39,12 +39,11 @@ impl Partition {
         Some(Partition { id, shared: Arc::clone(shared), marks })
     }
 
-    /// The inbox of its shard.
     fn inbox(&self) -> &Inbox {
         self.shared.inboxes.of(self.id)
     }
 
-    /// Its number.
+    /// The number of the partition.
     pub fn id(&self) -> PartitionId {
         self.id
     }
@@ -52,8 +51,8 @@ impl Partition {
     /// Appends one record. The answer comes when it is durable on a quorum and, on a partition with a state
     /// machine, applied on this node: then it holds the state machine's result ([`Appended::result`]).
     ///
-    /// Errors tell what to do: [`RequestError::NotLeader`] ask elsewhere, [`RequestError::Busy`] later,
-    /// [`RequestError::Unknown`] it may or may not be in the log.
+    /// The error says what to do. After [`RequestError::NotLeader`], ask another node. After [`RequestError::Busy`],
+    /// retry later. After [`RequestError::Unknown`], the record may or may not be in the log.
     ///
     /// # Examples
     /// ```
@@ -68,8 +67,8 @@ impl Partition {
         self.append_with(AppendOptions::new(), payload)
     }
 
-    /// Asks the partition's state machine on this node a question, which it understands
-    /// ([`StateMachine::query`](crate::StateMachine::query)). The state is as fresh as `level` says.
+    /// Queries the partition's state machine on this node ([`StateMachine::query`](crate::StateMachine::query)). The
+    /// state is as fresh as `level` says.
     ///
     /// # Examples
     /// ```
@@ -119,7 +118,7 @@ impl Partition {
     /// log or the highest token: [`RequestError::Mismatch`], [`RequestError::TokenTooOld`].
     ///
     /// # Examples
-    /// Two writers that each append behind what they have read do not overwrite each other's decisions:
+    /// Two writers that each append after what they have read do not overwrite each other's decisions:
     /// ```
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
@@ -150,9 +149,9 @@ impl Partition {
         Pending::new(self.inbox().request(request), appended)
     }
 
-    /// Waits for room for an append of up to `bytes`, instead of an append that is answered *busy* again and
-    /// again. The [`Permit`](crate::Permit) is for one record. It comes when the node would take that many
-    /// bytes, to the callers of a partition in their order; while the disk is full it does not come.
+    /// Waits for room for an append of up to `bytes`, to avoid repeated *busy* answers. The [`Permit`](crate::Permit)
+    /// is for one record. It is granted when the node would accept that many bytes, in the order of the partition's
+    /// callers. No permit is granted while the disk is full.
     ///
     /// # Examples
     /// ```
@@ -256,10 +255,10 @@ impl Partition {
         .without_effect()
     }
 
-    /// The committed records from some place on, and each new one when it is committed. Any replica serves it.
+    /// Streams the committed records from `from` on, and each new record when it commits. Any replica serves it.
     ///
-    /// `.await` [`Tail::next`], or iterate: the iterator blocks its thread. The tail says once when it has caught up.
-    /// It asks for more only when everything that it has was taken, so a slow reader holds one answer.
+    /// `.await` [`Tail::next`], or iterate, which blocks the thread. The tail reports once that it has caught up. It
+    /// fetches more only when all of its records were consumed, so a slow reader buffers one response.
     ///
     /// # Examples
     /// ```
@@ -280,7 +279,7 @@ impl Partition {
         Tail::new(self.clone(), from)
     }
 
-    /// Sends a request to its shard.
+    /// Sends a request to the partition's shard.
     pub(super) fn request<T>(
         &self,
         request: Request,
@@ -289,8 +288,8 @@ impl Partition {
         Pending::new(self.inbox().request(request), map)
     }
 
-    /// The token of an acknowledged record. A read at [`Level::Session`] with it reflects that record on every
-    /// replica of the cluster. None before this node's log was open.
+    /// Returns the token of an acknowledged record. A read at [`Level::Session`] with this token reflects that record
+    /// on every replica of the cluster. Returns `None` if this node's WAL has never been open.
     ///
     /// # Examples
     /// ```
@@ -308,18 +307,17 @@ impl Partition {
         self.marks.cluster().map(|cluster| Token::new(cluster, self.id, at))
     }
 
-    /// Gives the partition a state machine on this node, while everything goes on. The wait ends when the
-    /// state machine is in its place, restored from the partition's snapshot if it needs that. It then
-    /// catches up in the background:
-    /// [`Marks::applied`] shows how far it is. Until it has, appends are answered without its results.
+    /// Attaches a state machine to the partition on this running node. The wait ends when the state machine is
+    /// installed and, if necessary, restored from the partition's snapshot. It then catches up in the background, and
+    /// [`Marks::applied`] shows its progress. Until it has caught up, appends are answered without its results.
     ///
-    /// A new state machine begins behind [`StateMachine::applied`](crate::StateMachine::applied). A
-    /// [`Detached`] one goes on where it stopped. Both need the entries that follow, from the log or from a
-    /// snapshot of the same kind of state machine; otherwise the answer is
-    /// [`MachineRefusal::Truncated`](crate::MachineRefusal::Truncated), and nothing has changed. A refusal
-    /// gives the state machine back. While the log is closed, the call waits until it is open.
+    /// A new state machine begins after [`StateMachine::applied`](crate::StateMachine::applied). A [`Detached`] one
+    /// resumes where it stopped. Both need the entries that follow, from the log or from a snapshot of the same kind of
+    /// state machine; otherwise the answer is [`MachineRefusal::Truncated`](crate::MachineRefusal::Truncated), and
+    /// nothing has changed. A refusal gives the state machine back. While the WAL is closed, the call waits until it is
+    /// open.
     ///
-    /// The state machine stays when the log is opened again after a failure. It is gone when the node ends:
+    /// The state machine stays when the WAL is opened again after a failure. It is gone when the node ends:
     /// the next start asks [`Engine::open_with`](crate::Engine::open_with)'s function, or the program
     /// attaches one again.
     ///
@@ -376,10 +374,9 @@ impl Partition {
     /// Takes the state machine off the partition on this node, and returns it with its state. Appends that
     /// wait for its results are answered without them.
     ///
-    /// The partition goes on as a plain log: from now on `[retention]` alone decides which entries
-    /// are removed. The newest snapshot stays, and so do the entries behind it as long as the
-    /// program keeps the [`Detached`] state machine, within the bounds of a [`Pin`]. A snapshot that
-    /// is being taken is finished.
+    /// The partition continues as a plain log: from now on `[retention]` alone decides which entries are removed. The
+    /// newest snapshot stays, and so do the entries after it as long as the program keeps the [`Detached`] state
+    /// machine, within the bounds of a [`Pin`]. A snapshot that is being taken is finished.
     ///
     /// # Examples
     /// ```
@@ -398,8 +395,9 @@ impl Partition {
         Moving::order(self.inbox(), |answer| MachineOrder::Detach { partition, answer })
     }
 
-    /// Takes a snapshot of the state machine on this node; the answer comes when it is durable, read back and
-    /// marked in the log. It covers at least what was applied before the call: the last entry covered.
+    /// Takes a snapshot of the state machine on this node, and returns the last entry that it covers. The answer comes
+    /// when the snapshot is durable, read back and marked in the WAL. It covers at least what was applied before the
+    /// call.
     ///
     /// [`RequestError::Invalid`] if the partition has no state machine,
     /// [`RequestError::Unavailable`] if none could be taken.
@@ -426,9 +424,9 @@ impl Partition {
     }
 
     /// Changes the members of the partition. `expect` is the id of the configuration that the new one follows
-    /// ([`PartitionStatus::configuration`](crate::request::PartitionStatus)). The answer comes when the new
-    /// configuration is committed: the entry that it is of. With other voters than before, the leader ends
-    /// the change by itself right after that.
+    /// ([`PartitionStatus::configuration`](crate::request::PartitionStatus)). Returns the position of the new
+    /// configuration's entry when it is committed. If the voters change, the leader completes the change by itself
+    /// right after that.
     ///
     /// A node becomes a learner first, and a voter when it has caught up. [`RequestError::MembersUnchanged`]
     /// says why nothing was changed, and whether the same request may succeed later. The number of voters cannot
@@ -461,12 +459,12 @@ impl Partition {
         })
     }
 
-    /// Hands the leadership of this partition over to `to`, or without a name to the voter that is best
-    /// placed. Returns the new leader. Writers are told to try again meanwhile
-    /// ([`crate::BusyReason::HandingOver`]), for at most an election time-out.
+    /// Transfers the leadership of this partition to `to`, or to the best-placed voter if `to` is `None`. Returns the
+    /// new leader. Writers are told to try again meanwhile ([`crate::BusyReason::HandingOver`]), for at most an
+    /// election time-out.
     ///
-    /// [`RequestError::NotLeader`] if another node leads: ask that one. [`RequestError::NotTransferred`] if
-    /// this node leads on, with the reason.
+    /// Fails with [`RequestError::NotLeader`] if another node leads; ask that node instead. Fails with
+    /// [`RequestError::NotTransferred`] and the reason if this node remains the leader.
     ///
     /// # Examples
     /// ```
@@ -490,10 +488,10 @@ impl Partition {
         .without_effect()
     }
 
-    /// Holds this node's log from `first` on, for a reader or a backup that takes more than one call: the
-    /// low-water mark does not rise above it. Move it on with [`Pin::advance`]; drop it to let go. It is
-    /// bounded by `retention.pin_bytes` and `retention.pin_age`, and does not keep readers above the log's
-    /// start that the replicas agreed on.
+    /// Retains this node's log from `first` on, for a reader or a backup that takes more than one call. The low-water
+    /// mark does not rise above the pin. Move the pin with [`Pin::advance`], and drop it to release it. A pin is
+    /// bounded by `retention.pin_bytes` and `retention.pin_age`. It does not keep entries readable below the log start
+    /// that the replicas agreed on.
     ///
     /// # Errors
     /// [`RequestError::Truncated`] if entries from `first` on are gone or about to go,
@@ -521,7 +519,7 @@ impl Partition {
             return Err(RequestError::Ahead { asked: first, high_water: marks.high_water });
         }
         let pin = self.marks.pins.take(first, purpose)?;
-        // What an earlier process had given up.
+        // Also refuse entries that an earlier process had released.
         let marks = self.marks();
         match marks.first_readable.min(marks.applied.next()).max(marks.low_water) {
             low if first < low => Err(RequestError::Truncated { first: low }),
@@ -529,8 +527,8 @@ impl Partition {
         }
     }
 
-    /// The leader of this partition, as of a recent turn of its shard; none before the cluster's formation,
-    /// or if this node has no replica of it.
+    /// Returns the leader of this partition, as of a recent turn of its shard. Returns `None` before the cluster's
+    /// bootstrap, or if this node has no replica of the partition.
     pub fn leadership(&self) -> Option<Leadership> {
         self.marks.leadership()
     }
@@ -559,7 +557,7 @@ impl Partition {
     }
 }
 
-/// An append's answer.
+/// Converts the response to an append.
 pub(crate) fn appended(response: Response) -> Result<Appended, RequestError> {
     match response? {
         Reply::Appended { position, result } => Ok(Appended::new(position, result)),

@@ -9,8 +9,8 @@ use core::time::Duration;
 
 type Map<T> = fn(Response) -> Result<T, RequestError>;
 
-/// The answer to come: a future that any executor can run or spawn. `.await` it, or [`Pending::wait`] for it
-/// without an executor. Dropping it does not take the request back.
+/// The pending answer to a request: a future that any executor can run or spawn. `.await` it, or [`Pending::wait`] for
+/// it without an executor. Dropping it does not cancel the request.
 ///
 /// # Deadlines
 /// [`Pending::wait_timeout`] gives up after a time; in an executor, its own time-out around the future does
@@ -50,7 +50,7 @@ impl<T> Pending<T> {
         Pending { answer, map, has_effect: true }
     }
 
-    /// Of a request that puts nothing into the log.
+    /// Marks the request as one that writes nothing to the log.
     pub(crate) fn without_effect(self) -> Pending<T> {
         Pending { has_effect: false, ..self }
     }

@@ -1,9 +1,8 @@
 //! Pins: holds on a node's log, for readers that need many calls, such as a long scan or a backup.
 //!
-//! While a pin holds, the low-water mark does not rise above it, so the entries from there on can be read on
-//! this node. A pin is taken on any thread without asking the shard. One lock decides the order: the pin is
-//! either below entries that were already given up, and is refused, or the shard sees it before it gives up
-//! more.
+//! While a pin is active, the low-water mark does not rise above it, so the entries from there on can be read on this
+//! node. A pin is taken on any thread without asking the shard. One lock decides the order: either the pinned entries
+//! were already released and the pin is refused, or the shard sees the pin before it releases more.
 //!
 //! A pin is bounded in bytes and in the time since it last moved, so a forgotten pin cannot fill the disk
 //! (R21). It does not change the log start that the replicas agreed on: reads below that are refused, pinned
@@ -15,27 +14,27 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tidelog_types::{Index, Monotonic};
 
-/// Most pins of a partition at a time.
+/// The maximum number of pins of a partition.
 const PINS_MAX: usize = 64;
-/// In place of an index: its owner let go.
+/// Sentinel index of a pin that its owner dropped.
 const LET_GO: u64 = u64::MAX;
-/// In place of an index: it held more, or for longer, than it may.
+/// Sentinel index of a pin that exceeded its byte or age limit.
 const EXPIRED: u64 = u64::MAX - 1;
 
 /// The purpose of a pin, which [`PartitionStatus::low_water_held_by`](crate::PartitionStatus) names.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[non_exhaustive]
 pub enum PinFor {
-    /// Somebody reads on and on.
+    /// A long-running reader.
     Reader,
     /// A backup.
     Backup,
-    /// A state machine that was detached and may be attached again. If the log begins anew behind another
-    /// replica's snapshot, such a pin moves to the entry behind the snapshot.
+    /// A state machine that was detached and may be attached again. If the log is replaced by another replica's
+    /// snapshot, such a pin moves to the first entry after the snapshot.
     StateMachine,
 }
 
-/// A hold on a partition's log on this node, from [`crate::Partition::pin`]; dropping it lets go.
+/// A hold on a partition's log on this node, from [`crate::Partition::pin`]. Dropping it releases the hold.
 #[derive(Debug)]
 #[must_use = "dropping it lets go of the log"]
 pub struct Pin {
@@ -43,14 +42,13 @@ pub struct Pin {
 }
 
 impl Pin {
-    /// The first index that it holds; none if it held more bytes, or stood still for longer, than it may
-    /// (`retention.pin_bytes`, `retention.pin_age`): what it was for may be gone.
+    /// Returns the first pinned index. Returns `None` if the pin exceeded `retention.pin_bytes`, or did not move for
+    /// `retention.pin_age`. Its entries may then be gone.
     pub fn first(&self) -> Option<Index> {
         Some(self.at.load(Ordering::Acquire)).filter(|at| *at < EXPIRED).map(Index)
     }
 
-    /// Entries below `first` are not needed any more. False if it does not hold any
-    /// more. A pin never goes back.
+    /// Releases the entries below `first`. A pin never moves back. Returns `false` if the pin has expired.
     pub fn advance(&self, first: Index) -> bool {
         let to = |at: u64| (at < EXPIRED).then(|| at.max(first.0.min(EXPIRED - 1)));
         self.at.fetch_update(Ordering::AcqRel, Ordering::Acquire, to).is_ok()
@@ -71,7 +69,7 @@ pub(crate) struct Pins {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Entries below were given up.
+    /// Entries below this index were released.
     floor: Index,
     held: Vec<Held>,
 }
@@ -80,12 +78,12 @@ struct Inner {
 struct Held {
     at: Arc<AtomicU64>,
     purpose: PinFor,
-    /// Where the shard saw it last, and since when.
+    /// The index at which the shard last saw the pin, and when it first saw it there.
     seen: Option<(u64, Monotonic)>,
 }
 
 impl Inner {
-    /// None if there are too many.
+    /// Adds a pin. Returns `None` if there are too many.
     fn hold(&mut self, first: Index, purpose: PinFor) -> Option<Pin> {
         self.held.retain(|held| held.at.load(Ordering::Acquire) < EXPIRED);
         if self.held.len() >= PINS_MAX {
@@ -102,7 +100,7 @@ impl Pins {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes one.
+    /// Takes a pin, unless `first` was already released.
     pub(crate) fn take(&self, first: Index, purpose: PinFor) -> Result<Pin, RequestError> {
         let mut inner = self.lock();
         if first < inner.floor {
@@ -111,20 +109,20 @@ impl Pins {
         inner.hold(first, purpose).ok_or_else(|| RequestError::busy(Duration::from_secs(1)))
     }
 
-    /// Takes one for a state machine that is detached. The shard knows that its log has `first`. It may have given
-    /// that entry up all the same: in an earlier replica, or by a step that was lost when the log failed.
+    /// Takes a pin for a detached state machine, ignoring the floor. The shard knows that its log has `first`, although
+    /// that entry may have been released by an earlier replica, or by a step that was lost when the WAL failed.
     pub(crate) fn take_for_machine(&self, first: Index) -> Option<Pin> {
         self.lock().hold(first, PinFor::StateMachine)
     }
 
-    /// The lowest one, and what it is for.
+    /// Returns the lowest pin and its purpose.
     pub(crate) fn first(&self) -> Option<(Index, PinFor)> {
         let inner = self.lock();
         let each = inner.held.iter().map(|held| (held.at.load(Ordering::Acquire), held.purpose));
         each.filter(|(at, _)| *at < EXPIRED).map(|(at, purpose)| (Index(at), purpose)).min()
     }
 
-    /// Moves those of state machines up to `low_water`, the first entry of the log. Whether there are any.
+    /// Raises the pins of state machines to `low_water`, the first entry of the log. Returns whether there are any.
     pub(crate) fn carry_machines(&self, low_water: Index) -> bool {
         let inner = self.lock();
         let machines = inner.held.iter().filter(|held| held.purpose == PinFor::StateMachine);
@@ -132,7 +130,7 @@ impl Pins {
         machines.filter(|held| held.at.fetch_max(low_water.0, Ordering::AcqRel) < EXPIRED).count() > 0
     }
 
-    /// Gives up everything below `first`, pinned or not, and returns how many pins end by that. If a `snapshot`
+    /// Releases everything below `first`, pinned or not, and returns the number of pins that this ends. If a `snapshot`
     /// replaces these entries, the pins of state machines stay: see [`Self::carry_machines`].
     pub(crate) fn begin_at(&self, first: Index, snapshot: bool) -> usize {
         let mut inner = self.lock();
@@ -142,7 +140,7 @@ impl Pins {
         others.filter(|held| held.at.fetch_update(Ordering::AcqRel, Ordering::Acquire, end).is_ok()).count()
     }
 
-    /// Ends those that stand still for longer than `age`, or hold what `too_much` says.
+    /// Ends the pins that have not moved for longer than `age`, or for which `too_much` is true. Returns their number.
     pub(crate) fn expire(&self, now: Monotonic, age: Duration, too_much: impl Fn(Index) -> bool) -> usize {
         let mut inner = self.lock();
         let before = inner.held.len();
@@ -160,7 +158,7 @@ impl Pins {
             if now.since(since) <= age && !too_much(Index(at)) {
                 return true;
             }
-            // If it moved in this very moment it is looked at again.
+            // A pin that has just moved is kept and checked again later.
             let ended = held.at.compare_exchange(at, EXPIRED, Ordering::AcqRel, Ordering::Acquire).is_ok();
             expired += usize::from(ended);
             !ended
@@ -168,7 +166,7 @@ impl Pins {
         expired
     }
 
-    /// Gives up everything below `first`, as far as nobody has pinned it meanwhile. Returns how far.
+    /// Releases the entries below `first`, up to the lowest pin. Returns the index below which they are released.
     pub(crate) fn give_up(&self, first: Index) -> Index {
         let mut inner = self.lock();
         let pinned = inner.held.iter().map(|held| held.at.load(Ordering::Acquire)).filter(|at| *at < EXPIRED);

@@ -1,8 +1,8 @@
 //! Many appends of one thread or task, with answers in bulk.
 //!
-//! A future costs an allocation and a wake-up for each record. A thread or task with many records in flight,
-//! such as a server that writes for its own clients, can take its answers in groups instead. The shard wakes
-//! it once for all answers at hand, and it wakes the shard once for all appends before its next wait.
+//! A future costs an allocation and a wake-up for each record. A thread or task with many records in flight, such as a
+//! server that writes for its own clients, can take its answers in groups instead. The shard wakes the caller once for
+//! all available answers, and the caller wakes the shard once for all appends before its next wait.
 
 use crate::handle::answer::{self, Answers};
 use crate::handle::inboxes::Inboxes;
@@ -13,25 +13,25 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tidelog_types::{AppendOptions, SessionRef};
 
-/// Most records that one queue may have in flight.
+/// The maximum number of records that one queue may have in flight.
 pub(crate) const IN_FLIGHT_LIMIT: usize = 1 << 16;
 
-/// After so many records the shard is woken without being told to: it can encode
-/// them while more are appended.
+/// The number of records after which the shard is woken without a flush, so that it can encode them while more are
+/// appended.
 const FLUSH_AT: usize = 32;
 
-/// The end of a request of a [`RequestQueue`].
+/// A completed request of a [`RequestQueue`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Completed {
     /// The tag that the request was given.
     pub tag: u64,
-    /// The record's place and result, or the error.
+    /// The record's position and result, or the error.
     pub outcome: Result<Appended, RequestError>,
 }
 
-/// See the module. Made by [`crate::Engine::request_queue`]. Dropping it takes no record back; it does not
-/// keep the engine open.
+/// A queue for many appends of one thread or task, with answers in bulk. Made by [`crate::Engine::request_queue`].
+/// Dropping it cancels no append. It does not keep the engine open.
 ///
 /// # Examples
 /// ```
@@ -58,7 +58,7 @@ pub struct RequestQueue {
     answers: Answers,
     in_flight: usize,
     in_flight_max: usize,
-    /// Records handed over to each shard since it was last woken.
+    /// The number of records queued for each shard since it was last woken.
     unrung: Vec<usize>,
 }
 
@@ -69,8 +69,8 @@ impl RequestQueue {
         RequestQueue { inboxes, answers: answer::queue(in_flight_max), in_flight: 0, in_flight_max, unrung }
     }
 
-    /// Appends a record; `tag` names it in its answer. The shard may hear of it only at the next
-    /// [`Self::flush`], [`Self::poll`] or [`Self::wait`].
+    /// Appends a record. `tag` identifies its answer. The shard may see the record only at the next [`Self::flush`],
+    /// [`Self::poll`] or [`Self::wait`].
     ///
     /// # Errors
     /// [`RequestError::Busy`] if as many records as the queue allows are in flight: take answers first.
@@ -84,7 +84,7 @@ impl RequestQueue {
         self.append_with(partition, AppendOptions::new(), tag, payload)
     }
 
-    /// The same at most once under (session, sequence), as [`Partition::append_once`].
+    /// Appends a record at most once under (session, sequence), as [`Partition::append_once`] does.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -115,7 +115,7 @@ impl RequestQueue {
         self.append_with(partition, AppendOptions::new().session(session), tag, payload)
     }
 
-    /// The same under conditions, as [`Partition::append_with`].
+    /// Appends a record under conditions, as [`Partition::append_with`] does.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -145,12 +145,12 @@ impl RequestQueue {
         Ok(())
     }
 
-    /// Records without an answer so far.
+    /// The number of records whose answers have not been taken yet.
     pub fn in_flight(&self) -> usize {
         self.in_flight
     }
 
-    /// Wakes the shards for what was appended.
+    /// Wakes the shards that have queued appends.
     pub fn flush(&mut self) {
         for (shard, unrung) in self.unrung.iter_mut().enumerate() {
             if std::mem::take(unrung) > 0 {
@@ -159,8 +159,8 @@ impl RequestQueue {
         }
     }
 
-    /// Flushes, and adds the answers that are there to `done`. With none, and records in flight, `cx` is
-    /// woken when there are some.
+    /// Flushes, and adds the available answers to `done`. If there are none and records are in flight, `cx` is woken
+    /// when an answer arrives.
     pub fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completed>) -> Poll<()> {
         self.flush();
         let before = done.len();
@@ -184,11 +184,11 @@ impl RequestQueue {
     /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
     pub fn wait(&mut self, time_max: Option<Duration>, done: &mut Vec<Completed>) {
         crate::handle::own_thread::assert_may_wait("RequestQueue::wait");
-        // A waker may end a park without an answer: then it goes on waiting.
+        // A spurious wake-up does not end the wait.
         tidelog_io::wait_on_this_thread(time_max, |cx| self.poll(cx, done));
     }
 
-    /// This answer, and all others that are there.
+    /// Moves `next` and all other available answers to `done`.
     fn take(&mut self, mut next: Option<(u64, Response)>, done: &mut Vec<Completed>) {
         while let Some((tag, response)) = next {
             self.in_flight -= 1;

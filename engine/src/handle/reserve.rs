@@ -1,13 +1,11 @@
-//! Room for an append that is waited for, in place of *busy* answers in a loop.
+//! Reservations: a caller waits for room for an append, instead of retrying after *busy* answers.
 //!
-//! A caller reserves bytes and gets a [`Permit`] when the shard has room for them: in its growing batch, and
-//! among what the partition may have uncommitted. The shard alone grants room and counts what it has granted,
-//! in plain numbers; it hears of permits through a queue of their own, the [`Lane`]. Appends without a permit
-//! do not touch it.
+//! A caller reserves bytes and gets a [`Permit`] when the shard has room for them, both in its growing batch and within
+//! the partition's limit on uncommitted data. Only the shard grants room, so it counts the grants without atomics.
+//! Permits use a separate queue to the shard, the [`Lane`]. Appends without a permit do not touch it.
 //!
-//! Each permit has a place in the lane, so an append with one never finds the inbox full. The lane has no
-//! bound of its own: permits are bounded by the room that there is, and callers who wait for one by
-//! [`WAITING_MAX`].
+//! An append with a permit goes through the lane, so it never finds the inbox full. The lane has no bound of its own.
+//! The available room bounds the permits, and [`WAITING_MAX`] bounds the waiting callers.
 
 use crate::handle::inbox::{Command, Inbox, RETRY_AFTER};
 use crate::handle::own_thread::assert_may_wait;
@@ -26,11 +24,11 @@ use tidelog_io::wait_on_this_thread;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{AppendOptions, PartitionId, SessionRef};
 
-/// Most callers who wait for room at a node.
+/// The maximum number of callers that wait for room at a node.
 const WAITING_MAX: usize = 1024;
 
-/// Room for one append of so many bytes, from [`crate::Partition::reserve`]. Other appends do not get this
-/// room. Dropping it gives the room back.
+/// Reserved room for one append, from [`crate::Partition::reserve`]. Other appends do not get this room. Dropping the
+/// permit gives the room back.
 ///
 /// Use it soon: while it is held, other callers wait for the room.
 #[derive(Debug)]
@@ -39,12 +37,12 @@ pub struct Permit {
     inbox: Inbox,
     partition: PartitionId,
     bytes: usize,
-    /// Granted, and neither used nor given back.
+    /// Whether the permit is granted and has been neither used nor given back.
     holds: bool,
 }
 
 impl Permit {
-    /// Bytes that the payload may have.
+    /// The largest payload that this permit allows, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -57,12 +55,12 @@ impl Permit {
         self.append_with(AppendOptions::new(), payload)
     }
 
-    /// The same at most once under (session, sequence): a retry gets the position of the first.
+    /// Appends one record at most once under (session, sequence). A retry gets the position of the first attempt.
     pub fn append_once(self, session: SessionRef, payload: impl Into<Bytes>) -> Pending<Appended> {
         self.append_with(AppendOptions::new().session(session), payload)
     }
 
-    /// The same under conditions, as [`crate::Partition::append_with`].
+    /// Appends one record under conditions, as [`crate::Partition::append_with`] does.
     pub fn append_with(mut self, options: AppendOptions, payload: impl Into<Bytes>) -> Pending<Appended> {
         let payload = payload.into();
         let (asker, answer) = crate::handle::answer::channel();
@@ -155,7 +153,7 @@ impl Future for Reserving {
 pub(crate) enum Reserved {
     /// A caller waits for room.
     Ask(Ask),
-    /// An append, whose permit was for so many bytes.
+    /// An append, with the size of its permit.
     Append { bytes: usize, command: Command },
     /// A permit was not used.
     Back { partition: PartitionId, bytes: usize },
@@ -169,7 +167,7 @@ pub(crate) struct Ask {
 }
 
 impl Ask {
-    /// The partition, and the bytes that the payload will have at most.
+    /// Returns the partition and the maximum payload size.
     pub(crate) fn wanted(&self) -> (PartitionId, usize) {
         self.permit.as_ref().map_or((PartitionId(0), 0), |permit| (permit.partition, permit.bytes))
     }
@@ -179,7 +177,7 @@ impl Ask {
         self.answer.as_ref().is_none_or(oneshot::Sender::is_canceled)
     }
 
-    /// There is room. If the caller gives up in this moment, the permit comes back through the lane.
+    /// Grants the permit. If the caller has just given up, the permit comes back through the lane.
     pub(crate) fn grant(mut self) {
         if let (Some(mut permit), Some(answer)) = (self.permit.take(), self.answer.take()) {
             permit.inbox.lane().waiting.fetch_sub(1, Ordering::Relaxed);
@@ -197,7 +195,7 @@ impl Drop for Ask {
     }
 }
 
-/// The way of [`Reserved`] to the shard.
+/// The queue that carries [`Reserved`] messages to the shard.
 #[derive(Debug)]
 pub(crate) struct Lane {
     pub(crate) to_shard: Sender<Reserved>,
@@ -221,7 +219,7 @@ mod tests {
     use std::sync::Arc;
     use tidelog_io::{BackEnd, IoOptions, open_back_end};
 
-    /// A permit that is on its way is delivered or dropped: its room must not be gone until the node ends.
+    /// A granted permit is either delivered or dropped, so its room never leaks.
     #[test]
     fn a_permit_granted_while_the_caller_gives_up_comes_back() {
         const ROUNDS: u64 = 100_000;
@@ -231,7 +229,7 @@ mod tests {
         std::thread::scope(|scope| {
             let shard = scope.spawn(|| {
                 let (mut granted, mut back) = (0u64, 0u64);
-                // The last word of a round is the permit that comes back, if one was granted.
+                // The last message of a round is the returned permit, if one was granted.
                 while granted < ROUNDS || back < granted {
                     match lane.arrived.recv_timeout(Duration::from_secs(60)).expect("each permit comes back")
                     {

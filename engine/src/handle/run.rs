@@ -26,10 +26,10 @@ use tidelog_io::{Io, Wait, Waker};
 use tidelog_types::{PartitionId, ShardId};
 
 type AllMarks = Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>;
-/// What the handles of an open node need.
+/// The parts from which the handles of an open node are built.
 pub(super) type Opened = (Inboxes, AllMarks, Ready);
 
-/// The thread of shard 0, and of the node.
+/// Runs the node and shard 0 on the calling thread.
 pub(super) fn run(
     config: &Config,
     options: Options,
@@ -60,8 +60,8 @@ pub(super) fn run(
             let others = (1..shards).map(|shard| options.of_shard(ShardId(shard), shards));
             others.into_iter().try_for_each(|options| transport(&options)?.check_address(io))
         };
-        // Nothing is made for a node that cannot be reached. Where the directory may be in use, that is asked
-        // first: a node that is started twice finds its address taken, too.
+        // Create no directory for a node that cannot listen. If the directory may be in use, check its lock first,
+        // because a node that is started twice also finds its address taken.
         let there = dir.join("LOCK").exists();
         if !there {
             check_addresses(&mut *io)?;
@@ -77,7 +77,7 @@ pub(super) fn run(
             let node = Node::open(&mut *io, options, own_transport, commands, machines)?;
             return Ok((io, lock, Threads::default(), node, inbox));
         }
-        // Its own share of the connections and of their memory.
+        // Shard 0 gets only its share of the connections and of their memory.
         let options = options.of_shard(ShardId(0), shards);
         own_transport = transport(&options)?;
         let machines = Arc::new(Mutex::new(machines));
@@ -118,24 +118,23 @@ pub(super) fn run(
     drop(node);
     let outcome = threads.end(&life_cycle, outcome);
     if matches!(outcome, Err(Error::DiskHangs { .. })) {
-        // The disk may still write from this memory into the directory: both stay taken until the process
-        // ends.
+        // The kernel may still write from this memory into the directory, so both stay held until the process ends.
         std::mem::forget((io, lock));
     }
     outcome
 }
 
-/// Has the calling thread run on the shard's own core, if the configuration gives it one.
+/// Pins the calling thread to the shard's CPU core, if one is configured.
 fn take_core(options: &Options) -> Result<(), Error> {
     options.core().map_or(Ok(()), |core| Ok(tidelog_io::pin_to_core(core)?))
 }
 
-/// What recovery found, in words.
+/// Returns a description of what recovery found.
 fn describe(shard: &Shard) -> String {
     shard.recovery().map(crate::shard::recovery::describe).unwrap_or_default()
 }
 
-/// The function that makes state machines, for each of several threads.
+/// Returns a state machine factory that forwards to one shared between threads.
 fn shared(machines: &Arc<Mutex<MachineFactory>>) -> MachineFactory {
     let machines = Arc::clone(machines);
     Box::new(move |partition| machines.lock().unwrap_or_else(PoisonError::into_inner)(partition))
@@ -145,17 +144,17 @@ fn shared(machines: &Arc<Mutex<MachineFactory>>) -> MachineFactory {
 #[derive(Default)]
 struct Threads {
     threads: Vec<JoinHandle<Result<(), Error>>>,
-    /// What each one has found when it is open.
+    /// Each shard sends its marks and recovery report here when it is open.
     opening: Vec<Receiver<(AllMarks, String)>>,
     open: Vec<(AllMarks, String)>,
     inboxes: Vec<Inbox>,
     life_cycle: Option<Arc<LifeCycle>>,
-    /// The handles were given away.
+    /// Whether the handles were sent to the caller.
     told: bool,
 }
 
 impl Threads {
-    /// Whether all of them are open.
+    /// Whether all other shards are open.
     fn are_open(&mut self) -> bool {
         if !self.opening.is_empty() {
             self.opening.retain(|opening| match opening.try_recv() {
@@ -169,7 +168,7 @@ impl Threads {
         self.opening.is_empty()
     }
 
-    /// Ends them, and waits for that. Returns the first failure: `own` is the outcome of shard 0.
+    /// Stops and joins the threads. Returns the first failure. `own` is the outcome of shard 0.
     fn end(mut self, life_cycle: &LifeCycle, own: Result<(), Error>) -> Result<(), Error> {
         if !self.threads.is_empty() {
             life_cycle.stop();
@@ -178,7 +177,7 @@ impl Threads {
         outcomes.extend(std::mem::take(&mut self.threads).into_iter().map(|thread| {
             thread.join().unwrap_or_else(|panic| Err(Error::Panicked { what: words(&*panic) }))
         }));
-        // A disk that hangs decides over the memory and the lock.
+        // A hanging disk takes precedence, because the memory and the lock must then stay held.
         let hangs = outcomes.iter().position(|outcome| matches!(outcome, Err(Error::DiskHangs { .. })));
         match hangs {
             Some(at) => outcomes.swap_remove(at),
@@ -191,13 +190,13 @@ impl Drop for Threads {
     fn drop(&mut self) {
         if let Some(life_cycle) = self.life_cycle.take().filter(|_| !self.threads.is_empty()) {
             life_cycle.stop();
-            // Shard 0 did not open, or panicked: that is the outcome.
+            // Shard 0 did not open, or panicked. That failure is the outcome, so these results are ignored.
             std::mem::take(&mut self.threads).into_iter().for_each(|thread| drop(thread.join()));
         }
     }
 }
 
-/// What the threads of the other shards need.
+/// The inputs for starting the threads of the other shards.
 struct Spawn<'a> {
     config: &'a Config,
     options: &'a Options,
@@ -243,7 +242,7 @@ impl Spawn<'_> {
                     if let Err(error) = &outcome {
                         tracing::error!(%shard, %error, "the shard ends, and with it the node");
                     }
-                    life_cycle.stop(); // no node goes on without one of its shards
+                    life_cycle.stop(); // a node cannot continue without one of its shards
                     outcome
                 })
                 .map_err(|e| Error::Host { why: format!("cannot start the thread of shard {shard}: {e}") })?;
@@ -263,7 +262,7 @@ impl Spawn<'_> {
     }
 }
 
-/// What one of these threads begins with.
+/// The initial state of one shard's thread.
 struct Seat {
     config: Config,
     options: Options,

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use tidelog_types::Index;
 use tidelog_types::limits::APPEND_BYTES_MAX;
 
-/// The committed records of a partition from some place on, and each new one when it is committed: see
+/// A stream of a partition's committed records from a given start, including each new record when it commits. See
 /// [`Partition::tail`].
 #[derive(Debug)]
 pub struct Tail(tail::Tail<Partition>);
@@ -34,12 +34,12 @@ impl Tail {
         Tail(tail::Tail::new(partition, id, from, APPEND_BYTES_MAX as u32))
     }
 
-    /// The index at which it goes on.
+    /// The index at which the tail continues.
     pub fn position(&self) -> Index {
         self.0.position()
     }
 
-    /// What comes next. A caller that stops waiting loses nothing.
+    /// Waits for the next item. Dropping the future loses nothing.
     ///
     /// # Errors
     /// [`TailError::Lagged`] if the log does not have the next record any more; [`TailError::Failed`] if the node
@@ -48,7 +48,7 @@ impl Tail {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// The same for a program that polls.
+    /// Polls for the next item.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Tailed, TailError<RequestError>>> {
         self.0.poll_next(cx)
     }
@@ -58,7 +58,7 @@ impl IntoIterator for Tail {
     type Item = Result<Tailed, TailError<RequestError>>;
     type IntoIter = BlockingTail;
 
-    /// An iterator that blocks its thread until there is more. It has no end.
+    /// Returns an endless iterator that blocks its thread until the next item is available.
     fn into_iter(self) -> BlockingTail {
         BlockingTail(self)
     }
