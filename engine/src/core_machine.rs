@@ -1,8 +1,7 @@
-//! The state machine of the consistent core: [`tidelog_metadata::Core`] behind the interface that all state machines
-//! have.
+//! The state machine of the consistent core: [`tidelog_metadata::Core`] behind the common state machine interface.
 //!
-//! Every node applies the same commands, so a bug in one of them would end all nodes, and again at each start. Here a panic
-//! becomes an error, and the state is again that before the command. The replica [stalls](crate::replica::stall) then.
+//! Every node applies the same commands, so a panic in one command would crash all nodes, and again at each start. This
+//! module turns the panic into an error and rolls the command back. The replica then [stalls](crate::replica::stall).
 
 use crate::handle::life_cycle::words;
 use crate::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
@@ -11,11 +10,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use tidelog_metadata::{Command, Core, Query};
 use tidelog_types::{Index, Position};
 
-/// Most commands between two checkpoints, and most bytes of them.
+/// The maximum number and total size of the commands between two checkpoints.
 const REDO_MAX: usize = 1024;
 const REDO_BYTES_MAX: usize = 4 << 20;
 
-/// See the module.
 pub(crate) struct CoreMachine {
     core: Core,
     /// An earlier state, which shares most of its memory with the present one, and the commands since.
@@ -27,7 +25,7 @@ pub(crate) struct CoreMachine {
 }
 
 impl CoreMachine {
-    /// With the state that follows from the cluster's formation.
+    /// Creates the machine with the state that follows from the cluster's bootstrap.
     pub(crate) fn new(core: Core, fault: Option<fn(&[u8])>) -> CoreMachine {
         CoreMachine { checkpoint: core.clone(), core, redo: Vec::new(), redo_bytes: 0, fault }
     }
@@ -36,7 +34,7 @@ impl CoreMachine {
         &self.core
     }
 
-    /// The entries from this one up to the next that is applied are left out.
+    /// Records that the entries from `first` up to the next applied entry are skipped.
     pub(crate) fn skip(&mut self, first: Index) {
         self.core.skip(first);
         self.take_checkpoint();
@@ -79,7 +77,7 @@ impl StateMachine for CoreMachine {
         Ok(())
     }
 
-    /// A question that panics is refused: its client would take it to one node after the other.
+    /// Refuses a query that panics, because its client would otherwise crash one node after another with it.
     fn query(&self, query: &[u8], answer: &mut Vec<u8>) -> bool {
         let Some(query) = Query::decode(query) else { return false };
         let known = catch_unwind(AssertUnwindSafe(|| self.core.answer(&query)));

@@ -1,4 +1,4 @@
-//! The errors with which a node does not open, or stops. Each says what happened, where, and what to do.
+//! The errors that keep a node from opening, or stop it. Each says what happened, where, and what to do.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,15 +29,15 @@ pub enum Error {
         /// The fault, and advice.
         why: String,
     },
-    /// The log could not be recovered: the data is left as it is.
+    /// The WAL could not be recovered. The data is left unchanged.
     #[error("{why}")]
     Recovery {
-        /// The case.
+        /// The kind of failure.
         reason: RecoveryReason,
         /// The fault, its place, and advice.
         why: String,
     },
-    /// The log failed again and again.
+    /// The WAL failed repeatedly.
     #[error(
         "the log failed three times within ten minutes, the node stops: {why}. Check the disk and the kernel's log; the data is left as it is"
     )]
@@ -45,28 +45,28 @@ pub enum Error {
         /// The last failure.
         why: String,
     },
-    /// A state machine said that it cannot go on.
+    /// A state machine returned a fatal error.
     #[error(
         "the state machine of partition {partition} cannot take in entry {index}: {why}. The entry stays in the log and is given to the state machine again at the next start; requests under way are unknown"
     )]
     StateMachine {
         /// The partition.
         partition: PartitionId,
-        /// The entry that it was given.
+        /// The entry that could not be applied.
         index: Index,
         /// The state machine's reason.
         why: String,
     },
-    /// The node was stopped, and its disk does not finish a write. Acknowledged records are in the log.
+    /// The node was stopped, but its disk did not finish a write. Acknowledged records are in the log.
     #[error(
         "the node has ended, but the disk did not finish {unfinished} operations on {} within {} s: the directory stays locked until this process ends. Check the disk and the kernel's log", .path.display(), .waited.as_secs()
     )]
     DiskHangs {
         /// The data directory. No engine of this process can open it again.
         path: PathBuf,
-        /// Operations under way.
+        /// The number of operations still in flight.
         unfinished: usize,
-        /// Time for which the node waited for them, after it had answered everyone.
+        /// The time for which the node waited for these operations after it had answered all requests.
         waited: Duration,
     },
     /// A panic on the node's thread: in a state machine, in a waker of the program, or a fault of the engine.
@@ -74,10 +74,10 @@ pub enum Error {
         "the node's thread panicked: {what}. What was acknowledged is in the log; requests under way are unknown. Open the engine again"
     )]
     Panicked {
-        /// The panic's words.
+        /// The panic message.
         what: String,
     },
-    /// A state machine or a waker, which run on the node's own thread, asked to wait for the node's end.
+    /// A state machine or a waker tried to wait for the node's end. Both run on the node's own thread.
     #[error(
         "the node's own thread cannot wait for the node's end: call close() or join() on another thread, or stop(), which does not wait"
     )]
@@ -97,7 +97,7 @@ pub enum Error {
     },
 }
 
-/// The reason why a log could not be recovered.
+/// The reason why a WAL could not be recovered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum RecoveryReason {
@@ -109,7 +109,7 @@ pub enum RecoveryReason {
     Outdated,
     /// The files belong to another node or data directory.
     Foreign,
-    /// A newer version of this program wrote the log.
+    /// A newer version of this program wrote the WAL.
     NewerVersion,
     /// A snapshot that replaces the beginning of the log is damaged, or contradicts the log.
     Snapshot,

@@ -1,7 +1,7 @@
 //! Parts of the engine that the other crates of this repository need: the network, the tools, the simulator.
 //!
-//! Programs that embed the engine use the crate's root instead. Nothing in here is a promise: any of it may
-//! change or go with each version.
+//! Programs that embed the engine use the crate's root instead. Nothing in here is stable: any of it may change or be
+//! removed in any version.
 
 pub use crate::handle::inbox::Commands;
 pub use crate::node::Node;
@@ -17,7 +17,7 @@ pub mod address_book {
     pub use crate::node::address_book::*;
 }
 
-/// Accepting a data directory where it lies now.
+/// Adoption of a data directory that was moved.
 pub mod adoption {
     pub use crate::node::adoption::*;
 }
@@ -27,7 +27,7 @@ pub mod directory {
     pub use crate::node::data_dir::*;
 }
 
-/// The engine on a transport of the caller, and handles of a node that the caller turns.
+/// The engine on the caller's transport, and handles of a node that the caller drives itself.
 pub mod engine {
     pub use crate::handle::engine::{Handing, Handles, MakeTransport, commands, connect_shards};
 }
@@ -37,7 +37,7 @@ pub mod feature_level {
     pub use crate::node::feature_level::*;
 }
 
-/// The formation of a cluster.
+/// The bootstrap of a cluster.
 pub mod formation {
     pub use crate::node::formation::*;
 }
@@ -47,12 +47,12 @@ pub mod identity {
     pub use crate::node::identity::*;
 }
 
-/// The names of openings.
+/// The names that identify each opening of a WAL.
 pub mod openings {
     pub use crate::node::openings::*;
 }
 
-/// The settings for what a node keeps.
+/// The retention settings of a node.
 pub mod keep {
     pub use crate::keep::*;
 }
@@ -67,7 +67,7 @@ pub mod space {
     pub use crate::node::space::*;
 }
 
-/// The way from shard to shard and to clients.
+/// The transport between shards and to clients.
 pub mod transport {
     pub use crate::transport::*;
 }

@@ -11,15 +11,15 @@ use tidelog_types::NodeId;
 pub struct Keep {
     /// Bytes applied after which a state machine is asked for a snapshot.
     pub snapshot_every: u64,
-    /// Time after which it is asked, if anything was applied; none: never for that reason.
+    /// Time after which a snapshot is requested, if anything was applied. `None` disables this trigger.
     pub snapshot_interval: Option<Duration>,
-    /// The bounds at which a log is shortened without a snapshot.
+    /// The limits at which a log is shortened without a snapshot.
     pub retention: Retention,
-    /// Most bytes held back for a replica that is behind, or might be.
+    /// The maximum bytes retained for a replica that lags, or might lag.
     pub follower_bytes: u64,
-    /// Longest time that they are held back.
+    /// The longest time for which entries are retained for such a replica.
     pub follower_age: Duration,
-    /// Most bytes that a pin holds.
+    /// The maximum bytes that a pin retains.
     pub pin_bytes: u64,
     /// Longest time that a pin holds without moving.
     pub pin_age: Duration,
@@ -27,14 +27,14 @@ pub struct Keep {
     pub removed_age: Duration,
 }
 
-/// Why a log does not begin later than it does.
+/// The reason why the low-water mark of a log is not higher.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HeldBy {
-    /// Neither a snapshot nor a log start lets anything go.
+    /// There is neither a snapshot nor a log start that releases entries.
     Nothing,
-    /// Only a newer snapshot lets more go.
+    /// Only a newer snapshot releases more entries.
     Snapshot,
-    /// Only a later log start lets more go.
+    /// Only a later log start releases more entries.
     LogStart,
     /// Entries that are not applied here yet.
     Apply,
@@ -44,12 +44,12 @@ pub(crate) enum HeldBy {
     Backup,
     /// A state machine that was detached, and that the program keeps.
     Detached,
-    /// An entry of which it is not known what it did: while it is kept, a peer can bring it back.
+    /// An entry whose effect is unknown. While it is kept, a peer can repair it.
     Repair,
     /// A replica that is behind.
     Follower(NodeId),
-    /// This node does not lead, and so does not know how far the others are. If it is elected, it must be
-    /// able to send them the entries that they lack.
+    /// This node is not the leader, so it does not know the progress of the other replicas. If it is elected, it must
+    /// be able to send them the entries that they lack.
     Followers,
 }
 

@@ -18,16 +18,16 @@ pub struct Options {
     pub node: NodeId,
     /// The shard that these settings are for.
     pub shard: ShardId,
-    /// Shards of the node. 0: as many as the process may use cores when the data directory is created, and as
-    /// many as that has afterwards.
+    /// The node's number of shards. With 0, a new data directory gets one for each usable core, and an existing one
+    /// keeps its number.
     pub shards: u32,
-    /// The cores on which its shards run, in their order; none: the system chooses.
+    /// The cores on which the shards run, in order. If empty, the system chooses.
     pub cores: Vec<u16>,
-    /// Its data directory.
+    /// The node's data directory.
     pub data_dir: PathBuf,
     /// Whether a missing or empty data directory is created. A node that joins always creates it.
     pub creates: bool,
-    /// Whether a data directory that lies elsewhere than it was written is refused.
+    /// Whether a data directory that is not in its recorded place is refused.
     pub place_checked: bool,
     /// Name of the cluster.
     pub cluster_name: String,
@@ -36,31 +36,31 @@ pub struct Options {
     pub nodes: Vec<(NodeId, Address)>,
     /// Addresses of further nodes, whose ids are not known.
     pub seeds: Vec<Address>,
-    /// The node's zone; empty: it shares none.
+    /// The node's zone. If empty, the node shares a zone with no other.
     pub zone: String,
-    /// A new data directory waits until a running cluster admits the node, and takes part in no formation.
+    /// Whether a new data directory waits until a running cluster admits the node, instead of bootstrapping.
     pub joins: bool,
     /// Partitions of the cluster.
     pub partitions: u64,
-    /// Replicas of each.
+    /// Replicas of each partition.
     pub replication: usize,
     /// Size of a WAL segment.
     pub segment_bytes: u64,
     /// Largest batch.
     pub batch_bytes_max: usize,
-    /// Batches in flight per log.
+    /// Batches in flight per WAL.
     pub batches_in_flight_max: usize,
     /// Prepared segments kept ready.
     pub spares: usize,
-    /// Bytes of log between two checkpoints, at least.
+    /// The minimum bytes of WAL between two checkpoints.
     pub checkpoint_every: u64,
-    /// Bytes that a log is kept at, as far as what is live in it lets it.
+    /// The target size of a WAL in bytes, as far as its live entries allow.
     pub log_bytes_target: u64,
-    /// Bytes that scrubbing reads in a second; 0: nothing is scrubbed.
+    /// Bytes that scrubbing reads per second. 0 disables scrubbing.
     pub scrub_rate: u64,
-    /// Least time from the beginning of one pass over the log to that of the next.
+    /// The minimum time between the starts of two scrub passes over the WAL.
     pub scrub_every: Duration,
-    /// Idle time after which the log is sealed.
+    /// Idle time after which the WAL is sealed.
     pub seal_after: Duration,
     /// Bytes of recent entries kept in memory.
     pub cache_bytes_max: usize,
@@ -68,11 +68,11 @@ pub struct Options {
     pub heartbeat: Duration,
     /// Shortest election time-out.
     pub election_timeout: Duration,
-    /// Age of the oldest write from which on a disk counts as stalled.
+    /// The age of the oldest write at which a disk counts as stalled.
     pub stall_timeout: Duration,
-    /// Time without a change of leader after which leaderships spread over the nodes; zero: never.
+    /// Time without a change of leader after which leaderships are balanced over the nodes. Zero disables this.
     pub balance_after: Duration,
-    /// How far any node's clock may run wrong, in millionths, if lease reads are allowed.
+    /// The maximum drift of any node's clock in parts per million, if lease reads are allowed.
     pub lease_drift_ppm: Option<u32>,
     /// The largest difference of the wall clock that the node's time adopts without an operator.
     pub time_step_max: Duration,
@@ -80,36 +80,36 @@ pub struct Options {
     pub in_flight_messages_max: usize,
     /// Bytes of entries in flight to a peer.
     pub in_flight_bytes_max: u64,
-    /// Bytes in a second read from disk for peers that are behind, while the log is busy; 0: no limit.
+    /// Bytes per second read from disk for lagging peers while the WAL is busy. 0 means no limit.
     pub catch_up_rate: u64,
     /// Entries of a partition proposed and not committed.
     pub uncommitted_entries_max: u64,
-    /// Bytes of the same.
+    /// Bytes of a partition's entries proposed and not committed.
     pub uncommitted_bytes_max: u64,
-    /// Bytes of records of peers that wait for room in the log.
+    /// Bytes of records of peers that wait for room in the WAL.
     pub peer_bytes_max: usize,
     /// A session expires when it was not used for this long, by replicated time.
     pub session_expiry: Duration,
-    /// Resources of a partition whose tokens are remembered. If there are more, tokens that the consistent core has granted are
-    /// forgotten: the core knows them.
+    /// The number of resources of a partition whose fencing tokens are remembered. Beyond that, tokens that the
+    /// consistent core has granted are forgotten, because the core knows them.
     pub fences_kept: usize,
     /// Commands of this process waiting for the shard.
     pub inbox_max: usize,
-    /// The highest [feature level](crate::internal::feature_level) that the node speaks: that of this program.
+    /// The highest [feature level](crate::internal::feature_level) that the node supports: that of this program.
     /// Tests of clusters with programs of several versions set a higher one.
     pub feature_level: u32,
     /// A function that is called with each command of the consistent core, after it was applied. Tests panic in it, as a bug
     /// of the state machine would. No configuration sets it.
     pub core_fault: Option<fn(&[u8])>,
-    /// The parts of the logs that are kept.
+    /// The snapshot and retention settings.
     pub keep: Keep,
 }
 
-/// Least bytes of each shard's share of a bound on memory: a batch, or a message, must find room in it.
+/// The minimum share of a memory limit for one shard. A batch or a message must fit into it.
 const SHARE_MIN: usize = 8 << 20;
 
 impl Options {
-    /// The settings of one of so many shards. It has its share of the node's memory.
+    /// Returns the settings of one of `shards` shards, with its share of the node's memory.
     pub fn of_shard(&self, shard: ShardId, shards: u32) -> Options {
         let share = |bytes: usize| Options::share(shards, bytes, SHARE_MIN.min(bytes));
         Options {
@@ -121,12 +121,12 @@ impl Options {
         }
     }
 
-    /// The part of a bound of the node that each of its shards has, which is at least `least`.
+    /// Returns one shard's share of the node's limit `of`, but at least `least`.
     pub fn share(shards: u32, of: usize, least: usize) -> usize {
         (of / usize::try_from(shards.max(1)).unwrap_or(1)).max(least)
     }
 
-    /// Shards of a data directory that is created now.
+    /// Returns the number of shards for a new data directory.
     pub fn shards_of_new(&self) -> u32 {
         let usable = || std::thread::available_parallelism().map_or(1, |cores| cores.get());
         match self.shards {
@@ -138,16 +138,16 @@ impl Options {
         }
     }
 
-    /// The core on which this shard runs; none: the system chooses.
+    /// The core on which this shard runs, or `None` if the system chooses.
     pub(crate) fn core(&self) -> Option<usize> {
         let shard = usize::try_from(self.shard.get()).ok()?;
         self.cores.get(shard.checked_rem(self.cores.len())?).map(|core| usize::from(*core))
     }
 
-    /// Whether the process may use the cores that are configured.
+    /// Checks that the process may use the configured cores.
     ///
     /// # Errors
-    /// Names those that it may not use.
+    /// Names the cores that the process may not use.
     pub fn check_cores(&self) -> Result<(), Error> {
         if self.cores.is_empty() {
             return Ok(());
@@ -164,7 +164,7 @@ impl Options {
         Err(Error::Host { why })
     }
 
-    /// The lease reads of a shard; none: they are not allowed.
+    /// The lease settings of a shard, or `None` if lease reads are not allowed.
     pub(crate) fn leases(&self) -> Option<Leases> {
         self.lease_drift_ppm.map(|drift_ppm| Leases::new(self.election_timeout, drift_ppm))
     }

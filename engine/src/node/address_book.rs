@@ -1,13 +1,13 @@
 //! The nodes of a cluster as one node knows them. The node owns its book; its shards have copies.
 //!
-//! | Fact | Owner | Way into the book |
+//! | Fact | Owner | Source |
 //! |---|---|---|
 //! | address and zone | the node itself, by a [`Statement`] | its hello, after a dial-back; the core's register; the file `addresses` |
 //! | admitted data directory | the consistent core | the register in the partition map |
 //! | number and ports of shards | the node itself | its hello |
 //!
-//! All other addresses are only tried: *seeds* from the configuration, and *leads* that other nodes have named. So a
-//! node finds its peers without any quorum.
+//! All other addresses are only candidates to try: *seeds* from the configuration, and *leads*, which are unverified
+//! addresses that other nodes have reported. So a node finds its peers without any quorum.
 
 mod file;
 
@@ -21,11 +21,11 @@ use tidelog_consensus::Newcomer;
 use tidelog_metadata::{Map, Register};
 use tidelog_types::{Address, Incarnation, NodeId, PartitionId, ShardId};
 
-/// Most nodes in a cluster whose data directories joined after its formation.
+/// The maximum number of joined nodes, whose data directories entered the cluster after its bootstrap.
 pub const NEWCOMERS_MAX: usize = 64;
-/// Most nodes with a statement in the book, and most nodes that a hello names.
+/// The maximum number of nodes with a statement in the book, and of nodes that a hello names.
 pub const KNOWN_MAX: usize = 160;
-/// Most leads to one node. A new one takes the place of the oldest.
+/// The maximum number of leads for one node. A new lead replaces the oldest.
 const LEADS_MAX: usize = 3;
 
 /// The shards of a node, as its hello names them.
@@ -33,12 +33,11 @@ const LEADS_MAX: usize = 3;
 pub struct Host {
     /// Number of shards.
     pub shards: u32,
-    /// The ports at which they are reached; empty until all of them listen.
+    /// The ports of the shards. Empty until all of them listen.
     ports: Vec<u16>,
 }
 
 impl Host {
-    /// As the node says it.
     pub(crate) fn of(hello: &Hello) -> Host {
         Host { shards: hello.shard_count.max(1), ports: hello.ports.clone() }
     }
@@ -48,14 +47,14 @@ impl Host {
         &self.ports
     }
 
-    /// The address of a shard of the node whose shard 0 has the address `base`; none while it is not known.
+    /// Returns the address of a shard, or `None` if it is unknown. `base` is the address of the node's shard 0.
     pub fn address(&self, base: &Address, shard: ShardId) -> Option<Address> {
         let port = self.ports.get(usize::try_from(shard.get()).ok()?);
         if shard.get() == 0 { Some(base.clone()) } else { port.map(|port| base.with_port(*port)) }
     }
 }
 
-/// See the module.
+/// The addresses, admitted data directories and shards of the cluster's nodes, as one node knows them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AddressBook {
     own: NodeId,
@@ -63,9 +62,9 @@ pub struct AddressBook {
     /// The adopted statements, this node's own included.
     statements: BTreeMap<NodeId, Stated>,
     register: Register,
-    /// The oldest lead of each node first.
+    /// Unverified addresses of each node, oldest first.
     leads: BTreeMap<NodeId, Vec<Address>>,
-    /// The shards of nodes. One that is not listed has one shard, as far as this node has heard.
+    /// The shards of each node. A node that is not listed is assumed to have one shard.
     hosts: BTreeMap<NodeId, Host>,
 }
 
@@ -75,9 +74,9 @@ impl AddressBook {
         AddressBook { own, seeds: seeds.into_iter().collect(), ..AddressBook::default() }
     }
 
-    // --- changes: each returns whether the book is another one -------------------------------------------
+    // --- changes: each returns whether the book changed --------------------------------------------------
 
-    /// This node has this address and zone. Its number rises if it stated something else before.
+    /// Sets this node's address and zone. The statement's number rises if they differ from the previous ones.
     pub fn state(
         &mut self,
         (incarnation, joined): (Incarnation, bool),
@@ -94,8 +93,8 @@ impl AddressBook {
         true
     }
 
-    /// Somebody holds a statement of this node with this number. The present one must be newer, also if this node
-    /// has forgotten the other one.
+    /// Raises the number of this node's statement above `number`, which another node holds for it. The current
+    /// statement must be the newer one, even if this node has forgotten the other.
     pub fn outdo(&mut self, number: u64) -> bool {
         let own = self.statements.get_mut(&self.own).map(|own| &mut own.statement.number);
         let Some(own) = own.filter(|own| **own < number) else { return false };
@@ -111,7 +110,7 @@ impl AddressBook {
         true
     }
 
-    /// Another node may be at this address.
+    /// Records an unverified address of another node.
     pub fn lead(&mut self, node: NodeId, address: &Address) -> bool {
         if !self.is_lead(node, address) {
             return false;
@@ -122,7 +121,7 @@ impl AddressBook {
         true
     }
 
-    /// Follows the core's register. Its statements were dialled back by the core's leader.
+    /// Updates the book from the core's register. The core's leader has verified its statements by a dial-back.
     pub fn follow(&mut self, map: &Map) -> bool {
         if self.register == *map.register() {
             return false;
@@ -134,7 +133,7 @@ impl AddressBook {
         for (node, it) in register.iter() {
             let Some(statement) = map.statement(node) else { continue };
             let held = self.statements.get(&node);
-            // A statement of another directory is not replaced yet, so this copy of the register may be the older one.
+            // Keep a statement of another directory that is not replaced yet: this copy of the register may be older.
             if held
                 .is_some_and(|held| held.incarnation != it.incarnation || held.statement.number >= it.number)
             {
@@ -143,23 +142,23 @@ impl AddressBook {
             if node == own {
                 self.outdo(it.number);
             } else if it.joined || !self.seeds.contains_key(&node) {
-                // A founder in the configuration is looked for there. A restored copy of a cluster has the register
-                // of the original, and must not call at its nodes.
+                // An initial member in the configuration is dialled at its configured address. A restored copy of a
+                // cluster has the register of the original, and must not connect to the original's nodes.
                 self.adopt(&Stated { node, incarnation: it.incarnation, joined: it.joined, statement });
             }
         }
         true
     }
 
-    /// A node has said how many shards it has, and where they listen. One shard is no change from knowing nothing.
+    /// Records a node's shard count and ports from its hello. A first report of one shard is no change.
     pub fn hears(&mut self, hello: &Hello) -> bool {
         let host = Host::of(hello);
         self.hosts.insert(hello.node, host.clone()).map_or(host.shards > 1, |before| before != host)
     }
 
-    // --- questions ---------------------------------------------------------------------------------------
+    // --- queries -----------------------------------------------------------------------------------------
 
-    /// The statement that [`Self::adopt`] would keep; none if it would change nothing.
+    /// Returns the statement that [`Self::adopt`] would keep, or `None` if it would change nothing.
     pub fn news(&self, stated: &Stated) -> Option<Statement> {
         let has_room = self.statements.len() < KNOWN_MAX
             || self.statements.contains_key(&stated.node)
@@ -224,7 +223,7 @@ impl AddressBook {
         all
     }
 
-    /// Whether the configuration, or an admitted directory of the node, has named this address. A lead is only hearsay.
+    /// Whether the configuration, or an admitted directory of the node, has named this address. Leads do not count.
     pub fn vouches_for(&self, node: NodeId, address: &Address) -> bool {
         let admitted = self.stated(node).filter(|it| !it.joined || self.admits(node, it.incarnation));
         admitted.is_some_and(|it| it.statement.address == *address) || self.seeds.get(&node) == Some(address)
@@ -235,8 +234,8 @@ impl AddressBook {
         self.hosts.get(&node)
     }
 
-    /// The least number such that partitions whose numbers differ by it are in one shard on each of these nodes.
-    /// `own`: this node, and its shards.
+    /// Returns the smallest step such that partitions whose numbers differ by it share a shard on each of `nodes`.
+    /// `own` is this node's id and shard count.
     pub(crate) fn step(&self, own: (NodeId, u32), nodes: &[NodeId]) -> u64 {
         let shards = |node: &NodeId| match self.hosts.get(node) {
             _ if *node == own.0 => own.1,
@@ -263,23 +262,23 @@ impl AddressBook {
         Some(exact.unwrap_or_else(|| base.clone()))
     }
 
-    /// The admitted data directory of a node, if the cluster was not formed with it.
+    /// The admitted data directory of a node, if the cluster was not bootstrapped with it.
     pub fn newcomer(&self, node: NodeId) -> Option<Newcomer> {
         self.register.directory(node).map(|incarnation| Newcomer { node, incarnation })
     }
 
-    /// Whether the node may become a newcomer: there may be too many, or it is one.
+    /// Whether the node may join: either the limit on joined nodes is not reached, or it has joined already.
     pub(crate) fn has_room_for(&self, node: NodeId) -> bool {
         let newcomers = self.register.iter().filter(|(_, it)| it.joined && !it.left);
         newcomers.count() < NEWCOMERS_MAX || self.newcomer(node).is_some()
     }
 
-    /// Whether the core has admitted this directory as a newcomer's.
+    /// Whether the core has admitted this directory as that of a joined node.
     pub fn admits(&self, node: NodeId, incarnation: Incarnation) -> bool {
         self.register.directory(node) == Some(incarnation)
     }
 
-    /// Whether another directory has taken the place of this one. `joined`: it is a newcomer's.
+    /// Whether another directory has replaced this one. `joined` says that this one belongs to a joined node.
     pub fn is_replaced(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
         self.register.is_replaced(node, incarnation, joined)
     }
@@ -310,7 +309,7 @@ mod tests {
         Stated { node: NodeId(node), incarnation: Incarnation(incarnation), joined: node > 3, statement }
     }
 
-    /// The book of node 1, of three founders at the ports 1, 2 and 3.
+    /// The book of node 1 in a cluster of three initial members at the ports 1, 2 and 3.
     pub(super) fn book() -> AddressBook {
         AddressBook::new(NodeId(1), (1..=3).map(|node| (NodeId(node.into()), at(node))))
     }

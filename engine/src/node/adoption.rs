@@ -11,26 +11,26 @@ use std::path::Path;
 use tidelog_io::{Foreground, Io, Place};
 use tidelog_types::ShardId;
 
-/// What a directory was found to be, and what became of it.
+/// The state in which a data directory was found, and what was done to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Adoption {
-    /// Who the directory is.
+    /// The identity of the directory.
     pub identity: Identity,
-    /// Where its identity file was written, as far as it says so.
+    /// The place recorded in the identity file, if any.
     pub written: Option<Place>,
-    /// Where it was found.
+    /// The current place of the directory.
     pub found: Place,
-    /// Whether it lies where it was written: there was nothing to adopt.
+    /// Whether the directory is in its recorded place, so that there was nothing to adopt.
     pub in_place: bool,
     /// Whether it was adopted.
     pub adopted: bool,
-    /// Whether the directory takes part again although it lacks something, or its log is older than it was.
+    /// Whether the directory may take part again although it lacks data, or its WAL is older than it was.
     pub lifted: bool,
 }
 
-/// Looks at the directory of a stopped node, whose lock the caller holds, and with `apply` makes its place
-/// the one where it lies now, durably. With `lift`, a barred directory takes part again: only people can know
-/// that its disk is whole.
+/// Inspects the directory of a stopped node, whose lock the caller holds. With `apply`, durably records the directory's
+/// current place. With `lift`, an excluded directory takes part again; only an operator can know that its disk is
+/// intact.
 ///
 /// # Errors
 /// If there is no valid identity, or it cannot be written.
@@ -54,7 +54,7 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
     let lifted = apply && lift;
     let adopted = apply && !in_place;
     if apply && lift {
-        // The others' directories may be older as well: what this node remembers of them counts no more.
+        // The peers' directories may be older as well, so discard what this node remembers of them.
         crate::shard::peer_memory::forget(&mut fg, dir, identity.shard_count)?;
     }
     if adopted || lifted {
@@ -69,7 +69,7 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
         }
         identity.barred = identity.barred.filter(|_| !lift);
         if lift {
-            // Any log will do that is there: people say that it is the newest one.
+            // Accept any existing WAL, because the operator declares it the newest.
             identity.log_epoch = identity.log_epoch.min(1);
         }
         identity.adopted = true;

@@ -1,7 +1,7 @@
-//! The board of a node with several shards: what the node and its shards tell each other.
+//! The state through which a node with several shards communicates with them.
 //!
-//! The node posts its [`View`], and each shard looks once a turn whether there is a newer one. The shards send
-//! news to the node, and requests to each other's inboxes. Nothing here is touched by an append.
+//! The node publishes its [`View`], and each shard checks once a turn for a newer one. The shards send events (`News`)
+//! to the node, and requests to each other's inboxes. An append touches nothing here.
 
 use super::{News, View};
 use crate::handle::inbox::Inbox;
@@ -12,16 +12,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tidelog_types::ShardId;
 
-/// Most news that wait for the node. A shard keeps what finds no room, and tells it later.
+/// The maximum number of events queued for the node. A shard keeps those that do not fit and sends them later.
 const NEWS_MAX: usize = 256;
 
-/// News, and the shard that tells them.
+/// An event and the shard that sent it.
 type Told = (ShardId, News);
 
-/// See the module.
+/// The view, event queue and inboxes that a node shares with its shards.
 #[derive(Debug)]
 pub struct Board {
-    /// How often the view was posted; 0: the node has not said yet what it is.
+    /// The number of views published so far.
     posted: AtomicU64,
     view: Mutex<Arc<View>>,
     news: (Sender<Told>, Receiver<Told>),
@@ -52,14 +52,14 @@ impl Board {
         self.inboxes.get()?.get(usize::try_from(shard.get()).ok()?)
     }
 
-    /// The node is this from now on.
+    /// Publishes a new view and wakes the other shards.
     pub(super) fn post(&self, view: &Arc<View>) {
         *self.view.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(view);
         self.posted.fetch_add(1, Ordering::Release);
         self.inboxes.get().into_iter().flatten().skip(1).for_each(Inbox::ring);
     }
 
-    /// What the node is, if it has posted that since `seen`.
+    /// Returns the view if a newer one was published since `seen`, and updates `seen`.
     pub(super) fn newer(&self, seen: &mut u64) -> Option<Arc<View>> {
         let posted = self.posted.load(Ordering::Acquire);
         if posted == std::mem::replace(seen, posted) {
@@ -73,7 +73,7 @@ impl Board {
         self.posted.load(Ordering::Acquire) != seen
     }
 
-    /// Sends the news of a shard to the node, as far as there is room.
+    /// Sends a shard's events to the node, as far as there is room.
     pub(super) fn tell(&self, shard: ShardId, news: &mut Vec<News>) {
         let mut told = false;
         while !news.is_empty() {
@@ -90,12 +90,12 @@ impl Board {
         }
     }
 
-    /// The next news of a shard.
+    /// Takes the next event from any shard.
     pub(super) fn next(&self) -> Option<(ShardId, News)> {
         self.news.1.try_recv().ok()
     }
 
-    /// Whether there are news that the node has not taken. Where no thread wakes it, its holder gives it a turn.
+    /// Whether events wait for the node. A caller that drives the node without threads must then give it a turn.
     pub fn has_news(&self) -> bool {
         !self.news.1.is_empty()
     }
@@ -105,9 +105,9 @@ impl Board {
 #[derive(Debug)]
 pub(super) struct Siblings {
     board: Arc<Board>,
-    /// Where each one listens, once it has said that.
+    /// The listening address of each shard that has reported one.
     listening: BTreeMap<ShardId, Option<SocketAddr>>,
-    /// Why the logs of some are not open.
+    /// For each shard whose WAL is not open, the reason.
     troubles: BTreeMap<ShardId, String>,
     shards: u32,
 }
@@ -127,7 +127,7 @@ impl Siblings {
         self.board.next()
     }
 
-    /// A shard listens. Returns the ports of all of them when this was the last one.
+    /// Records that a shard listens. Returns the ports of all other shards once the last one has reported.
     pub(super) fn listens(&mut self, shard: ShardId, address: Option<SocketAddr>) -> Option<Vec<u16>> {
         self.listening.insert(shard, address);
         let all = self.listening.len() + 1 == self.shards as usize;
@@ -135,7 +135,7 @@ impl Siblings {
         all.then(|| ports().collect()).flatten()
     }
 
-    /// The log of a shard is open, or is not: why.
+    /// Records why a shard's WAL is not open. `None` means that it is open.
     pub(super) fn note(&mut self, shard: ShardId, trouble: Option<String>) {
         match trouble {
             Some(why) => _ = self.troubles.insert(shard, why),
@@ -143,7 +143,7 @@ impl Siblings {
         }
     }
 
-    /// Why not all logs are open.
+    /// Returns the reason of the first shard whose WAL is not open.
     pub(super) fn trouble(&self) -> Option<String> {
         self.troubles.values().next().cloned()
     }

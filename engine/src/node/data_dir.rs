@@ -1,8 +1,8 @@
-//! The data directory: the file `identity`, the lock `LOCK`, and for each shard a directory with its log:
-//! `shard-0000/` and so on.
+//! The data directory: the file `identity`, the lock `LOCK`, and for each shard a directory with its WAL, `shard-0000/`
+//! and so on.
 //!
-//! Opening it checks that it belongs to this node and lies where it was written. A directory that fails a
-//! check is refused and stays as it is.
+//! Opening the directory checks that it belongs to this node and is in its recorded place. A directory that fails a
+//! check is refused and left unchanged.
 
 use crate::config::Config;
 use crate::error::Error;
@@ -15,21 +15,22 @@ use tidelog_io::{
 };
 use tidelog_types::{Incarnation, ShardId};
 
-/// How keys find their replicas: the version of the key hash in the low half, of the placement in the high
-/// half. Fixed when a cluster is created.
+/// The version of the mapping from keys to replicas. The low half is the version of the key hash, the high half that of
+/// the placement. It is fixed when a cluster is created.
 pub const MAP_VERSION: u32 = tidelog_cluster::KEY_HASH_VERSION | tidelog_cluster::PLACEMENT_VERSION << 16;
 
-/// Where the WAL of a shard lies.
+/// Returns the directory of a shard's WAL.
 pub fn wal_dir(data_dir: &Path, shard: ShardId) -> PathBuf {
     data_dir.join(format!("shard-{:04}", shard.get()))
 }
 
-/// Reads the identity of the configured data directory and checks that it is this node's, and where it was
-/// written; an empty directory gets a new one if the options allow that. A file with one good copy has two again before this returns.
+/// Reads the identity of the configured data directory, and checks that it belongs to this node and is in its recorded
+/// place. An empty directory gets a new identity if the options allow that. A file with only one good copy is repaired
+/// before this returns.
 ///
-/// A directory that is to join a running cluster is marked so when it is made, and stays marked. One that was
-/// made for a formation and took part in none becomes another directory: a cluster may have been formed with
-/// it, and not have told it.
+/// A directory that is to join a running cluster is permanently marked as such when it is created. A directory that was
+/// created for a bootstrap but completed none gets a new incarnation when it joins, because a cluster may have been
+/// bootstrapped with the old one without telling it.
 ///
 /// # Errors
 /// If the directory belongs to another node or cluster, has no identity and may not get one, or cannot be used.
@@ -49,8 +50,8 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
         Some(Loaded { found: Found { mut identity, flaw }, place }) => {
             check(&identity, options)?;
             stands(&identity, place, options)?;
-            // A process that ended between the file's renaming and its directory's sync left a name that a
-            // power loss may still take back, and with it who the members are. Nothing may rest on it before.
+            // If a process ended between the file's rename and the directory's sync, a power loss can still undo the
+            // rename, and with it the member list. Sync the directory before anything depends on the file.
             fg.run(Op::SyncDir { path: options.data_dir.clone() })?;
             if let Some(flaw) = flaw {
                 mend(&mut fg, &options.data_dir, &mut identity, &flaw)?;
@@ -60,7 +61,7 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
         None if options.creates || options.joins => create(&mut fg, options, incarnation)?,
         None => return missing(&mut fg, options),
     };
-    // The transport has not started: nobody else has operations in flight.
+    // The transport has not started, so no other operations are in flight.
     drop(fg.finish());
     Ok(identity)
 }
@@ -75,7 +76,7 @@ pub(crate) fn expect(io: &mut dyn Io, options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// The refusal of a directory without an identity. If every node created one, they would form a second cluster.
+/// Refuses a directory without an identity. If every node created one, they would bootstrap a second cluster.
 fn missing<T>(fg: &mut Foreground<'_>, options: &Options) -> Result<T, Error> {
     check_empty(fg, options)?;
     let why = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. A new or emptied node of a running cluster starts with --join";
@@ -121,7 +122,7 @@ pub fn init(config: &Config) -> Result<(), Error> {
     create(&mut Foreground::new(&mut *io), &options, incarnation).map(drop)
 }
 
-/// Shards of the node: those of its data directory, or as many as a new one is to have.
+/// Returns the node's number of shards: that of its data directory, or the number for a new directory.
 ///
 /// # Errors
 /// If there is an identity that cannot be read.
@@ -135,11 +136,11 @@ pub fn shards(io: &mut dyn Io, options: &Options) -> Result<u32, Error> {
     Ok(loaded.map_or_else(|| options.shards_of_new(), |loaded| loaded.found.identity.shard_count))
 }
 
-/// Judges the configured data directory as a start does, changes nothing, and asks for no lock: a node may be
-/// running on it. It does not read the log, and says only whether there is one.
+/// Checks the configured data directory as a start does. It changes nothing and takes no lock, so a node may be running
+/// on it. It checks only that the WAL exists, and does not read it.
 ///
 /// # Errors
-/// Why a start would refuse the directory.
+/// The reason why a start would refuse the directory.
 pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, Error> {
     let dir = &options.data_dir;
     tidelog_io::may_lock_directory(dir).map_err(|e| unusable(dir, &e))?;
@@ -171,7 +172,7 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
     Ok(Some(found.identity))
 }
 
-/// The names in a directory; none if it is not there.
+/// Returns the names in a directory, or an empty list if it does not exist.
 fn names(fg: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, Error> {
     match fg.run(Op::List { path: dir.to_owned() }) {
         Ok(Output::Names(names)) => Ok(names),
@@ -184,14 +185,14 @@ fn refuse<T>(options: &Options, why: String) -> Result<T, Error> {
     Err(Error::Directory { path: options.data_dir.clone(), why })
 }
 
-/// Whether a file that was written at one place and is found at another may be the same. Where one of the two
-/// does not know the time of birth, the inode decides.
+/// Whether a file's recorded place and its current place may be the same. If either lacks the birth time, the inode
+/// alone decides.
 pub fn is_same_place(written: Place, found: Place) -> bool {
     written.inode == found.inode
         && written.born_ns.zip(found.born_ns).is_none_or(|(written, found)| written == found)
 }
 
-/// A place for people.
+/// Formats a place for a message.
 pub fn describe_place(place: Place) -> String {
     match place.born_ns {
         Some(born) => {
@@ -201,8 +202,8 @@ pub fn describe_place(place: Place) -> String {
     }
 }
 
-/// The identity file is where it was written: a copy of it is elsewhere, and what the original has confirmed
-/// since is not in the copy.
+/// Checks that the identity file is in its recorded place. A copy is in another place, and lacks what the original has
+/// confirmed since.
 fn stands(identity: &Identity, place: Place, options: &Options) -> Result<(), Error> {
     if !options.place_checked {
         tracing::warn!(
@@ -214,7 +215,7 @@ fn stands(identity: &Identity, place: Place, options: &Options) -> Result<(), Er
     is_in_place(identity, place, options, ShardId(0))
 }
 
-/// The same for the file of one shard, without a word about a check that is turned off.
+/// Checks the place of one shard's identity file. It logs no warning if the check is disabled.
 pub(super) fn is_in_place(
     identity: &Identity,
     place: Place,
@@ -237,12 +238,12 @@ pub(super) fn is_in_place(
     }
 }
 
-/// Writes the file again, with two copies and its place, by the path that every change of it takes.
+/// Rewrites the identity file with two copies and its place, in the same way as for any other change.
 fn mend(fg: &mut Foreground<'_>, dir: &Path, identity: &mut Identity, flaw: &Flaw) -> Result<(), Error> {
     let file = dir.join("identity");
     tracing::warn!(file = %file.display(), "{flaw}. The other copy is good, and the file is written again from it. Check the disk");
     match identity.store(fg, dir) {
-        // A full disk must still vote, and the good copy is in its place.
+        // A node with a full disk must still vote, and the good copy is still there.
         Err(Error::Io(error)) if error.kind == IoErrorKind::NoSpace => {
             tracing::warn!(%error, "the file could not be written again. One copy is good, and the next start tries again");
             Ok(())
@@ -296,7 +297,7 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
             );
         }
     }
-    // A newcomer finds the others by its log.
+    // A joined node finds the other nodes through its log.
     if let Some(formed) = identity.formed.as_ref().filter(|_| !identity.joined) {
         let members: Vec<u64> = formed.members.iter().map(|m| m.node.get()).collect();
         let configured: Vec<u64> = options.nodes.iter().map(|(n, _)| n.get()).collect();
@@ -312,7 +313,7 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Makes the directory and its parents, each name durable, where they are missing.
+/// Durably creates the directory and its parents, if they are missing.
 ///
 /// # Errors
 /// If one cannot be made.
@@ -323,13 +324,13 @@ pub(crate) fn make(io: &mut dyn Io, dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// A directory that cannot be made or written to.
+/// Returns the error for a directory that cannot be created or written to.
 pub(crate) fn unusable(dir: &Path, why: &dyn std::fmt::Display) -> Error {
     let why = format!("{why}. Set [node] data_dir to a directory to which this user may write");
     Error::Directory { path: dir.to_owned(), why }
 }
 
-/// A directory whose lock is not to be had.
+/// Returns the error for a directory that cannot be locked.
 pub(crate) fn not_held(dir: &Path, error: LockError) -> Error {
     match error {
         LockError::Io(error) => unusable(dir, &error),
@@ -349,7 +350,7 @@ fn make_in(fg: &mut Foreground<'_>, dir: &Path) -> Result<(), Error> {
             Err(e) if e.kind == IoErrorKind::NotFound => missing.push(path.to_owned()),
             Err(e) => return Err(e.into()),
             Ok(_) => {
-                // A process that was killed may have made it, and not its name durable.
+                // A killed process may have created the directory without syncing its parent.
                 sync_parent(fg, path)?;
                 break;
             }
@@ -370,8 +371,8 @@ fn sync_parent(fg: &mut Foreground<'_>, path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// A directory without an identity is to become this node's: it holds nothing but what a killed
-/// `tidelog doctor` may have left.
+/// Checks that a directory without an identity is empty, apart from known leftovers such as those of a killed
+/// `tidelog doctor`.
 fn check_empty(fg: &mut Foreground<'_>, options: &Options) -> Result<(), Error> {
     let known = |n: &str| {
         ["LOCK", "identity.tmp", "lost+found"].contains(&n)
@@ -394,7 +395,7 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
     make_in(fg, dir)?;
     check_empty(fg, options)?;
     for left in names(fg, dir)?.into_iter().filter(|name| tidelog_io::is_left_by_probe(name)) {
-        // It only takes space.
+        // A leftover file only takes space, so a failure is not fatal.
         if let Err(error) = fg.run(Op::Remove { path: dir.join(&left) }) {
             tracing::warn!(%error, "a file that `tidelog doctor` left stays");
         }
@@ -416,7 +417,7 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
         adopted: false,
         feature_level: FIRST,
     };
-    // The last file is that of shard 0: with it, the directory is one.
+    // The file of shard 0 is written last, because it makes the directory valid.
     for shard in (0..identity.shard_count).rev().map(ShardId) {
         identity.store_of(fg, dir, shard, true)?;
     }

@@ -1,27 +1,27 @@
-//! Formation: how the founders become a cluster, and which nodes may connect to each other afterwards.
+//! Bootstrap: how the initial members become a cluster, and which nodes may connect to each other afterwards.
 //!
-//! A data directory gets a random incarnation when it is created. The founder with the lowest id forms the
-//! cluster when it is connected to every other founder, and all of them are unformed in their present
-//! processes. It draws the cluster's id, and writes the id and every founder's incarnation to its own
-//! directory. Only when this is durable does it tell the others. An unformed founder that finds its own
-//! incarnation in the list writes the list to its own directory as well.
+//! A data directory gets a random incarnation when it is created. The initial member with the lowest id bootstraps the
+//! cluster when it is connected to every other initial member, and the current process of each reports that it is not
+//! bootstrapped. It draws the cluster's id, and writes the id and every initial member's incarnation to its own
+//! directory. Only when this is durable does it tell the others. An initial member that is not bootstrapped and finds
+//! its own incarnation in the list writes the list to its own directory as well.
 //!
-//! Anyone who reaches the port can say the id of a founder. So both steps count only hellos that came over a
-//! connection that this node made itself, to the configured address of that founder.
+//! Anyone who reaches the port can claim the id of an initial member. So both steps count only hellos that came over a
+//! connection that this node made itself, to the configured address of that member.
 //!
-//! A node that joins a running cluster takes no part in this. It waits until the consistent core has
-//! admitted its data directory. The nodes that know of it say so in their hellos, and it adopts the cluster
-//! from one of these that it has connected to itself.
+//! A node that joins a running cluster takes no part in this. It waits until the consistent core has admitted its data
+//! directory. The nodes that know of the admission say so in their hellos. The joining node adopts the cluster from one
+//! of them, over a connection that it made itself.
 //!
-//! Only a formed node runs replicas. So no vote is given before the identities are durable, an unformed node
-//! never campaigns against formed ones, and a node with a wiped directory is recognised by its new
+//! Only a bootstrapped node runs replicas. So no vote is given before the identities are durable, a node that is not
+//! bootstrapped never campaigns against the others, and a node with a wiped directory is recognised by its new
 //! incarnation.
 
 use crate::node::address_book::{AddressBook, Stated, Statement};
 use crate::node::openings::{Contradiction, Opening};
 use tidelog_types::{ClusterId, Incarnation, NodeId};
 
-/// One voter of the cluster, as fixed at its formation.
+/// One voter of the cluster, as fixed at bootstrap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Member {
     /// Configured id.
@@ -30,35 +30,35 @@ pub struct Member {
     pub incarnation: Incarnation,
 }
 
-/// What formation fixes.
+/// The cluster's id and initial members, as fixed at bootstrap.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Formed {
     /// Random name of the cluster.
     pub cluster: ClusterId,
-    /// All founders, by node id.
+    /// All initial members, ordered by node id.
     pub members: Vec<Member>,
 }
 
-/// What a node says of itself at the start of every peer connection, and again when it becomes formed.
+/// A node's description of itself, sent at the start of every peer connection and again after its bootstrap.
 ///
-/// The handshake compares only what must agree for ever; `heartbeat_ms` and the like are exchanged and
-/// checked by predicates where they matter.
+/// The handshake compares only the values that must agree permanently. Others, such as `heartbeat_ms`, are exchanged
+/// here and checked where they matter.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Hello {
     /// Name of the cluster in the configuration.
     pub cluster_name: String,
     /// The node.
     pub node: NodeId,
-    /// Its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
-    /// Random per process start, and another for each peer: a restarted process is another one, and a peer
-    /// cannot pass for this process elsewhere.
+    /// A random value for each process start and each peer. It identifies a restart, and keeps a peer from
+    /// impersonating this process to another node.
     pub process: u64,
-    /// Shard that speaks.
+    /// The sending shard.
     pub shard: u32,
-    /// Shards of the node.
+    /// The node's number of shards.
     pub shard_count: u32,
-    /// The ports at which they are reached. Empty for a node with one shard, and until all of them listen.
+    /// The ports of the shards. Empty for a node with one shard, and until all of them listen.
     pub ports: Vec<u16>,
     /// Partitions of the cluster: fixed at creation.
     pub partitions: u64,
@@ -68,107 +68,107 @@ pub struct Hello {
     pub key_hash: u32,
     /// Largest payload: format limit.
     pub payload_bytes_max: u32,
-    /// Highest [feature level](crate::internal::feature_level) that the node's program speaks.
+    /// Highest [feature level](crate::internal::feature_level) that the node's program supports.
     pub feature_level: u32,
-    /// The level that the node uses; 0: it has never heard of levels.
+    /// The level that the node uses, or 0 if its program does not know feature levels.
     pub feature_level_used: u32,
     /// Heartbeat interval in milliseconds.
     pub heartbeat_ms: u32,
-    /// Its directory lacks what it once confirmed: it takes no part.
+    /// Whether the node is excluded, because its directory lacks what it once confirmed.
     pub barred: bool,
-    /// Its directory was made to join a cluster that exists: see
+    /// Whether the directory was created to join an existing cluster. See
     /// [`crate::internal::identity::Identity::joined`].
     pub joined: bool,
-    /// The newest openings of the shard's log, in order.
+    /// The newest openings of the shard's WAL, in order.
     pub openings: Vec<Opening>,
-    /// Set once formed.
+    /// Set once the node is bootstrapped.
     pub formed: Option<Formed>,
-    /// Its address and zone; none until it listens.
+    /// The node's address and zone, or `None` until it listens.
     pub statement: Option<Statement>,
 }
 
 /// Why a peer's hello is refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HelloRefused {
-    /// Another cluster by name.
+    /// The cluster names differ.
     #[error(
         "node {node} belongs to the cluster {theirs:?}, and this node to {ours:?}: correct [cluster] name or the addresses in [cluster] nodes on one of them"
     )]
     ClusterName {
-        /// Who.
+        /// The refused node.
         node: NodeId,
-        /// What it says.
+        /// The peer's cluster name.
         theirs: String,
-        /// What we are.
+        /// This node's cluster name.
         ours: String,
     },
-    /// Another cluster by id.
+    /// The cluster ids differ.
     #[error(
         "node {node} belongs to another cluster with the same name: it runs on the wrong data directory, or its address in [cluster] nodes is wrong"
     )]
     ClusterId {
-        /// Who.
+        /// The refused node.
         node: NodeId,
     },
-    /// Not one of the members, or a member's name with another directory.
+    /// The node is not a member, or uses a member's id with another directory.
     #[error(
         "node {node} runs on another data directory than the one that joined the cluster. It is refused, because a wiped or foreign directory must not vote. Start it on its own directory. If that is lost, start it with `tidelog serve --join` on an empty one, and give `tidelog member replace {node}`"
     )]
     Incarnation {
-        /// Who.
+        /// The refused node.
         node: NodeId,
     },
-    /// Another directory has taken the place of this one.
+    /// Another directory has replaced the node's directory.
     #[error(
         "the data directory of node {node} was replaced: another one has taken its place in the cluster, and this one takes no part any more. Stop the process that runs on it, and remove the directory"
     )]
     Replaced {
-        /// Who.
+        /// The refused node.
         node: NodeId,
     },
-    /// It waits to be admitted, and the register here does not name it.
+    /// The node waits to be admitted, and the local register does not list it.
     #[error(
         "node {node} was started with --join, and the cluster has not admitted it yet, as far as this node knows: `tidelog member add` or `tidelog member replace` admits it"
     )]
     NotAdmitted {
-        /// Who.
+        /// The refused node.
         node: NodeId,
     },
-    /// It waits for the formation of a cluster, and was to join one.
+    /// The node should join a cluster, but waits for a bootstrap.
     #[error(
         "node {node} was started without --join, so it waits until a new cluster is formed. Stop it, empty its data directory, start it with `tidelog serve --join`, and give the command again"
     )]
     WithoutJoin {
-        /// Who.
+        /// The refused node.
         node: NodeId,
     },
-    /// A directory that went back in time.
+    /// The node's directory was rolled back to an older state.
     #[error(
         "the data directory of node {node} is an older state of itself: {why}. It is refused, because it may lack records that the node has confirmed. Restore the newest state, or empty the directory, start the node with `tidelog serve --join`, and give `tidelog member replace {node}`"
     )]
     Older {
-        /// Who.
+        /// The refused node.
         node: NodeId,
-        /// What shows it.
+        /// The evidence of the rollback.
         why: Contradiction,
     },
-    /// A directory that lacks what it once confirmed.
+    /// The node is excluded, because its directory lacks what it once confirmed.
     #[error(
         "node {node} takes no part in the cluster: its data directory was replaced, or lacks an entry that it had confirmed, for example because it is an older copy. The node's own log and `tidelog status` say which"
     )]
     Barred {
-        /// Who.
+        /// The excluded node.
         node: NodeId,
     },
-    /// It was formed with other nodes than the configuration lists.
+    /// The peer's cluster was bootstrapped with other nodes than the configuration lists.
     #[error(
         "node {node} belongs to a cluster with other members than those in [cluster] nodes of this node: correct that list"
     )]
     Members {
-        /// Who.
+        /// The refused node.
         node: NodeId,
     },
-    /// A node under our own id.
+    /// The peer claims this node's id.
     #[error(
         "another process says that it is node {node}, as this node is: two nodes have the same [node] id. Correct one of them"
     )]
@@ -176,46 +176,46 @@ pub enum HelloRefused {
         /// The id.
         node: NodeId,
     },
-    /// Not in the configuration.
+    /// The node is not in the configuration.
     #[error("node {node} is not listed in [cluster] nodes of this node")]
     UnknownNode {
-        /// Who.
+        /// The refused node.
         node: NodeId,
     },
-    /// Its program does not speak what the cluster uses.
+    /// The node's program does not support the feature level that the cluster uses.
     #[error(
         "the program of node {node} is too old: it speaks feature level {theirs}, and the cluster uses {ours} (`tidelog cluster raise`). Start the node with a newer version"
     )]
     TooOld {
-        /// Who.
+        /// The refused node.
         node: NodeId,
-        /// What it speaks.
+        /// The highest level that the node supports.
         theirs: u32,
-        /// What is used.
+        /// The level that the cluster uses.
         ours: u32,
     },
-    /// Something that must agree for ever does not.
+    /// A setting that must agree on all nodes differs.
     #[error(
         "node {node} has {what} = {theirs}, and this node has {ours}. All nodes must have the value with which the cluster was created"
     )]
     Mismatch {
-        /// Who.
+        /// The refused node.
         node: NodeId,
-        /// Which setting.
+        /// The name of the setting.
         what: &'static str,
-        /// Theirs.
+        /// The peer's value.
         theirs: u64,
-        /// Ours.
+        /// This node's value.
         ours: u64,
     },
 }
 
-/// What a hello means for a node.
+/// The result of accepting a peer's hello.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// Both are formed and know each other: the channel may carry messages.
+    /// Both nodes are bootstrapped and know each other. The channel may carry messages.
     Established,
-    /// One of the two is not formed yet: keep the connection, carry nothing else.
+    /// One of the nodes is not bootstrapped yet. The connection stays open but carries nothing else.
     Forming,
 }
 
@@ -226,7 +226,7 @@ impl Formed {
     }
 }
 
-/// Whether two nodes can be of one cluster, whatever their data directories are.
+/// Checks that two nodes can belong to one cluster, regardless of their data directories.
 fn agree(own: &Hello, peer: &Hello) -> Result<(), HelloRefused> {
     let node = peer.node;
     if peer.cluster_name != own.cluster_name {
@@ -268,17 +268,17 @@ fn agree(own: &Hello, peer: &Hello) -> Result<(), HelloRefused> {
 }
 
 impl Hello {
-    /// Its statement, with the data directory that makes it.
+    /// Returns the node's statement, with the data directory that makes it.
     pub fn stated(&self) -> Option<Stated> {
         let Hello { node, incarnation, joined, .. } = *self;
         Some(Stated { node, incarnation, joined, statement: self.statement.clone()? })
     }
 
-    /// What two nodes tell each other when one of them only asks who the other one is.
+    /// Returns the reduced hello that nodes exchange when one only asks for the other's identity.
     ///
-    /// An operator names the address at which a new node waits, and whoever reaches the port can do the same.
-    /// So an introduction names neither the cluster's id nor a data directory that is a member: both would
-    /// let a stranger pass for a node. Only a node that waits to be admitted names its directory.
+    /// An operator names the address at which a new node waits, and anyone who reaches the port can do the same. So an
+    /// introduction names neither the cluster's id nor a member's data directory: both would let a stranger impersonate
+    /// a node. Only a node that waits to be admitted names its directory.
     pub fn introduction(&self) -> Hello {
         let waits = self.joined && self.formed.is_none();
         let named = waits || self.formed.is_some();
@@ -294,14 +294,14 @@ impl Hello {
     }
 }
 
-/// Judges the introduction of a node that an operator wants to admit. Returns its data directory; none if it
-/// belongs to a cluster already.
+/// Checks the introduction of a node that an operator wants to admit. Returns its data directory, or `None` if it
+/// already belongs to a cluster.
 ///
 /// # Errors
-/// Says why it cannot be admitted.
+/// The reason why the node cannot be admitted.
 pub fn judge_newcomer(own: &Hello, peer: &Hello) -> Result<Option<Incarnation>, HelloRefused> {
     if !peer.joined {
-        // Only a node of a formed cluster names it.
+        // Only a node of a bootstrapped cluster sends the cluster name.
         return match peer.cluster_name.is_empty() {
             true => Err(HelloRefused::WithoutJoin { node: peer.node }),
             false => Ok(None),
@@ -311,15 +311,14 @@ pub fn judge_newcomer(own: &Hello, peer: &Hello) -> Result<Option<Incarnation>, 
     Ok(Some(peer.incarnation))
 }
 
-/// Judges a peer's hello against this node's own and the nodes that it knows.
+/// Checks a peer's hello against this node's own and against the nodes that it knows.
 ///
-/// A founder's directory must be one of those that the cluster was formed with. A newcomer that is formed was
-/// admitted by a node of the cluster, since it knows the cluster's id: it is heard also where its
-/// admission is not known yet. Otherwise a node that was away while its partitions moved to newcomers
-/// would refuse all of them.
+/// An initial member's directory must be one that the cluster was bootstrapped with. A joined node that knows the
+/// cluster's id was admitted by a node of the cluster, so it is accepted even where its admission is not known yet.
+/// Otherwise a node that was down while its partitions moved to joined nodes would refuse all of them.
 ///
 /// # Errors
-/// Says what does not agree. The connection is to be closed, with the reason sent to the peer.
+/// The mismatch. The caller must send the reason to the peer and close the connection.
 pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<Verdict, HelloRefused> {
     agree(own, peer)?;
     let node = peer.node;
@@ -332,7 +331,7 @@ pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<Verdict, H
             return Err(HelloRefused::NotAdmitted { node });
         }
         if !peer.joined {
-            // A newcomer's configuration file may not list all founders.
+            // A joined node's configuration file may not list all initial members.
             if !own.joined && !book.contains_key(&node) {
                 return Err(HelloRefused::UnknownNode { node });
             }
@@ -350,8 +349,8 @@ pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<Verdict, H
         if !own.joined {
             known(formed, own.node, own.incarnation)?;
         }
-        // An unformed founder that adopts this list makes it durable: it must be of these founders, and of
-        // this very peer.
+        // An initial member that is not bootstrapped will make this list durable. So the list must name exactly the
+        // configured members, and this very peer.
         if !peer.joined {
             known(formed, node, peer.incarnation)?;
         }
@@ -375,7 +374,7 @@ mod tests {
         format!("db{node}:7101").parse().unwrap()
     }
 
-    /// Directory 100 + n is founder n's, others are newcomers.
+    /// Directory 100 + n belongs to initial member n. All others belong to joined nodes.
     fn hello(node: u64, incarnation: u64, formed: bool) -> Hello {
         let member = |n: u64| Member { node: NodeId(n), incarnation: Incarnation(100 + n) };
         Hello {
@@ -396,7 +395,7 @@ mod tests {
         }
     }
 
-    /// Of a cluster that has admitted these directories of a node, one after the other.
+    /// Returns the book of a cluster that has admitted these directories of a node, one after the other.
     fn book(node: u64, incarnations: &[u64]) -> AddressBook {
         let (mut core, mut replaces) = (Core::founded([vec![NodeId(1)]], 1), None);
         for incarnation in incarnations.iter().copied().map(Incarnation) {
@@ -418,7 +417,7 @@ mod tests {
         let waits = hello(4, 44, false);
         assert_eq!(refused(judge(&own, &nobody, &waits)), HelloRefused::NotAdmitted { node: NodeId(4) });
         assert_eq!(judge(&own, &book(4, &[44]), &waits), Ok(Verdict::Forming));
-        // It knows the cluster's id: somebody has admitted it.
+        // The peer knows the cluster's id, so some node has admitted it.
         assert_eq!(judge(&own, &nobody, &hello(4, 44, true)), Ok(Verdict::Established));
         let replaced = refused(judge(&own, &book(4, &[44, 45]), &hello(4, 44, true)));
         assert_eq!(replaced, HelloRefused::Replaced { node: NodeId(4) });

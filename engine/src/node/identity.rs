@@ -31,16 +31,16 @@ const PLACE_BY_INODE: u32 = 2;
 /// Longest cluster name in bytes.
 pub const NAME_BYTES_MAX: usize = MEMBERS_AT - NAME_AT;
 
-/// What a data directory is.
+/// The identity and recorded state of a data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// Name of the cluster.
     pub cluster_name: String,
-    /// The node that it belongs to.
+    /// The node that owns the directory.
     pub node: NodeId,
-    /// Its random name, minted when it was created.
+    /// The directory's random name, drawn when it was created.
     pub incarnation: Incarnation,
-    /// Number of shards, each with a log of its own: fixed at creation.
+    /// Number of shards, each with its own WAL. Fixed at creation.
     pub shard_count: u32,
     /// Partitions of the cluster: fixed at creation.
     pub partitions: u64,
@@ -48,30 +48,31 @@ pub struct Identity {
     pub replication: u32,
     /// Version of key hash and placement ([`crate::internal::MAP_VERSION`]).
     pub key_hash: u32,
-    /// Set once the cluster is formed.
+    /// Set once the cluster is bootstrapped.
     pub formed: Option<Formed>,
-    /// The epoch that the log of the shard whose file this is began when the node was started last; 0: it was never opened. A log without
-    /// that epoch is an older state of itself.
+    /// The epoch that this shard's WAL began at the node's last start, or 0 if it was never opened. A WAL without that
+    /// epoch has been rolled back.
     pub log_epoch: u32,
-    /// The newest openings of the log that were written down, in order.
+    /// The newest recorded openings of the WAL, in order.
     pub openings: Vec<Opening>,
-    /// Where the file was written: a copy of it lies elsewhere. None until it is stored.
+    /// The place where the file was written; a copy has another place. `None` until the file is stored.
     pub place: Option<Place>,
-    /// Set when this directory turned out to lack what it once confirmed: it takes no part any more.
+    /// Set when the directory is excluded, because it turned out to lack what it once confirmed.
     pub barred: Option<Barred>,
-    /// It was made to join a cluster that exists. It takes part in no formation, and has no replica that a
-    /// partition was formed with, whatever its node's id is.
+    /// Whether the directory was created to join an existing cluster. It then takes no part in a bootstrap, and holds
+    /// none of a partition's initial replicas, whatever its node's id is.
     pub joined: bool,
-    /// An operator has adopted it, and the log of this file's shard has not been opened since. That log may have lost its end.
+    /// Whether an operator has adopted the directory, and this shard's WAL has not been opened since. That WAL may have
+    /// lost its end.
     pub adopted: bool,
     /// The [feature level](crate::internal::feature_level) that the node uses.
     pub feature_level: u32,
 }
 
-/// Why a directory takes no part any more.
+/// The reason why a directory is excluded from the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Barred {
-    /// It lacks an entry that it had confirmed.
+    /// The directory lacks an entry that it had confirmed.
     Lacks {
         /// The partition.
         partition: PartitionId,
@@ -80,15 +81,15 @@ pub enum Barred {
     },
     /// Another directory has taken its place in the cluster.
     Replaced,
-    /// Another node remembers a newer state of it.
+    /// Another node remembers a newer state of the directory.
     Older {
-        /// That node.
+        /// The node that remembers the newer state.
         by: NodeId,
     },
 }
 
 impl Barred {
-    /// What an operator does about it.
+    /// Returns advice for the operator.
     pub(crate) fn advice(&self) -> &'static str {
         match self {
             Barred::Lacks { .. } | Barred::Older { .. } => {
@@ -121,24 +122,24 @@ impl std::fmt::Display for Barred {
 /// Why a page is not an identity.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Not a page.
+    /// The input does not have the size of a page.
     #[error("it has {0} bytes instead of {PAGE_BYTES}")]
     Size(usize),
-    /// Something else.
+    /// The magic number is wrong.
     #[error("it does not begin with the identity file's magic")]
     Magic,
-    /// Damaged.
+    /// The checksum does not match.
     #[error("its checksum is {found:#010x}, computed {computed:#010x}: the file is damaged")]
     Checksum {
-        /// As stored.
+        /// The stored checksum.
         found: u32,
-        /// Over the bytes.
+        /// The checksum computed over the bytes.
         computed: u32,
     },
-    /// The disk did not give it.
+    /// The read failed.
     #[error("it cannot be read: {0}")]
     Unreadable(String),
-    /// From another version.
+    /// The format version is unknown.
     #[error("it has version {0}, which this program does not know")]
     Version(u32),
     /// A field out of its bounds.
@@ -147,8 +148,8 @@ pub enum IdentityError {
 }
 
 impl IdentityError {
-    /// Whether the page is not what was written. Any other is whole, and this program
-    /// does not know what it says.
+    /// Whether the page differs from what was written. With the other errors, the page is intact but this program
+    /// cannot interpret it.
     fn is_damage(&self) -> bool {
         match self {
             IdentityError::Size(_)
@@ -223,16 +224,16 @@ impl Identity {
         page
     }
 
-    /// The openings that find room behind so many members: the newest ones.
+    /// Returns the newest openings that fit into the page after `members` members.
     fn listed(&self, members: usize) -> &[Opening] {
         let room = (PAGE_BYTES - MEMBERS_AT - members * MEMBER_BYTES) / OPENING_BYTES;
         &self.openings[self.openings.len().saturating_sub(room)..]
     }
 
-    /// Reads a page, whatever is in it.
+    /// Decodes a page from untrusted bytes.
     ///
     /// # Errors
-    /// Says in which way it is not an identity.
+    /// The reason why the bytes are not an identity.
     pub fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
         let page: &[u8; PAGE_BYTES] = bytes.try_into().map_err(|_| IdentityError::Size(bytes.len()))?;
         if !page.starts_with(MAGIC) {

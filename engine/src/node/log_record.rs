@@ -1,7 +1,7 @@
-//! The record of a shard's log in its identity file, and the opening of the log.
+//! The record of a shard's WAL in its identity file, and the opening of the WAL.
 //!
-//! The file lists an opening before the shard speaks for it. A log that does not know of that opening later is
-//! an older state of itself, or gone.
+//! The file lists an opening before the shard announces it. A WAL that later does not know of that opening has been
+//! rolled back, or is gone.
 
 use crate::error::Error;
 use crate::node::data_dir::is_in_place;
@@ -13,15 +13,15 @@ use std::path::PathBuf;
 use tidelog_io::{Foreground, Io, IoErrorKind};
 use tidelog_types::ShardId;
 
-/// See the module. Each shard has one, and writes it on its own ring.
+/// A shard's identity file. Each shard writes its own, on its own ring.
 #[derive(Debug)]
 pub(super) struct LogRecord {
-    /// As the file says it. Of the files of shards other than 0, only the openings count.
+    /// The content of the file. For shards other than 0, only the openings count.
     pub(super) identity: Identity,
     shard: ShardId,
     data_dir: PathBuf,
     place_checked: bool,
-    /// The file knows of this process's log.
+    /// Whether this process has recorded an opening of the WAL in the file.
     noted: bool,
 }
 
@@ -36,7 +36,7 @@ impl LogRecord {
         }
     }
 
-    /// That of a shard other than 0: the openings are read from its file, the rest is the node's.
+    /// Creates the record of a shard other than 0. The openings come from its file, the rest from the node's identity.
     ///
     /// # Errors
     /// If there is a file that cannot be read, or is not valid.
@@ -65,13 +65,14 @@ impl LogRecord {
             );
             return Err(Error::Directory { path: options.data_dir.clone(), why });
         }
-        // A directory that was to form a cluster, and then to join one, became another one before it had a log.
+        // A directory that was created for a bootstrap and then joined a cluster got a new incarnation before it had a
+        // WAL.
         let (log_epoch, openings) =
             if incarnation == node.incarnation { (log_epoch, openings) } else { (0, Vec::new()) };
         Ok(LogRecord::new(Identity { log_epoch, openings, place, adopted, ..node.clone() }, options))
     }
 
-    /// The node is this from now on.
+    /// Takes over the node's new identity, keeping this shard's own fields.
     pub(super) fn follow(&mut self, node: &Identity) {
         let Identity { log_epoch, place, adopted, .. } = self.identity;
         let openings = std::mem::take(&mut self.identity.openings);
@@ -87,10 +88,10 @@ impl LogRecord {
         stored
     }
 
-    /// Opens the shard's log and starts its replicas, or leaves the shard waiting for space.
+    /// Opens the shard's WAL and starts its replicas, or leaves the shard waiting for space.
     ///
     /// # Errors
-    /// If the log cannot be used, or its opening cannot be written down.
+    /// If the WAL cannot be used, or its opening cannot be recorded.
     pub(super) fn open_log(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
         let Some(opened) = shard.open_log(io, &self.identity)? else { return Ok(()) };
         let before = self.identity.clone();
@@ -98,8 +99,8 @@ impl LogRecord {
         openings::begin(&mut self.identity.openings, opened.taken(), opened.epoch(), io.random());
         match self.store(io, shard) {
             Ok(()) => self.noted = true,
-            // A full disk must still vote, and a log that failed may still go on: peers do not get the name
-            // of such an opening, and notice nothing if the directory goes back to a state after it.
+            // A node with a full disk must still vote, and a WAL that failed may still continue. Peers do not get the
+            // name of such an opening, so they cannot detect a rollback of the directory to a state after it.
             Err(Error::Io(error)) if self.noted || error.kind == IoErrorKind::NoSpace => {
                 let never = before.log_epoch == 0;
                 self.identity = before;

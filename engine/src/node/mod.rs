@@ -1,13 +1,13 @@
 //! The node: the part that all shards of a process have in common.
 //!
-//! A node knows its [`identity`], forms the cluster together with the other founders ([`formation`]), and has
-//! its shards open their logs when there is a cluster. It also says whether it serves. A node has no thread:
-//! its owner calls [`Node::turn`], which runs a turn of shard 0 and then handles the news that the shards
-//! report (`News`). The engine does this on the thread of shard 0, the simulator on its own.
+//! A node knows its [`identity`], bootstraps the cluster together with the other initial members ([`formation`]), and
+//! has its shards open their WALs once there is a cluster. It also reports whether it serves. A node has no thread. Its
+//! owner calls [`Node::turn`], which runs a turn of shard 0 and then handles the events that the shards report
+//! (`News`). The engine does this on the thread of shard 0, the simulator on its own.
 //!
-//! A shard sees its node only as an immutable `View`. The node replaces the view when something changes. The
-//! other shards get views, and send news, through a [`board::Board`]: each of them is a [`sibling::Sibling`]
-//! on a thread of its own. A node with one shard has no board.
+//! A shard sees its node only as an immutable `View`. The node replaces the view when something changes. The other
+//! shards get views, and send events, through a [`board::Board`]. Each of them is a [`sibling::Sibling`] on a thread of
+//! its own. A node with one shard has no `Board`.
 
 pub(crate) mod address_book;
 pub(crate) mod adoption;
@@ -43,20 +43,20 @@ use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Granted, Map};
 use tidelog_types::{Address, ClusterId, Monotonic, NodeId, PartitionId, ShardId};
 
-/// Time for which a refusal is a reason to wait. A node that is refused comes again within some seconds.
+/// Time for which a refusal is reported as the reason for waiting. A refused node reconnects within a few seconds.
 const REFUSAL_KEPT: Duration = Duration::from_secs(15);
 
-/// What a shard knows of its node.
+/// An immutable snapshot of the node's state, for its shards.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
-    /// The cluster, once it is formed.
+    /// The cluster, once it is bootstrapped.
     pub(crate) formed: Option<Formed>,
     /// Why the node does not serve its log, or takes no part in its cluster.
     pub(crate) waiting: Option<String>,
     pub(crate) address: Option<SocketAddr>,
-    /// The number of this process, as hellos name it.
+    /// The random id of this process in hellos.
     process: u64,
-    /// None before the data directory is open.
+    /// `None` before the data directory is open.
     identity: Option<Identity>,
     /// The ports at which the shards are reached, once all of them listen; empty for a node with one shard.
     pub(crate) ports: Vec<u16>,
@@ -65,46 +65,46 @@ pub(crate) struct View {
     pub(crate) shards: u32,
     /// The feature level that the node uses.
     pub(crate) feature_level: u32,
-    /// The partition map, as the consistent core's replica on this node has it; none: there is no such replica.
+    /// The partition map of this node's replica of the consistent core, or `None` if there is no such replica.
     pub(crate) map: Option<Arc<Map>>,
-    /// The tokens that the consistent core has granted, as that replica has them.
+    /// The fencing tokens that the consistent core has granted, according to that replica.
     pub(crate) granted: Arc<Granted>,
-    /// Whether the disk of any shard is full; none: that is not known yet.
+    /// Whether the disk of any shard is full, or `None` if that is not known yet.
     pub(crate) full: Option<bool>,
 }
 
-/// What a shard tells its node: of peers, and of what this node is.
+/// An event that a shard reports to its node.
 #[derive(Debug)]
 pub(crate) enum News {
-    /// A peer said hello; the transport has judged it. `dialled`: over a connection that this node
-    /// made to the peer's configured address. `admitted`: it says that the consistent core has admitted
-    /// this node's data directory.
+    /// A peer sent a hello that the transport has checked. `dialled` means that it came over a connection that this
+    /// node made to the peer's configured address. `admitted` means that the peer reports that the consistent core has
+    /// admitted this node's data directory.
     Hello { hello: Hello, dialled: bool, admitted: bool },
     /// A peer's channel is established.
     Up(NodeId),
-    /// It is gone.
+    /// A peer's channel is closed.
     Down(NodeId),
-    /// A peer does not hear this node, or this node does not hear it: why.
+    /// A peer refuses this node, or this node refuses the peer, for the given reason.
     Refused(NodeId, String),
-    /// This node lacks what it had confirmed.
+    /// This node must be excluded, because it lacks what it had confirmed.
     Barred(Barred),
-    /// An operator raises the feature level, and every member that the shard knows speaks it.
+    /// An operator raises the feature level, and every member that the shard knows supports it.
     Raise(u32),
-    /// A shard beside shard 0 listens here.
+    /// A shard other than 0 listens at this address.
     Listens(Option<SocketAddr>),
-    /// The log of a shard beside shard 0 is open, or is not: why.
+    /// The reason why the WAL of a shard other than 0 is not open, or `None` if it is open.
     Log(Option<String>),
-    /// Something is new about the addresses of nodes.
+    /// The transport has learned about the addresses of nodes.
     Learned(Learned),
     /// The consistent core has changed the partition map.
     Map(Arc<Map>),
-    /// The consistent core has granted tokens.
+    /// The consistent core has granted fencing tokens.
     Granted(Arc<Granted>),
     /// The disk of a shard is full, or has room.
     Full(bool),
 }
 
-/// What a shard says of itself and its node. `identity`: with the openings of the shard's own log.
+/// Builds a shard's hello. `identity` must have the openings of the shard's own WAL.
 fn hello_of(options: &Options, identity: &Identity, view: &View) -> Hello {
     Hello {
         cluster_name: options.cluster_name.clone(),
@@ -133,39 +133,39 @@ fn hello_of(options: &Options, identity: &Identity, view: &View) -> Hello {
     }
 }
 
-/// See the module.
+/// The part that all shards of a process have in common: the identity, the bootstrap and the address book.
 pub struct Node {
     options: Options,
-    /// The identity of the data directory, with the openings of shard 0's log.
+    /// The identity of the data directory, with the openings of shard 0's WAL.
     record: LogRecord,
-    /// Hellos heard before formation.
+    /// Hellos received before the bootstrap.
     hellos: BTreeMap<NodeId, Hello>,
-    /// Why peers do not hear this node, or this node does not hear them, since they were connected last.
+    /// The latest refusal by or of each peer since it was last connected, with its time.
     refusals: BTreeMap<NodeId, (Monotonic, String)>,
     /// The nodes of the cluster. The view has a copy.
     book: AddressBook,
-    /// The file `addresses`, as it was read or given to be written last.
+    /// The content of the file `addresses`, as last read or submitted for writing.
     stored_book: Vec<u8>,
     view: Arc<View>,
-    /// When it began to listen.
+    /// The time at which the node began to listen.
     opened: Monotonic,
     life_cycle: Arc<LifeCycle>,
-    /// Whether it serves its log, as that was said last.
+    /// The serving state that was last published.
     serving: Option<Serving>,
     /// Shard 0.
     shard: Shard,
     news: Vec<News>,
-    /// None: there is no other shard.
+    /// `None` if the node has only one shard.
     siblings: Option<Siblings>,
-    /// Whether the disk of each shard is full, as far as the shards have said it.
+    /// Whether the disk is full, for each shard that has reported it.
     full: BTreeMap<ShardId, bool>,
 }
 
 impl Node {
-    /// Opens the data directory, recovers the log if the cluster is formed, and begins to listen.
+    /// Opens the data directory, recovers the WAL if the cluster is bootstrapped, and begins to listen.
     ///
     /// # Errors
-    /// If the directory belongs to something else, its log is damaged, or the address is not free.
+    /// If the directory belongs to another node or cluster, its WAL is damaged, or the address is not free.
     pub fn open(
         io: &mut dyn Io,
         options: Options,
@@ -208,7 +208,7 @@ impl Node {
         if node.is_alone() && node.record.identity.formed.is_none() {
             node.form(io)?;
         } else {
-            // The other shards open their logs at the same time.
+            // The other shards open their WALs at the same time.
             node.publish(|_| {});
             if node.record.identity.formed.is_some() {
                 node.open_log(io)?;
@@ -224,11 +224,10 @@ impl Node {
         Ok(node)
     }
 
-    /// One turn of the shard, and then of the node. `wait` says how long the shard may
-    /// wait for something to do.
+    /// Runs one turn of shard 0, and then of the node. `wait` says how long the shard may wait for work.
     ///
     /// # Errors
-    /// If the node cannot go on: it is to end with this error.
+    /// If the node cannot continue. It must end with this error.
     pub fn turn(&mut self, io: &mut dyn Io, wait: Wait) -> Result<Turn, Error> {
         let turn = self.shard.turn(io, wait, &mut self.news)?;
         if turn == Turn::Stopped {
@@ -305,14 +304,14 @@ impl Node {
         Ok(())
     }
 
-    /// The address at which peers and clients reach this node; none before it listens, and without a network.
+    /// The address at which peers and clients reach this node. `None` before it listens, and without a network.
     fn advertised(&self) -> Option<Address> {
         let (_, own) = self.options.nodes.iter().find(|(node, _)| *node == self.options.node)?;
         let listens = self.view.address?;
         Some(if own.port() == 0 { own.with_port(listens.port()) } else { own.clone() })
     }
 
-    /// Makes this node's statement about itself.
+    /// Puts this node's own address and zone into the address book.
     fn state(&mut self, io: &mut dyn Io) {
         let Identity { incarnation, joined, .. } = self.record.identity;
         if let Some(address) = self.advertised() {
@@ -332,14 +331,14 @@ impl Node {
         }
     }
 
-    /// The shards, the peers and the file `addresses` get the book as it is now.
+    /// Publishes the current address book to the shards, the peers and the file `addresses`.
     fn share_book(&mut self, io: &mut dyn Io) {
         let book = Arc::new(self.book.clone());
         self.publish(|view| view.book = book);
         self.introduce(io);
         self.shard.meet(io);
         let file = self.book.encode();
-        // A node that is alone finds nobody by the file.
+        // A node without peers does not need the file.
         let is_needed = self.record.identity.formed.is_some() && self.book.peers().next().is_some();
         if is_needed && file != self.stored_book {
             self.stored_book.clone_from(&file);
@@ -347,7 +346,7 @@ impl Node {
         }
     }
 
-    /// The disk of a shard is full, or has room.
+    /// Records whether the disk of a shard is full.
     fn note_full(&mut self, shard: ShardId, full: bool) {
         self.full.insert(shard, full);
         let any = self.full.values().any(|full| *full);
@@ -357,7 +356,7 @@ impl Node {
         }
     }
 
-    /// Takes the news of the other shards. True if there were any.
+    /// Handles the events of the other shards. Returns whether there were any.
     fn hear_siblings(&mut self, io: &mut dyn Io) -> Result<bool, Error> {
         let mut told = false;
         while let Some((shard, news)) = self.siblings.as_ref().and_then(Siblings::next) {
@@ -368,7 +367,7 @@ impl Node {
                     if let (Some(others), Some(own), Some(stated)) =
                         (ports, self.view.address, self.advertised())
                     {
-                        // A mapping of ports moves those of all shards alike.
+                        // A port mapping shifts the ports of all shards by the same offset.
                         let moved = |port: u16| port.wrapping_sub(own.port()).wrapping_add(stated.port());
                         let ports = std::iter::once(own.port()).chain(others).map(moved).collect();
                         self.publish(|view| view.ports = ports);
@@ -405,16 +404,16 @@ impl Node {
         self.siblings.iter().for_each(|siblings| siblings.post(&self.view));
     }
 
-    /// What shard 0 says of itself and its node.
+    /// Returns the hello of shard 0.
     pub fn hello(&self) -> Hello {
         hello_of(&self.options, &self.record.identity, &self.view)
     }
 
-    // --- formation: see [`formation`] --------------------------------------------------------------------
+    // --- bootstrap: see [`formation`] --------------------------------------------------------------------
 
-    /// A peer's hello before or after formation. The cluster is formed, and a list of members
-    /// adopted, only from hellos that came from the configured addresses: anyone can connect to this
-    /// node and say the id of a founder.
+    /// Handles a peer's hello, before or after the bootstrap. Only hellos from the configured addresses can bootstrap
+    /// the cluster or supply its member list, because anyone can connect to this node and claim the id of an initial
+    /// member.
     fn heard(&mut self, io: &mut dyn Io, hello: Hello, dialled: bool, admitted: bool) -> Result<(), Error> {
         let first = self.options.nodes.first().map(|(n, _)| *n) == Some(self.options.node);
         if self.record.identity.formed.is_some() || !dialled && (first || hello.formed.is_some()) {
@@ -429,7 +428,7 @@ impl Node {
             return Ok(());
         }
         if self.record.identity.joined {
-            return Ok(()); // it takes part in no formation
+            return Ok(()); // a joining node takes no part in a bootstrap
         }
         self.hellos.insert(hello.node, hello);
         let founders = self.options.nodes.iter().map(|(n, _)| *n);
@@ -439,7 +438,8 @@ impl Node {
         Ok(())
     }
 
-    /// This node is the first founder and has heard every other one, unformed: it forms the cluster.
+    /// Bootstraps the cluster. This node has the lowest id, and every other initial member has sent a hello without a
+    /// cluster.
     fn form(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let mut members: Vec<Member> =
             self.hellos.values().map(|h| Member { node: h.node, incarnation: h.incarnation }).collect();
@@ -467,7 +467,7 @@ impl Node {
         Ok(())
     }
 
-    /// Peers are told what is new about this node.
+    /// Sends the current hello to the peers.
     fn introduce(&mut self, io: &mut dyn Io) {
         let hello = self.hello();
         self.shard.introduce(io, hello);
@@ -477,7 +477,7 @@ impl Node {
         self.record.open_log(io, &mut self.shard)
     }
 
-    // --- what it says of itself --------------------------------------------------------------------------
+    // --- status ------------------------------------------------------------------------------------------
 
     /// Why the node does not serve its log, or takes no part in its cluster.
     pub fn waiting(&self) -> Option<String> {
@@ -492,8 +492,8 @@ impl Node {
             reasons.collect::<Vec<_>>().join("; ")
         };
         if self.shard.is_formed() {
-            // One that hears it is enough: the others' reasons are theirs. And they may be away: it
-            // serves its log all the same.
+            // One connected peer is enough, whatever the others' refusals are. The node also serves its log if its
+            // peers are merely down.
             let heard = self.shard.is_connected() || self.is_alone();
             let early = self.shard.clock().now.since(self.opened) < self.options.election_timeout;
             if let Some(trouble) = self.siblings.as_ref().and_then(Siblings::trouble) {
@@ -539,7 +539,7 @@ impl Node {
         })
     }
 
-    /// Tells those who wait for the node to serve its log, if what they saw is not so any more.
+    /// Publishes the serving state to its waiters, if it has changed.
     fn say_serving(&mut self) {
         let waiting = self.waiting();
         if self.view.waiting != waiting {
@@ -552,12 +552,12 @@ impl Node {
         }
     }
 
-    /// Whether the cluster was formed with this node alone, or will be.
+    /// Whether this node is the only initial member of its cluster.
     pub(crate) fn is_alone(&self) -> bool {
         self.options.nodes.len() == 1 && !self.record.identity.joined
     }
 
-    /// Where it listens.
+    /// The address on which the node listens.
     pub fn address(&self) -> Option<SocketAddr> {
         self.view.address
     }
@@ -581,7 +581,7 @@ impl Node {
         self.shard.shared_marks()
     }
 
-    /// Begins a clean stop of shard 0: new work is refused, what is in flight drains, the log is sealed.
+    /// Begins a clean stop of shard 0: new work is refused, work in flight drains, and the WAL is sealed.
     pub fn stop(&mut self) {
         self.shard.stop();
     }

@@ -1,43 +1,43 @@
-//! The names of openings: they show other nodes that a data directory went back in time.
+//! The names of WAL openings, by which other nodes detect that a data directory was rolled back.
 //!
-//! Each opening of a node's log has a number, its epoch, and a random name. The identity file lists the
-//! newest ones, and the node sends this list in its hello. For each opening the list also says which batch
-//! was the last one that the next opening took over from it. Every message says which batch is durable.
+//! Each opening of a node's WAL has a number, its epoch, and a random name. The identity file lists the newest
+//! openings, and the node sends this list in its hello. For each opening the list also has the last batch that the next
+//! opening recovered from it. Every message says which batch is durable.
 //!
-//! A peer remembers the newest opening that it has heard of, in the file `peers`, and the last batch that was
-//! durable in it. A directory that was put back to an older state contradicts this in one of two ways:
+//! A peer remembers the newest opening that it has heard of, in the file `peers`, and the last batch that was durable
+//! in it. A directory that was rolled back contradicts this in one of two ways:
 //! - it has another name for that opening, or does not know the opening at all;
-//! - its next opening took over less than the peer knows to have been durable.
+//! - its next opening recovered less than the peer knows to have been durable.
 //!
-//! The batch is not stored: a peer that was started since does not notice the second kind. Nobody waits until
-//! the file is written, so that a disk that hangs keeps no peer away.
+//! The batch is not stored, so a peer that has restarted since does not detect the second kind. Nothing waits for the
+//! write of the file, so that a hanging disk does not block a peer's connection.
 
 use std::collections::BTreeMap;
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Incarnation, NodeId, ShardId, u32_at, u64_at};
 
-/// Most openings that a node lists.
+/// The maximum number of openings that a node lists.
 pub const OPENINGS_MAX: usize = 64;
-/// Most logs that are remembered.
+/// The maximum number of peers' WALs that are remembered.
 const PEERS_MAX: usize = 4096;
 const MAGIC: &[u8; 8] = b"TIDELOGP";
 const VERSION: u32 = 1;
 const PEERS_AT: usize = 32;
 const PEER_BYTES: usize = 32;
 
-/// An opening of a node's log.
+/// An opening of a node's WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Opening {
-    /// Its number. Numbers rise, and may have gaps.
+    /// The number of the opening. Numbers rise, and may have gaps.
     pub epoch: u32,
-    /// Its random name.
+    /// The random name of the opening.
     pub name: u64,
-    /// The last batch that the next opening took over from it. 0: there is none yet, or this is not known.
+    /// The last batch that the next opening recovered from this one. 0 if there is none yet, or it is unknown.
     pub taken: u64,
 }
 
-/// Adds an opening to the list of a node. `taken`: an earlier epoch, and the last batch that this
-/// opening took over from it.
+/// Adds an opening to a node's list. `taken` is an earlier epoch and the last batch that this opening recovered from
+/// it.
 pub(crate) fn begin(openings: &mut Vec<Opening>, taken: (u64, u64), epoch: u32, name: u64) {
     if let Some(last) = openings.last_mut().filter(|last| u64::from(last.epoch) == taken.0) {
         last.taken = taken.1;
@@ -50,13 +50,13 @@ pub(crate) fn begin(openings: &mut Vec<Opening>, taken: (u64, u64), epoch: u32, 
 /// How a directory contradicts what a peer remembers of it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Contradiction {
-    /// It is a state from before that opening, or another directory that was copied before it.
+    /// The directory predates the remembered opening, or is a copy made before it.
     #[error("the node has started since on a newer state of that directory (opening {epoch} of its log)")]
     Opening {
         /// The opening that the peer remembers.
         epoch: u32,
     },
-    /// The log lost its end.
+    /// The WAL lost its end.
     #[error(
         "batch {durable} of its log was durable in opening {epoch}, and the next opening found no more than batch {taken}"
     )]
@@ -65,14 +65,14 @@ pub enum Contradiction {
         epoch: u32,
         /// The last batch that was durable there.
         durable: u64,
-        /// The last one that the next opening took over.
+        /// The last batch that the next opening recovered.
         taken: u64,
     },
 }
 
-/// A log, by the shard of a node that writes it.
+/// A WAL, identified by the node and shard that write it.
 pub type Log = (NodeId, ShardId);
-/// A log, and the data directory in which it lies.
+/// A WAL and the incarnation of its data directory.
 pub type Directory = (Log, Incarnation);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,11 +80,11 @@ struct Known {
     incarnation: Incarnation,
     epoch: u32,
     name: u64,
-    /// In this process's life.
+    /// The last batch that this process has heard to be durable. It is not stored.
     durable: u64,
 }
 
-/// What a node remembers of the others' openings.
+/// The newest known opening of each peer's WAL.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PeerOpenings {
     known: BTreeMap<Log, Known>,
@@ -94,7 +94,7 @@ impl PeerOpenings {
     /// Compares the openings that a node lists with what is known.
     ///
     /// # Errors
-    /// If the node's directory is an older state of itself.
+    /// If the node's directory was rolled back.
     pub fn judge(&self, (log, incarnation): Directory, openings: &[Opening]) -> Result<(), Contradiction> {
         let known = self.known.get(&log).filter(|known| known.incarnation == incarnation);
         let Some(&Known { epoch, name, durable, .. }) = known else { return Ok(()) };
@@ -105,14 +105,13 @@ impl PeerOpenings {
                 Err(Contradiction::Batch { epoch, durable, taken })
             }
             Some(_) => Ok(()),
-            // It may have had more openings since than it lists.
+            // The node may have had more openings since than it lists.
             None if openings.first().is_some_and(|oldest| oldest.epoch > epoch) => Ok(()),
             None => Err(Contradiction::Opening { epoch }),
         }
     }
 
-    /// Remembers the newest opening of a node that was accepted. True if it was not known: the file is to be
-    /// written.
+    /// Records the newest opening of an accepted node. Returns `true` if it is new, so that the file must be written.
     pub fn note(&mut self, (log, incarnation): Directory, openings: &[Opening]) -> bool {
         let Some(&Opening { epoch, name, .. }) = openings.last() else { return false };
         let same = |known: &Known| (known.incarnation, known.epoch, known.name) == (incarnation, epoch, name);
@@ -125,7 +124,7 @@ impl PeerOpenings {
         true
     }
 
-    /// A node says which batch is durable in an opening of its log.
+    /// Records the batch that a node reports as durable in an opening of its WAL.
     pub fn note_durable(&mut self, log: Log, epoch: u64, batch: u64) {
         if let Some(known) = self.known.get_mut(&log).filter(|known| u64::from(known.epoch) == epoch) {
             known.durable = known.durable.max(batch);
@@ -151,7 +150,7 @@ impl PeerOpenings {
         file
     }
 
-    /// Reads the file. None if it is damaged, or of a version that this program does not know.
+    /// Decodes the file. Returns `None` if it is damaged or has an unknown version.
     pub fn decode(file: &[u8]) -> Option<PeerOpenings> {
         if file.len() < PAGE_BYTES
             || !file.starts_with(MAGIC)
@@ -178,8 +177,8 @@ mod tests {
     const LOG: Log = (NodeId(2), ShardId(0));
     const OWN: Directory = (LOG, Incarnation(102));
 
-    /// The list of a node that was started so many times: opening n is named 100 + n, and 10 n
-    /// batches were taken over from it.
+    /// Returns the list of a node that was started `times` times. Opening n is named 100 + n, and 10 n batches were
+    /// recovered from it.
     fn started(times: u32) -> Vec<Opening> {
         let mut openings = Vec::new();
         for epoch in 1..=times {
@@ -202,7 +201,7 @@ mod tests {
         let mut away = PeerOpenings::default();
         away.note(OWN, &started(3));
         assert_eq!(away.judge(OWN, &started(300)), Ok(()));
-        // Another directory of the node has a past of its own.
+        // Another directory of the node has its own history.
         assert_eq!(peers.judge((LOG, Incarnation(7)), &started(1)), Ok(()));
     }
 
@@ -232,7 +231,7 @@ mod tests {
         peers.note_durable(LOG, 5, 51);
         let lost = Err(Contradiction::Batch { epoch: 5, durable: 51, taken: 50 });
         assert_eq!(peers.judge(OWN, &started(6)), lost);
-        // An opening that could not be written down is not listed, and what it took over is not known.
+        // An opening that could not be recorded is not listed, and what it recovered is unknown.
         let mut unnamed = started(5);
         begin(&mut unnamed, (6, 3), 7, 107);
         assert_eq!(peers.judge(OWN, &unnamed), Ok(()));

@@ -1,11 +1,11 @@
 //! The router finds the shard of a node that holds a partition.
 //!
 //! Each node decides this for itself: nodes may have different numbers of shards, and no map of the cluster
-//! names shards. A peer says in its hello which shard speaks, and how many there are.
+//! names shards. A peer's hello says which shard sends it, and how many there are.
 
 use tidelog_types::{NodeId, PartitionId, ShardId};
 
-/// The shard that holds a partition on a node of so many shards. Shard 0 holds the consistent core.
+/// Returns the shard that holds a partition on a node with `shards` shards. Shard 0 holds the consistent core.
 pub fn owner(partition: PartitionId, shards: u32) -> ShardId {
     if partition == PartitionId::CORE {
         return ShardId(0);
@@ -14,12 +14,11 @@ pub fn owner(partition: PartitionId, shards: u32) -> ShardId {
     ShardId(u32::try_from(shard).unwrap_or(0))
 }
 
-/// Whether two shards, each of so many on its node, hold a partition in common: one of the first
-/// `partitions`.
+/// Whether two shards have one of the first `partitions` in common. Each is given with its node's shard count.
 pub fn share_partition(own: (ShardId, u32), other: (ShardId, u32), partitions: u64) -> bool {
     let (step, other_shards) = (u64::from(own.1.max(1)), other.1);
     let first = u64::from(own.0.get());
-    // After so many steps, the shards of the other node come in the same order again.
+    // After `other_shards` steps, the shards of the other node repeat.
     let mut held = (first..partitions).step_by(usize::try_from(step).unwrap_or(1));
     held.by_ref().take(other_shards.max(1) as usize).any(|p| owner(PartitionId(p), other_shards) == other.0)
 }
@@ -29,9 +28,9 @@ pub fn share_partition(own: (ShardId, u32), other: (ShardId, u32), partitions: u
 pub struct PeerShard {
     /// The node.
     pub node: NodeId,
-    /// Its shard.
+    /// The shard.
     pub shard: ShardId,
-    /// Shards of the node.
+    /// The node's number of shards.
     pub shards: u32,
 }
 

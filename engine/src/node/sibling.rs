@@ -1,7 +1,7 @@
-//! A shard beside shard 0: the part of a node that such a shard does for itself.
+//! A shard other than 0, with the part of the node's work that it does itself.
 //!
-//! The node lives with shard 0. Every other shard opens its own log, on its own thread, when the node says on
-//! the [`Board`] that the cluster is formed. So a log that is being opened again keeps no other shard waiting.
+//! The node runs on the thread of shard 0. Every other shard opens its own WAL, on its own thread, when the node
+//! publishes on the [`Board`] that the cluster is bootstrapped. So reopening one WAL blocks no other shard.
 
 use super::board::Board;
 use super::log_record::LogRecord;
@@ -17,29 +17,29 @@ use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_types::{PartitionId, ShardId};
 
-/// Time after which a shard looks again whether the node has said what it is.
+/// The interval at which a shard checks for the node's first view.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// A shard other than 0, driven by its own thread.
 pub struct Sibling {
     options: Options,
     board: Arc<Board>,
     shard: Shard,
-    /// None before the node has said what it is.
+    /// `None` before the node has published its identity.
     record: Option<LogRecord>,
     view: Arc<View>,
-    /// The last view that was seen, as the board counts them.
+    /// The `Board`'s number of the last view that this shard has seen.
     seen: u64,
     news: Vec<News>,
-    /// Why the log is not open, as the node was told last.
+    /// The last report to the node of why the WAL is not open.
     trouble: Option<Option<String>>,
 }
 
 impl Sibling {
-    /// A shard of the node whose board `inbox` names. It does nothing before the node has posted what it is.
+    /// Creates a shard of the node whose `Board` is in `inbox`. It does nothing until the node publishes a view.
     ///
     /// # Panics
-    /// If `inbox` names no board.
+    /// If `inbox` has no `Board`.
     pub fn new(
         io: &mut dyn Io,
         options: Options,
@@ -61,10 +61,10 @@ impl Sibling {
         }
     }
 
-    /// One turn. `wait` says how long it may wait for something to do.
+    /// Runs one turn. `wait` says how long it may wait for work.
     ///
     /// # Errors
-    /// If the shard cannot go on: its node is to end with this error.
+    /// If the shard cannot continue. Its node must end with this error.
     pub fn turn(&mut self, io: &mut dyn Io, wait: Wait) -> Result<Turn, Error> {
         let follows = self.board.newer(&mut self.seen);
         let wait = if follows.is_some() { Wait::No } else { wait };
@@ -92,7 +92,7 @@ impl Sibling {
         Ok(if again { Turn::Until(self.shard.hurry(io)) } else { turn })
     }
 
-    /// The node is this from now on.
+    /// Applies a new view of the node.
     fn follow(&mut self, io: &mut dyn Io, view: Arc<View>) -> Result<(), Error> {
         self.view = Arc::clone(&view);
         self.shard.see(Arc::clone(&view));
@@ -135,13 +135,13 @@ impl Sibling {
         hello_of(&self.options, &record.identity, &self.view)
     }
 
-    /// Peers are told what is new about this shard.
+    /// Sends the current hello to the peers.
     fn introduce(&mut self, io: &mut dyn Io) {
         let hello = self.hello();
         self.shard.introduce(io, hello);
     }
 
-    /// Tells the node what concerns it. Formation is the affair of shard 0.
+    /// Sends the shard's events to the node, except those of the bootstrap, which shard 0 handles.
     fn report(&mut self) {
         self.news.retain(|news| {
             !matches!(news, News::Hello { .. } | News::Up(_) | News::Down(_) | News::Raise(_))
@@ -159,12 +159,12 @@ impl Sibling {
         self.board.tell(self.options.shard, &mut self.news);
     }
 
-    /// Its number.
+    /// The number of the shard.
     pub fn id(&self) -> ShardId {
         self.options.shard
     }
 
-    /// Whether it listens, and has opened its log if the cluster is formed.
+    /// Whether the shard listens, and has opened its WAL if the cluster is bootstrapped.
     pub(crate) fn is_open(&self) -> bool {
         self.record.is_some()
     }
@@ -174,12 +174,12 @@ impl Sibling {
         &self.shard
     }
 
-    /// Whether the node has posted something that this shard has not seen.
+    /// Whether the node has published a view that this shard has not seen.
     pub fn is_behind(&self) -> bool {
         self.board.has_newer(self.seen)
     }
 
-    /// State of its replicas.
+    /// The status of the shard's replicas.
     pub fn status(&self) -> NodeStatus {
         self.shard.status_of(PartitionId(0), u32::MAX)
     }

@@ -7,21 +7,21 @@ use tidelog_cluster::{Placement, Ring};
 use tidelog_io::Space;
 use tidelog_types::NodeId;
 
-/// What a node needs of its data directory's file system.
+/// The space that a node needs on its data directory's file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Need {
-    /// Without so much it takes records for its first segment at most: the one that is written, the next, and
-    /// those that are kept for votes on a full disk.
+    /// The minimum: the current segment, the next one, and those reserved for votes on a full disk. With less, the node
+    /// fills at most its first segment.
     pub least_bytes: u64,
-    /// Bytes that `retention.bytes` keeps of its partitions; none: nothing is let go for its size, and the
-    /// logs grow until something else lets go of them.
+    /// Bytes that `retention.bytes` keeps of the node's partitions. `None` if there is no size limit; the logs then
+    /// grow until something else truncates them.
     pub kept_bytes: Option<u64>,
     /// Length of a segment.
     segment_bytes: u64,
 }
 
 impl Need {
-    /// What all shards of a node of these settings need.
+    /// Returns the need of all shards of a node with these settings.
     pub fn of_node(options: &Options) -> Need {
         let shards = u64::from(options.shards.max(1));
         let one = Need::of(&Options { shards: 1, ..options.clone() });
@@ -32,22 +32,22 @@ impl Need {
         }
     }
 
-    /// What a shard of these settings needs.
+    /// Returns the need of one shard with these settings.
     pub fn of(options: &Options) -> Need {
         let least_bytes = tidelog_wal::Options::least_bytes(options.segment_bytes);
         let kept_bytes = options.keep.retention.bytes.map(|bytes| bytes.saturating_mul(held(options)));
         Need { least_bytes, kept_bytes, segment_bytes: options.segment_bytes }
     }
 
-    /// Bytes with which it works: the prepared segments, what is kept and a quarter more, and one segment
-    /// that a restart leaves partly filled. Entries for followers are not counted: they give way.
+    /// Returns the bytes needed in operation: the prepared segments, the retained bytes plus a quarter, and one segment
+    /// that a restart leaves partly filled. Entries retained for followers are not counted, because they can be
+    /// dropped.
     pub fn bytes(&self) -> u64 {
         let Some(kept) = self.kept_bytes else { return self.least_bytes };
         [self.segment_bytes, kept, kept / 4].into_iter().fold(self.least_bytes, u64::saturating_add)
     }
 
-    /// What is wrong with a file system that has so much free space beside what the log has taken already;
-    /// none: nothing.
+    /// Returns a message if the free `space` plus the `taken_bytes` that the WAL already uses is too small.
     pub fn lacks(&self, space: Space, taken_bytes: u64) -> Option<String> {
         let there = space.free_bytes.saturating_add(taken_bytes);
         if there < self.least_bytes {
@@ -66,7 +66,7 @@ impl Need {
         })
     }
 
-    /// Need and space, in one line.
+    /// Returns one line that compares the need with the available space.
     pub fn beside(&self, space: Space) -> String {
         let kept = match self.kept_bytes {
             Some(kept) => {
@@ -78,7 +78,7 @@ impl Need {
     }
 }
 
-/// Replicas on this shard.
+/// Returns the number of replicas on this shard.
 fn held(options: &Options) -> u64 {
     let ring = Ring::new(options.nodes.iter().map(|(node, _)| *node));
     let on = |placement: Placement, node: NodeId| {
@@ -88,7 +88,7 @@ fn held(options: &Options) -> u64 {
         .map_or(options.partitions, |placement| on(placement, options.node))
 }
 
-/// A number of bytes for people, in whole MiB where there are some.
+/// Formats a byte count for a message, rounded down to a whole unit.
 pub fn about(bytes: u64) -> String {
     const MIB: u64 = 1 << 20;
     match bytes {

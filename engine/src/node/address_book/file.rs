@@ -1,4 +1,4 @@
-//! The bytes of a statement, and of the file `addresses` (`docs/formats/identity.md`).
+//! The encoding of a statement, and of the file `addresses` (`docs/formats/identity.md`).
 
 use super::{AddressBook, Stated, Statement};
 use tidelog_protocol::frame::{Reader, WireError, put_address};
@@ -23,7 +23,7 @@ pub fn put_statement(out: &mut Vec<u8>, Statement { number, address, zone }: &St
 /// Reads a statement back.
 ///
 /// # Errors
-/// If the bytes are none.
+/// If the bytes are not a valid statement.
 pub fn read_statement(r: &mut Reader<'_>) -> Result<Statement, WireError> {
     let (number, address, len) = (r.u64()?, r.address()?, usize::from(r.u8()?));
     if len > ZONE_BYTES_MAX {
@@ -48,7 +48,7 @@ impl AddressBook {
         file
     }
 
-    /// This book with the statements of the file. None if the file is damaged, or of another version.
+    /// Returns this book with the file's statements added, or `None` if the file is damaged or of another version.
     pub(crate) fn with_file(&self, file: &[u8]) -> Option<AddressBook> {
         let is_whole = file.len() >= PAGE_BYTES
             && file.starts_with(MAGIC)

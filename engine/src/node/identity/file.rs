@@ -1,18 +1,18 @@
-//! The file `identity`: a page, and the same page again.
+//! The file `identity`, which holds two copies of the identity page.
 //!
-//! Both copies are written to `identity.tmp`, made durable, renamed to `identity`, directory synced: a reader
-//! sees the old file or the new one. It is one of the three things that are not in the log (the others are
-//! the lock and snapshots), so it carries its own second copy: one damaged page costs nothing. Whoever opens
-//! the directory to serve from it writes the file again first ([`Flaw`]); until then the good copy is the
+//! Both copies are written to `identity.tmp` and synced. The file is then renamed to `identity`, and the directory is
+//! synced, so a reader sees either the old file or the new one. The file is one of the three things that are not in the
+//! WAL (the others are the lock and snapshots), so it carries its own second copy and survives one damaged page. A node
+//! that opens the directory to serve from it first rewrites a damaged file ([`Flaw`]). Until then the good copy is the
 //! only one.
 //!
-//! A node with several shards has such a file for each of them: `identity` is the node's and lists the
-//! openings of the log of shard 0, `identity-0001` lists those of shard 1, and so on. Each shard writes its
-//! own one, so that none waits for another. The rest of these further files repeats what `identity` said when
-//! they were written, and is not read.
+//! A node with several shards has such a file for each of them. `identity` is the node's and lists the openings of the
+//! WAL of shard 0, `identity-0001` lists those of shard 1, and so on. Each shard writes its own file, so that none
+//! waits for another. The other fields of these additional files repeat what `identity` said when they were written,
+//! and are not read.
 //!
-//! Where no copy is whole, where both are whole and differ, or where a whole one is of a version that this
-//! program does not know, nothing is guessed: the directory is refused.
+//! The directory is refused if neither copy is intact, if both are intact but differ, or if an intact copy has a
+//! version that this program does not know. Nothing is guessed.
 
 use super::{Identity, IdentityError, VERSION};
 use crate::error::Error;
@@ -24,7 +24,7 @@ use tidelog_types::limits::PAGE_BYTES;
 /// Bytes of the file.
 const FILE_BYTES: usize = 2 * PAGE_BYTES;
 
-/// Which of the two.
+/// One of the two copies in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Copy {
     /// The first page.
@@ -42,66 +42,66 @@ impl std::fmt::Display for Copy {
     }
 }
 
-/// What an identity file says.
+/// The content of an identity file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Found {
-    /// Who the directory is.
+    /// The identity of the directory.
     pub identity: Identity,
-    /// What is wrong with the file nevertheless: it is to be written again before anything else is done.
+    /// Damage to one copy. The file must then be rewritten before anything else is done.
     pub flaw: Option<Flaw>,
 }
 
-/// An identity file, and where it lies.
+/// An identity file and its current place.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Loaded {
-    /// What it says.
+    /// The content of the file.
     pub found: Found,
-    /// Its place now; [`Identity::place`] is where it was written.
+    /// The current place of the file. [`Identity::place`] is where it was written.
     pub place: Place,
 }
 
-/// The damage of a file that is understood: one of its copies is not whole.
+/// Damage to one copy of a file whose other copy is readable.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the {copy} of its two copies is not whole: {why}")]
 pub struct Flaw {
     /// The damaged copy.
     pub copy: Copy,
-    /// Its damage.
+    /// The damage.
     pub why: IdentityError,
 }
 
 /// Why a file is not an identity.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FileError {
-    /// Not a file of ours.
+    /// The file is too large.
     #[error("it has {0} bytes, more than its two copies")]
     Size(u64),
-    /// No copy is whole.
+    /// Neither copy is intact.
     #[error("neither of its two copies is whole; the first: {first}; the second: {second}")]
     Neither {
         /// The first copy's damage.
         first: IdentityError,
-        /// The second's.
+        /// The second copy's damage.
         second: IdentityError,
     },
-    /// Somebody has put two files together.
+    /// Both copies are intact but differ, as if two files had been combined.
     #[error("its two copies are both whole, but differ")]
     Disagree,
-    /// From another version of this program, in all likelihood.
+    /// A copy is intact but cannot be interpreted. Another version of this program probably wrote it.
     #[error("the {copy} of its two copies is whole, but {why}")]
     NotKnown {
-        /// Which.
+        /// The copy.
         copy: Copy,
-        /// What is not known.
+        /// The unknown version or field.
         why: IdentityError,
     },
 }
 
 impl Found {
-    /// Judges the bytes of a whole file, whatever is in them.
+    /// Decodes a whole file from untrusted bytes.
     ///
     /// # Errors
-    /// Says in which way they are not an identity.
+    /// The reason why the bytes are not an identity.
     pub fn decode(file: &[u8]) -> Result<Found, FileError> {
         let (first, second) = file.split_at_checked(PAGE_BYTES).unwrap_or((file, &[]));
         Found::judge(file.len() as u64, Identity::decode(first), Identity::decode(second))
@@ -141,7 +141,7 @@ impl Identity {
         self.encode().repeat(2)
     }
 
-    /// Reads the identity of `directory`; none if it has no identity file.
+    /// Reads the identity of `directory`. Returns `None` if it has no identity file.
     ///
     /// # Errors
     /// If the file cannot be read or is not a valid identity.
@@ -149,7 +149,7 @@ impl Identity {
         Identity::load_of(fg, directory, ShardId(0))
     }
 
-    /// Reads the file that lists the openings of a shard's log.
+    /// Reads the file that lists the openings of a shard's WAL.
     ///
     /// # Errors
     /// As [`Self::load`].
@@ -166,7 +166,7 @@ impl Identity {
             Err(e) => return Err(e.into()),
             Ok(_) => return Err(unexpected("open", &path)),
         };
-        // One by one: a page that cannot be read must not take the other one with it.
+        // Read the pages separately, so that one unreadable page does not fail the other.
         let mut copy = |offset: u64| {
             let buffer = fg.io().buffers().take(PAGE_BYTES);
             match fg.run(Op::Read { file, offset, buffer }) {
@@ -198,7 +198,7 @@ impl Identity {
         Ok(Some(Loaded { found, place }))
     }
 
-    /// Makes it the identity of `directory`, durably, in both copies, and notes its place.
+    /// Durably stores both copies of this identity in `directory`, and records the file's place.
     ///
     /// # Errors
     /// If any step fails. The old identity, or none, is then still in place; if only the last step failed,
@@ -207,8 +207,8 @@ impl Identity {
         self.store_of(fg, directory, ShardId(0), true)
     }
 
-    /// The same for the file of a shard. Without `places`, the file goes on to name the place that it named
-    /// before: nobody looked whether it lies there.
+    /// Stores the identity file of a shard. If `places` is false, the file keeps the place that it recorded before,
+    /// because that place was not checked.
     ///
     /// # Errors
     /// As [`Self::store`].
@@ -229,7 +229,7 @@ impl Identity {
         else {
             return Err(unexpected("open", &tmp));
         };
-        // The file keeps its place when it gets its name.
+        // The rename does not change the file's place.
         let placed = match places {
             true => locate(fg, file, &tmp).map(|place| self.place = Some(place)),
             false => Ok(()),
@@ -249,7 +249,7 @@ impl Identity {
     }
 }
 
-/// The name of the file that lists the openings of a shard's log.
+/// The name of the file that lists the openings of a shard's WAL.
 pub fn file_name(shard: ShardId) -> String {
     match shard.get() {
         0 => "identity".to_owned(),
@@ -257,8 +257,7 @@ pub fn file_name(shard: ShardId) -> String {
     }
 }
 
-/// A new file of two pages that is not written to its end lacks space, also where the file system calls it a
-/// short write.
+/// Treats a short write of the new two-page file as lack of space, and adds advice to the error.
 fn no_space(mut error: IoError) -> IoError {
     if matches!(error.kind, IoErrorKind::NoSpace | IoErrorKind::ShortWrite) {
         error.kind = IoErrorKind::NoSpace;
@@ -300,7 +299,7 @@ mod tests {
         Identity { incarnation: Incarnation(78), ..sample() }
     }
 
-    /// A page that is whole, and of a later version.
+    /// An intact page of a later version.
     fn later() -> [u8; PAGE_BYTES] {
         let mut page = sample().encode();
         page[12] = 9;
@@ -366,7 +365,7 @@ mod tests {
         }
     }
 
-    /// What is found, its place aside.
+    /// Loads the identity, ignoring its place.
     fn load(world: &World) -> Result<Option<Found>, Error> {
         let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), Path::new(DIR))?;
         Ok(loaded.map(|Loaded { mut found, place }| {
@@ -402,8 +401,8 @@ mod tests {
         }
     }
 
-    /// A file system without space may take a part of the write (tmpfs does): it is no space all the same,
-    /// and the error says what to do.
+    /// A full file system may accept a part of the write (tmpfs does). That also counts as no space, and the error says
+    /// what to do.
     #[test]
     fn a_file_that_finds_no_space_says_so_and_leaves_the_old_one() {
         for fault in [DiskFault::ShortWrite, DiskFault::NoSpace] {
@@ -423,8 +422,7 @@ mod tests {
         }
     }
 
-    /// Writing it again, with a crash or a fault at each step, leaves the old file or the new one, and one of
-    /// them each time.
+    /// A rewrite with a crash or a fault at any step always leaves either the old file or the new one.
     #[test]
     fn a_file_is_replaced_as_a_whole() {
         let again = |world: &World| {
