@@ -2,8 +2,8 @@
 //!
 //! On a partition with a state machine an append is answered when its entry has been applied here, with the
 //! result. Without one it is answered when its entry is committed. An entry that is committed and will not be
-//! applied while its appender waits is answered without a result: it was applied before a retry came, it is
-//! damaged here or lies behind damage, or this node stops leading first.
+//! applied while its appender waits is answered without a result. That happens if it was applied before a retry came,
+//! if it or an earlier entry is damaged here, or if this node stops leading first.
 //!
 //! A state machine that was attached while the node runs may be far behind. Until it has caught up, appends
 //! do not wait for it: they are answered as on a partition without one.
@@ -22,38 +22,38 @@ use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{Index, PartitionId, RecordHeader, RecordKind, record};
 use tidelog_wal::Run;
 
-/// A state machine and how far it is: it may be further than a mark that restarted at its last durable hint.
+/// A state machine and its applied index, which may be ahead of a mark that restarted at its last durable hint.
 pub(crate) struct Machine {
-    /// None: it is being restored from a snapshot elsewhere ([`crate::snapshot::Restores`]).
+    /// `None` while it is being restored from a snapshot elsewhere ([`crate::snapshot::Restores`]).
     machine: Option<Box<dyn StateMachine>>,
     pub(super) applied: Index,
     /// Record bytes applied since the last snapshot began.
     pub(super) bytes: u64,
     pace: Pace,
-    /// It returned a result over the limit before, which was logged.
+    /// Whether a result over the size limit was already logged.
     told_of_long: bool,
-    /// It cannot go on, and is given nothing more.
+    /// Whether the state machine has failed. It then gets no further entries.
     failed: bool,
-    /// It is the consistent core's, and has failed at an entry.
+    /// Set if this is the consistent core's state machine and it has failed at an entry.
     pub(super) stall: Option<Box<Stall>>,
-    /// It was attached to a running partition and has not applied everything committed yet.
+    /// Whether it was attached to a running partition and has not yet applied everything committed.
     catches_up: bool,
 }
 
 impl Machine {
-    /// A state machine that this process has given nothing yet.
+    /// Wraps a state machine that this process has given no entry yet.
     pub(crate) fn new(machine: Box<dyn StateMachine>) -> Machine {
         let applied = machine.applied();
         Machine { machine: Some(machine), catches_up: false, ..Machine::away(applied) }
     }
 
-    /// One that is attached to a running partition: it has `applied` and catches up.
+    /// Wraps a state machine that is attached to a running partition and catches up from `applied`.
     pub(super) fn attached(machine: Box<dyn StateMachine>, applied: Index) -> Machine {
         Machine { machine: Some(machine), ..Machine::away(applied) }
     }
 
-    /// The same while it is being restored from the snapshot that covers `covered`. The log keeps
-    /// what it needs from there on.
+    /// Creates the placeholder of a state machine that is being restored from the snapshot that covers `covered`. The
+    /// log retains the entries after that index.
     pub(super) fn away(covered: Index) -> Machine {
         Machine {
             machine: None,
@@ -67,23 +67,23 @@ impl Machine {
         }
     }
 
-    /// Whether it is being restored elsewhere.
+    /// Whether the state machine is being restored elsewhere.
     pub(crate) fn is_away(&self) -> bool {
         self.machine.is_none()
     }
 
-    /// It is back, restored.
+    /// Installs the restored state machine.
     pub(crate) fn come_back(&mut self, machine: Box<dyn StateMachine>) {
         assert!(self.is_away(), "only one state machine is restored for a partition");
         self.machine = Some(machine);
     }
 
-    /// Gives the state machine away, if it is here.
+    /// Returns the state machine, unless it is being restored elsewhere.
     pub(super) fn into_inner(self) -> Option<Box<dyn StateMachine>> {
         self.machine
     }
 
-    /// It cannot go on, and is given nothing more.
+    /// Marks the state machine as failed, so that it gets no further entries.
     pub(super) fn fail(&mut self) {
         self.failed = true;
     }
@@ -92,17 +92,17 @@ impl Machine {
         !self.failed && !self.is_away()
     }
 
-    /// Everything up to here it has, from a snapshot.
+    /// Records that the state machine was restored from a snapshot up to `covered`.
     pub(crate) fn restored(&mut self, covered: Index) {
         self.applied = covered;
     }
 
-    /// Everything up to here was given to it.
+    /// The last entry that was given to the state machine.
     pub(crate) fn applied(&self) -> Index {
         self.applied
     }
 
-    /// What it has made durable itself.
+    /// The last entry that the state machine has made durable itself.
     pub(crate) fn durable(&self) -> Index {
         self.machine.as_ref().map_or(Index::ZERO, |machine| machine.applied())
     }
@@ -119,23 +119,23 @@ impl Machine {
         self.machine.as_deref_mut()
     }
 
-    /// The same to be looked at.
+    /// A shared reference to the state machine, unless it is being restored elsewhere.
     pub(super) fn seen(&self) -> Option<&dyn StateMachine> {
         self.machine.as_deref()
     }
 
-    /// Asks the state machine; none if it is being restored elsewhere, or does not answer questions.
+    /// Queries the state machine. Returns `None` if it is being restored elsewhere, or does not answer the query.
     pub(super) fn query(&self, query: &[u8]) -> Option<Vec<u8>> {
         let mut answer = Vec::new();
         self.machine.as_ref()?.query(query, &mut answer).then_some(answer)
     }
 
-    /// The last entry that it has seen.
+    /// The last entry that was applied or, during a stall, scanned.
     fn seen_to(&self) -> Index {
         self.stall.as_ref().map_or(self.applied, |stall| stall.scanned)
     }
 
-    /// Shows a stalled state machine the next entry. True if it goes on with that one.
+    /// Scans the next entry during a stall. Returns whether the state machine resumes with this entry.
     #[cold]
     fn resumes_at(&mut self, header: &RecordHeader, payload: &[u8]) -> bool {
         let Some(stall) = self.stall.take_if(|stall| stall.ends_with(header, payload)) else { return false };
@@ -147,7 +147,7 @@ impl Machine {
         true
     }
 
-    /// Gives it the next entry. True if the entry is one that it answers: the answer is in `result`.
+    /// Applies the next entry. Returns whether the entry produced a result, which is then in `result`.
     fn take(&mut self, header: &RecordHeader, payload: &[u8], result: &mut Vec<u8>) -> Result<bool, Fatal> {
         if self.stall.is_some() && !self.resumes_at(header, payload) {
             return Ok(false);
@@ -171,7 +171,7 @@ impl Machine {
         Ok(answers)
     }
 
-    /// The result as it is sent; none if it is too long.
+    /// Returns the result to send, or `None` if it is too long.
     fn sent(&mut self, partition: PartitionId, index: Index, result: &[u8]) -> Option<Bytes> {
         if result.len() <= RESULT_BYTES_MAX {
             return Some(Bytes::copy_from_slice(result));
@@ -187,7 +187,7 @@ impl Machine {
 }
 
 impl LocalReplica {
-    /// The answer of the state machine to a question, from the state as it is now.
+    /// Answers a query from the state machine's current state.
     pub(super) fn answer_query(&self, query: &[u8]) -> Response {
         let Some(machine) = &self.machine else {
             let why = format!("partition {} has no state machine on this node", self.id);
@@ -245,7 +245,7 @@ impl LocalReplica {
         self.answer_unapplied(cx);
     }
 
-    /// Records read for the state machine have arrived (or could not be read; then a later turn asks again).
+    /// Handles a completed read of records for the state machine. After a failed read, a later turn tries again.
     pub(crate) fn apply_read(&mut self, cx: &mut Context<'_>, run: Option<Run>) {
         self.apply_reading = false;
         if let Some(run) = run {
@@ -291,7 +291,7 @@ impl LocalReplica {
                 break;
             }
         }
-        // One long result does not hold memory for ever.
+        // Drop an oversized buffer, so that one long result does not hold memory for ever.
         if result.capacity() <= 2 * RESULT_BYTES_MAX {
             cx.shared.result = result;
         }
@@ -299,14 +299,14 @@ impl LocalReplica {
         cx.shared.applying.took(bytes);
     }
 
-    /// Answers those whose entries are committed and are not going to be applied while they wait.
+    /// Answers the appends whose entries are committed but will not be applied while they wait.
     pub(super) fn answer_unapplied(&mut self, cx: &mut Context<'_>) {
         if self.waiting.len() == 0 {
             return;
         }
         let committed = self.waiting.committed_to();
         let to = match &self.machine {
-            // Those who wait are told that nothing is known when the node ends.
+            // The waiters get *unknown* when the node ends.
             Some(machine) if machine.failed => return,
             Some(machine) if machine.catches_up => committed,
             Some(machine) => {
@@ -319,8 +319,8 @@ impl LocalReplica {
         self.waiting.take(to, |position, waiter| cx.acknowledge(position, waiter, None));
     }
 
-    /// Leadership is lost, or this life of the log ends: whoever waits for a committed entry is told its
-    /// position, and the others that the outcome is unknown.
+    /// Answers all waiting appends when leadership is lost or the WAL closes. Committed appends get their position, and
+    /// the others get *unknown*.
     pub(super) fn abandon_appends(&mut self, cx: &mut Context<'_>) {
         if self.machine.as_ref().is_none_or(|machine| !machine.failed) {
             let committed = self.waiting.committed_to();

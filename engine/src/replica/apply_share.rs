@@ -9,16 +9,16 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tidelog_types::{Monotonic, PartitionId};
 
-/// Time that state machines have in a turn. Heartbeats and other partitions' appends wait no longer for them.
+/// The time that state machines have in a turn. It bounds their delay of heartbeats and other partitions' appends.
 const TURN_TIME_MAX: Duration = Duration::from_millis(10);
 /// Time that a run of records has even if the share is used up. A read from the disk would be wasted otherwise.
 const RUN_TIME_MIN: Duration = Duration::from_millis(1);
-/// Record bytes that they are given in a turn.
+/// The record bytes that state machines are given in a turn.
 const TURN_BYTES_MAX: usize = 4 << 20;
-/// Record bytes given in one go: fewer where that takes long.
+/// The lower and upper limit on the record bytes of one run. Slow state machines get shorter runs.
 const RUN_BYTES: (usize, usize) = (4 << 10, 1 << 20);
 
-/// What is left of this turn, and who waits for the next.
+/// The remaining share of this turn, and the partitions that wait for the next.
 #[derive(Debug, Default)]
 pub(crate) struct Applying {
     until: Monotonic,
@@ -40,12 +40,12 @@ impl Applying {
         self.until.max(begun.after(RUN_TIME_MIN))
     }
 
-    /// Whether somebody waits for a turn.
+    /// Whether any partition waits for a turn.
     pub(crate) fn is_waited_for(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Whether a partition has its share of this turn; otherwise it waits for the next.
+    /// Whether a partition may apply entries in this turn. If not, it is queued for the next.
     pub(super) fn may(&mut self, id: PartitionId, now: Monotonic) -> bool {
         let may = self.bytes_left > 0 && now < self.until;
         if !may && !self.waiting.contains(&id) {
@@ -59,7 +59,7 @@ impl Applying {
     }
 }
 
-/// How much a state machine is given in one go.
+/// The record bytes that a state machine is given in one run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace(usize);
 
@@ -74,7 +74,7 @@ impl Pace {
         self.0
     }
 
-    /// A run took so long.
+    /// Adapts the size to the duration of the last run.
     pub(super) fn note(&mut self, took: Duration) {
         if took > TURN_TIME_MAX / 2 {
             self.0 = (self.0 / 2).max(1);

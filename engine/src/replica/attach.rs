@@ -1,8 +1,7 @@
-//! State machines that come to a partition and leave it while the node runs.
+//! Attaching and detaching a partition's state machine while the node runs.
 //!
-//! [`Start`] is the one rule for where a state machine begins: with the entries behind its own
-//! state, or with the partition's snapshot. The opening of a log asks it for the state machines of
-//! the program's factory, too.
+//! [`Start`] is the one rule for where a state machine begins: with the entries after its own state, or with the
+//! partition's snapshot. The opening of a WAL applies the same rule to the state machines of the program's factory.
 
 use super::{Context, LocalReplica, Machine};
 use crate::error::{Error, RecoveryReason};
@@ -11,17 +10,17 @@ use crate::snapshot::Restore;
 use tidelog_consensus::Replica;
 use tidelog_types::{Index, PartitionId, Position};
 
-/// What a state machine needs before the log can give it entries.
+/// The source from which a state machine starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Start {
-    /// Nothing: the log has what follows.
+    /// The log, which has all entries that the state machine lacks.
     Log,
-    /// The state in the snapshot that covers this.
+    /// The snapshot that covers this position.
     Snapshot(Position),
 }
 
 impl Start {
-    /// For one that has applied the entries up to `applied`.
+    /// Returns the start of a state machine that has applied the entries up to `applied`.
     ///
     /// # Errors
     /// If entries that it needs are neither in the log nor in a snapshot.
@@ -42,8 +41,8 @@ impl Start {
 /// Refuses a state machine that has applied entries which the log does not have. It would skip the entries that get
 /// these indexes.
 ///
-/// A replica that was added to its partition is excused until its log has reached the entry that added it: the node
-/// may have lost its log and kept its state.
+/// A replica that was added to its partition is exempt until its log has reached the entry that added it, because the
+/// node may have lost its log and kept its state.
 pub(crate) fn refuse_ahead(
     partition: PartitionId,
     replica: &Replica,
@@ -57,7 +56,7 @@ pub(crate) fn refuse_ahead(
 }
 
 impl LocalReplica {
-    /// A leader has every committed entry. A state machine that was excused by [`refuse_ahead`] and is still ahead
+    /// A leader has every committed entry. A state machine that was exempt in [`refuse_ahead`] and is still ahead
     /// holds the state of another log, so the node ends before it acknowledges an entry that is never applied.
     pub(super) fn check_machine_of_new_leader(&mut self, cx: &mut Context<'_>) {
         let Some(machine) = self.machine.as_mut().filter(|_| self.replica.is_leader()) else { return };
@@ -70,13 +69,13 @@ impl LocalReplica {
         }
     }
 
-    /// Whether it has a state machine that is being restored, and can neither apply nor leave.
+    /// Whether the state machine is being restored, and so can neither apply entries nor be detached.
     pub(crate) fn is_restoring(&self) -> bool {
         self.machine.as_deref().is_some_and(Machine::is_away)
     }
 
-    /// Gives the partition a state machine, which begins to catch up. One that needs the snapshot first comes
-    /// back with the order to restore it: [`Self::restored`] ends that.
+    /// Attaches a state machine, which begins to catch up. If it needs the snapshot first, it is returned in a
+    /// `Restore` order, and [`Self::restored`] completes the attachment.
     pub(crate) fn attach(
         &mut self,
         cx: &mut Context<'_>,
@@ -102,7 +101,7 @@ impl LocalReplica {
             Ok(Start::Log) => {
                 tracing::info!(%partition, applied = %machine.applied, "a state machine is attached");
                 let mut attached = Machine::attached(machine.machine, machine.applied);
-                // What a restart would need is gone from the log: a snapshot is due at once.
+                // The log no longer has the entries that a restart would need, so a snapshot is due at once.
                 if attached.durable().max(self.replica.snapshot().index).next()
                     < self.replica.marks().low_water
                 {
@@ -116,7 +115,7 @@ impl LocalReplica {
         }
     }
 
-    /// The state machine is restored; or it is not, and leaves the partition.
+    /// Completes a restore. `None` means that it failed, and the state machine is removed from the partition.
     pub(crate) fn restored(&mut self, cx: &mut Context<'_>, machine: Option<Box<dyn crate::StateMachine>>) {
         match (machine, &mut self.machine) {
             (Some(machine), Some(place)) => place.come_back(machine),
@@ -133,7 +132,7 @@ impl LocalReplica {
         let (applied, durable) = (machine.applied, machine.durable());
         tracing::info!(partition = %self.id, %applied, "the state machine is detached");
         self.applied = self.applied.max(shown);
-        // Until now the log has kept what a restart of it would need.
+        // Until now the log has retained the entries that a restart of the state machine would need.
         let needed = durable.max(self.replica.snapshot().index).next();
         let pin = self.marks.pins.take_for_machine(needed.max(self.replica.marks().low_water));
         let machine = machine.into_inner().expect("one that is being restored is not detached");
@@ -149,9 +148,9 @@ impl LocalReplica {
         }
     }
 
-    /// Tells the replica whether a state machine needs every entry of the log. One that was detached may come
-    /// back, as long as its pin holds the log for it. The log begins above such a pin only when a peer's snapshot
-    /// has replaced its beginning. The state machine needs the entries behind that snapshot then.
+    /// Tells the replica whether a state machine needs every entry of the log. A detached one may come back as long as
+    /// its pin holds the log. The log begins above such a pin only when a peer's snapshot has replaced its beginning.
+    /// The state machine then needs the entries after that snapshot.
     pub(super) fn note_machine(&mut self) {
         let comes_back = || self.marks.pins.carry_machines(self.replica.marks().low_water);
         let applies = self.machine.is_some() || comes_back();

@@ -1,4 +1,4 @@
-//! Beats, as they concern one replica: what the peers' shards say stands in for heartbeats of the partition.
+//! One replica's side of the shard heartbeats, which replace the heartbeats of the individual partition.
 
 use super::log_writes::Source;
 use super::{Context, LocalReplica};
@@ -6,8 +6,9 @@ use crate::shard::beats::Beats;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 
 impl LocalReplica {
-    /// A leader learns which peers are there, and when they answered beats last. To be called before whatever
-    /// asks how its peers are; costs a comparison if there is nothing new. A follower notes its pledge.
+    /// On a leader, records which peers are connected and when they last answered a shard heartbeat. On a follower,
+    /// records the lease promise. Call this before anything that depends on the peers' state. It costs one comparison
+    /// if nothing has changed.
     pub(crate) fn hear_beats(&mut self, beats: &Beats, clock: Clock) {
         if !self.replica.is_leader() {
             self.beats_heard = 0;
@@ -27,8 +28,8 @@ impl LocalReplica {
         }
     }
 
-    /// A follower learns what this shard has pledged to its leader's. To be called before whatever may end that
-    /// leadership here, or the channel.
+    /// On a follower, records the lease promise that this shard has given to the leader's shard. Call this before
+    /// anything that may end that leadership here, or close the channel.
     pub(crate) fn note_pledge(&mut self, beats: &Beats, clock: Clock) {
         if let Some(leader) = self.replica.leader()
             && let Some(until) = beats.pledged(leader)
@@ -37,8 +38,8 @@ impl LocalReplica {
         }
     }
 
-    /// The end of a turn that concerned this replica: if its leader's shard sends beats, it need not hear the
-    /// leader otherwise.
+    /// Quiesces a follower whose leader's shard sends shard heartbeats, so that it needs no other contact with the
+    /// leader. Called at the end of a turn that involved this replica.
     pub(crate) fn rely_on(&mut self, beats: &Beats, now: Monotonic) {
         if let Some(leader) = self.replica.leader()
             && !self.replica.is_leader()
@@ -48,7 +49,7 @@ impl LocalReplica {
         }
     }
 
-    /// Peers have answered beats: reads may be answered. Whether others still wait.
+    /// Serves the reads that answered shard heartbeats have confirmed. Returns whether other reads still wait.
     pub(crate) fn read_by_beats(&mut self, cx: &mut Context<'_>) -> bool {
         self.hear_beats(&cx.shared.beats, cx.clock);
         self.replica.read_by_beats(cx.clock, &mut cx.shared.effects);
@@ -56,7 +57,7 @@ impl LocalReplica {
         self.replica.awaits_proof()
     }
 
-    /// Tells its leader, or its followers, that this replica is not what it was after its last step.
+    /// Tells the leader, or the followers, that the role which this replica had after its last step has ended.
     pub(crate) fn end_bond(&self, beats: &mut Beats) {
         match self.bond {
             (Some(leader), generation) if leader == self.replica.member().node => {
@@ -67,7 +68,7 @@ impl LocalReplica {
         }
     }
 
-    /// Whether it leads: its high-water mark may have to be told beside the next beat.
+    /// Whether this replica leads peers, so that its high-water mark may have to go with the next shard heartbeat.
     pub(crate) fn tells_marks(&self) -> bool {
         self.replica.is_leader() && !self.replica.peers().is_empty()
     }
@@ -109,7 +110,7 @@ impl LocalReplica {
         self.replica.beats_unanswered(node);
     }
 
-    /// A peer says that it does not lead this replica, or follow it, any more; without a generation, in none.
+    /// Handles a peer's notice that it no longer leads or follows this replica. `None` applies to every generation.
     pub(crate) fn bond_ended(&mut self, cx: &mut Context<'_>, node: NodeId, generation: Option<Generation>) {
         match generation {
             Some(generation) if self.replica.unfollowed(node, generation) => {}
@@ -118,7 +119,7 @@ impl LocalReplica {
         self.settle(cx, Source::None);
     }
 
-    /// After a step: whoever relied on the leadership or on the following that is over is told so.
+    /// After a step, notifies the peers that relied on a leader or follower role that has ended.
     pub(super) fn follow_bond(&mut self, beats: &mut Beats) {
         let bond = (self.replica.leader(), self.replica.generation());
         if bond == self.bond {

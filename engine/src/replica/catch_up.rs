@@ -1,9 +1,9 @@
-//! Bases on their way: for a follower whose next entries this log has removed, and for a replica that lost
-//! entries which nobody keeps.
+//! The transfer of log bases. A base goes to a follower whose next entries this log has removed, or to a replica that
+//! lost entries which no replica keeps.
 //!
-//! A base travels as one record, so that the checksums, the partition and the cluster are verified like those
-//! of entries. It is counted as bulk data on its way. [`tidelog_consensus::Base`] says what it holds, and the
-//! replica decides about it.
+//! A base is sent as one record, so that its checksums, partition and cluster are verified like those of entries. It
+//! counts as bulk data in flight. [`tidelog_consensus::Base`] describes its content, and the receiving replica decides
+//! whether to use it.
 
 use super::{Context, LocalReplica};
 use crate::transport::PeerBody;
@@ -20,13 +20,13 @@ const ASK_EVERY: Duration = Duration::from_millis(200);
 /// A peer gets no more than one base in this time.
 const GIVE_EVERY: Duration = Duration::from_millis(100);
 
-/// Requests for bases.
+/// The rate limits for requesting and sending bases.
 #[derive(Debug, Default)]
 pub(super) struct Bases {
-    /// When the next peer may be asked, and which one it is.
+    /// The earliest time of the next request. `turn` selects the peer to ask.
     ask_at: Monotonic,
     turn: usize,
-    /// When each peer that asked got one last.
+    /// The time at which each requesting peer last got a base.
     given: BTreeMap<NodeId, Monotonic>,
 }
 
@@ -56,14 +56,14 @@ impl LocalReplica {
         }
     }
 
-    /// Whether only a base can make this replica whole: it forgot what removed entries did, or no
-    /// replica has what is damaged.
+    /// Whether only a base can repair this replica: it no longer knows the effect of removed entries, or no replica has
+    /// its damaged entries.
     fn wants_base(&self) -> bool {
         let wanted = self.replica.base_wanted().is_some() && !self.is_alone();
         wanted && (!self.is_damaged() || self.hopeless().is_some())
     }
 
-    /// When the next peer is to be asked for a base.
+    /// The time of the next request for a base, if one is needed.
     pub(super) fn base_deadline(&self) -> Option<Monotonic> {
         self.wants_base().then_some(self.bases.ask_at)
     }
@@ -84,7 +84,7 @@ impl LocalReplica {
         }
     }
 
-    /// A peer asks for a base. It asks again if it gets none.
+    /// Answers a peer's request for a base. A peer that gets none asks again.
     pub(super) fn give_base(&mut self, cx: &mut Context<'_>, to: Member, removed: Index) {
         let now = cx.clock.now;
         let late = self.bases.given.get(&to.node).is_none_or(|at| now.since(*at) >= GIVE_EVERY);
@@ -98,7 +98,7 @@ impl LocalReplica {
         }
     }
 
-    /// A peer gave a base.
+    /// Handles a base from a peer.
     pub(super) fn take_base(&mut self, cx: &mut Context<'_>, from: Member, came: Entries<'_>) {
         let Some(base) = came.base else { return };
         let damaged = self.replica.damaged_entries();
@@ -111,7 +111,7 @@ impl LocalReplica {
         self.settle(cx, super::log_writes::Source::None);
     }
 
-    /// The log is about to begin later, whatever was pinned. `snapshot`: it begins behind one.
+    /// Releases the pins below `first`, where the log is about to begin. `snapshot` says that a snapshot precedes it.
     pub(super) fn release_pins_below(&self, first: Index, snapshot: bool) {
         let expired = self.marks.pins.begin_at(first, snapshot);
         if expired > 0 {
@@ -137,7 +137,7 @@ impl LocalReplica {
     }
 }
 
-/// Most bytes of a base: it has to fit a batch of the receiver's log, whose configuration is like this one's.
+/// The maximum size of a base. It must fit a batch of the receiver's WAL, which is configured like this one.
 fn bytes_max(cx: &Context<'_>) -> usize {
     PAYLOAD_BYTES_MAX.min(cx.wal.message_bytes_max())
 }

@@ -1,4 +1,4 @@
-//! The replica of the consistent core: its state, and commands of nodes on their way to its leader.
+//! The replica of the consistent core: access to its state, and the forwarding of nodes' commands to its leader.
 
 use super::{Context, LocalReplica, Origin};
 use crate::core_machine::CoreMachine;
@@ -10,19 +10,19 @@ use tidelog_metadata::{Command, Core, Granted};
 use tidelog_types::{AppendOptions, Fence};
 
 impl LocalReplica {
-    /// The state of the core; none if this is a replica of another partition, or the state is being restored.
+    /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
     pub(crate) fn core(&self) -> Option<&Core> {
         let machine: &dyn Any = self.machine.as_ref()?.seen()?;
         machine.downcast_ref::<CoreMachine>().map(CoreMachine::core)
     }
 
-    /// Whether an append may have this fence, as far as the consistent core has a say in it.
+    /// Checks an append's fencing token against the consistent core's grants.
     pub(super) fn standing_of(&self, cx: &Context<'_>, fence: Fence) -> Standing {
         let (known, floor) = (self.replica.newest_token(fence.resource), self.replica.token_floor());
         standing(fence, known, floor, cx.shared.granted.as_deref())
     }
 
-    /// Sends a command of this node to the leader. It may be lost: whoever sends it looks at the state, and sends it
+    /// Forwards a command of this node to the leader. It may be lost, so the sender watches the state and sends it
     /// again.
     pub(crate) fn pass_command(&self, cx: &mut Context<'_>, command: Bytes) {
         let leader = self.replica.leader().and_then(|leader| self.replica.member_of(leader));
@@ -31,33 +31,34 @@ impl LocalReplica {
         }
     }
 
-    /// A node has a command for the leader.
+    /// Handles a command that another node has forwarded to the leader.
     pub(super) fn hear_command(&mut self, cx: &mut Context<'_>, command: Bytes) {
         let is_taken = |command: Command| command.is_report() && self.refusal_of(&command).is_none();
         if Command::decode(&command).is_some_and(is_taken) && self.replica.is_leader() {
-            // If there is no room, it comes again.
+            // If there is no room, the sender retries.
             drop(self.request(cx, Origin::Node, Request::append(self.id, AppendOptions::new(), command)));
         }
     }
 }
 
-/// What is known of the token of an append.
+/// The result of checking an append's fencing token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Standing {
-    /// The append may have it, unless the log has a higher one.
+    /// The token is valid, unless the log has a higher one.
     Good,
-    /// This node has not heard from the core that it was granted.
+    /// This node has not learned from the core that the token was granted.
     Unheard,
-    /// Its lease is over.
+    /// The token's lease has ended.
     Over,
 }
 
-/// A token of the consistent core's that the log does not have yet must have been granted: otherwise anybody could close a
-/// resource for ever. Programs number other resources themselves.
+/// Checks a fencing token. A token of the consistent core that the log does not have yet must have been granted;
+/// otherwise anybody could lock a resource for ever. Programs number the tokens of other resources themselves.
 ///
-/// `known`: the newest token that the replica knows of the resource; 0: it knows none, but may have forgotten some, up to `floor`.
-/// Then the token has to be the newest one, by a state of the core that knows of all tokens up to the floor. The core knows that
-/// only of tokens that it granted after it has lost the end of its log.
+/// `known` is the newest token that the replica knows for the resource. If it is 0, the replica may have forgotten
+/// tokens up to `floor`. Such a token must then be the newest one, according to a state of the core that knows all
+/// tokens up to the floor. A core that has lost the end of its log knows this only for the tokens that it granted
+/// afterwards.
 fn standing(fence: Fence, known: u64, floor: u64, granted: Option<&Granted>) -> Standing {
     let Fence { resource, token } = fence;
     let may_be_forgotten = known == 0 && token <= floor;
@@ -177,7 +178,7 @@ mod tests {
     enum Step {
         /// Another program gets a resource.
         Grant(u8),
-        /// One that was ever granted a resource appends, at a node whose copy of the core lacks so many commands.
+        /// A past or present holder appends, at a node whose copy of the core lags by the given number of commands.
         Append(usize, usize),
         /// The partition forgets the tokens up to this one.
         Forget(usize),
@@ -197,12 +198,12 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4096))]
 
-        /// Whatever the core loses, a partition forgets, and a node has not heard: nobody appends behind a later holder.
+        /// No holder appends after a later one, whatever the core loses, a partition forgets or a node has not learned.
         #[test]
         fn holders_append_in_the_order_of_their_tokens(steps in proptest::collection::vec(step(), 1..60)) {
             let mut core = History(vec![Core::founded([], 1)], 1);
             let mut granted = vec![core.grant(0, 0)];
-            // What the partition knows of its log, and what is in it.
+            // The tokens and floor that the partition remembers, and the tokens that are really in its log.
             let (mut tokens, mut floor, mut log) = (BTreeMap::new(), 0, BTreeMap::new());
             for step in steps {
                 match step {

@@ -22,19 +22,19 @@ use tidelog_metadata::Granted;
 use tidelog_types::{Clock, EntryMeta, Index, NodeId, PartitionId, Position};
 use tidelog_wal::Wal;
 
-/// Who asked.
+/// The sender of a request.
 #[derive(Debug)]
 pub(crate) enum Origin {
     /// A client of the network.
     Client(ClientRef),
     /// A handle of this process.
     Local(Asker),
-    /// The node itself, which looks at the state for what came of it.
+    /// The node itself. It gets no answer and watches the state instead.
     Node,
 }
 
 impl Origin {
-    /// Whether anybody is there to take the answer, as far as this process knows.
+    /// Whether the sender still waits for the answer, as far as this process knows.
     pub(crate) fn is_awaited(&self) -> bool {
         match self {
             Origin::Client(_) => true,
@@ -44,62 +44,61 @@ impl Origin {
     }
 }
 
-/// What the partitions of a shard share: what each needs only during a call, and what is to
-/// be done for some of them.
+/// The state that the partitions of a shard share: scratch space for one call, and work that is pending for some of
+/// them.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
-    /// Of the step under way.
+    /// The effects of the current step.
     pub(super) effects: Effects,
-    /// Headers of the records that came with the message under way, and the contents of
-    /// those that change the members.
+    /// The headers of the records in the current message. `changes` has the content of those that change the members.
     pub(super) metas: Vec<EntryMeta>,
     pub(super) changes: Vec<(Index, Reconfiguration)>,
-    /// Those with steps that the growing batch had no room for.
+    /// Partitions with steps that the growing batch had no room for.
     pub(crate) unwritten: Vec<PartitionId>,
-    /// Those with damage.
+    /// Partitions with damaged entries.
     pub(crate) damaged: BTreeSet<PartitionId>,
-    /// Peers that sent what no correct one sends, and why it is none.
+    /// Peers that violated the protocol, with the reason.
     pub(crate) accused: Vec<(NodeId, PartitionId, &'static str)>,
-    /// What this node had confirmed and lacks: it takes no part any more.
+    /// Set if this node lacks an entry that it had confirmed, and must be excluded.
     pub(crate) barred: Option<Barred>,
     /// Partitions that have no replica on this node any more.
     pub(crate) left: Vec<PartitionId>,
     /// Partitions whose leaders send to a replica that this node does not have yet,
     /// and the entry that added it.
     pub(crate) joining: Vec<(PartitionId, Position)>,
-    /// What peers said about snapshots.
+    /// Snapshot messages from peers.
     pub(crate) heard: Vec<Heard>,
     /// Partitions whose state machines are to be restored from a peer's snapshot.
     pub(crate) installed: Vec<PartitionId>,
-    /// A state machine cannot go on: the node is to end with this error.
+    /// The failure of a state machine. The node must end with this error.
     pub(crate) failed: Option<Error>,
     /// The result that a state machine writes, emptied for each entry.
     pub(super) result: Vec<u8>,
-    /// What state machines may take of this turn.
+    /// The state machines' share of this turn.
     pub(crate) applying: Applying,
-    /// Signs of life between shards.
+    /// The shard heartbeats.
     pub(crate) beats: Beats,
     /// Partitions whose reads may wait for entries.
     pub(crate) parked: BTreeSet<PartitionId>,
-    /// How much the log writes.
+    /// The write load of the WAL.
     pub(crate) load: LogLoad,
-    /// The tokens that the consistent core has granted, as far as this node knows.
+    /// The fencing tokens that the consistent core has granted, as far as this node knows.
     pub(crate) granted: Option<Arc<Granted>>,
 }
 
 impl Shared {
-    /// Of a new life.
+    /// Creates the state for a newly opened WAL.
     pub(crate) fn new(leases: Option<Leases>) -> Shared {
         Shared { beats: Beats::new(leases), ..Shared::default() }
     }
 
-    /// Whether nothing is left of any step.
+    /// Whether the effects of all steps have been processed.
     pub(crate) fn is_settled(&self) -> bool {
         self.effects.is_empty()
     }
 }
 
-/// What the partition needs of its shard during a call.
+/// The parts of the shard that a partition needs during a call.
 pub(crate) struct Context<'a> {
     pub(crate) io: &'a mut dyn Io,
     pub(crate) wal: &'a mut Wal,
@@ -108,7 +107,7 @@ pub(crate) struct Context<'a> {
     pub(crate) returning: &'a mut Returning,
     pub(crate) shared: &'a mut Shared,
     pub(crate) clock: Clock,
-    /// How the disk under the log is doing.
+    /// The health of the disk under the WAL.
     pub(crate) disk: Disk,
     pub(crate) cluster: u32,
     pub(crate) addresses: &'a AddressBook,
@@ -132,7 +131,7 @@ impl Context<'_> {
         self.respond(wanted.origin, response);
     }
 
-    /// Answers whoever waited for an entry that is committed now.
+    /// Answers a request whose entry is now committed.
     pub(super) fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Option<Bytes>) {
         if matches!(waiter.origin, Origin::Local(_)) {
             self.returning.answered(self.clock.now, self.wal.last_write());

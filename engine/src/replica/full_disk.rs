@@ -10,14 +10,14 @@ use bytes::Bytes;
 use tidelog_consensus::{Entries, Free, Member, Message};
 use tidelog_types::EntryMeta;
 
-/// Most entries with reserved space that are taken of one message.
+/// The maximum number of entries with reserved space that are taken from one message.
 const RESERVED_ENTRIES_MAX: usize = 64;
-/// Entries are taken for the sake of a log start if it lets go of so many times their bytes.
+/// Entries that lead to a log start are taken only if it frees at least this multiple of their bytes.
 const GAIN: u64 = 2;
 
 impl LocalReplica {
-    /// Steps the replica with the first of the entries, as far as there is space for them on a disk that is
-    /// full. The leader sends the others again when there is room.
+    /// Steps the replica with the leading entries for which a full disk still has space. The leader sends the others
+    /// again when there is room.
     pub(super) fn step_on_a_full_disk(
         &mut self,
         cx: &mut Context<'_>,
@@ -33,7 +33,7 @@ impl LocalReplica {
         let room = cx.wal.room_to_log_start();
         let count = reserved.count().max(self.up_to_log_start(metas, room));
         let bytes = metas.iter().take(count).map(|meta| meta.record_bytes as usize).sum();
-        // One that says another count than it carries is not for a correct replica to take a part of.
+        // A message whose count differs from the entries that it carries is malformed, so no part of it is taken.
         if count == 0 || !self.unwritten.is_empty() || append.count != metas.len() as u64 {
             return;
         }
@@ -44,13 +44,13 @@ impl LocalReplica {
         self.settle(cx, Source::Message { records: &records, metas });
     }
 
-    /// How many of a leader's entries are taken although the disk is full, because they lead to a log start:
-    /// it is among them, or it must follow, since this log is longer than retention allows. It has to let go
-    /// of at least [`GAIN`] times their bytes. Without them a replica that filled up while it was behind
-    /// would never receive the log start. `room`: record bytes that the log takes of them.
+    /// Returns how many of a leader's entries are taken on a full disk because they lead to a log start. Either the log
+    /// start is among them, or it must follow because this log is longer than retention allows. It has to free at least
+    /// [`GAIN`] times their bytes. Without these entries, a replica that filled up while it was behind would never
+    /// receive the log start. `room` is the number of record bytes that the WAL accepts for them.
     fn up_to_log_start(&self, metas: &[EntryMeta], room: usize) -> usize {
         if self.is_damaged() {
-            return 0; // what heals damage has no space of its own
+            return 0; // repairs have no reserved space
         }
         let marks = self.replica.marks();
         let kept = self.replica.bytes_from(marks.low_water);

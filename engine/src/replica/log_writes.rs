@@ -1,7 +1,7 @@
-//! The durable steps of a replica, on their way into the shard's log.
+//! Writing the durable steps of a replica into the shard's WAL.
 //!
-//! Steps enter the log in the order of their tickets. A step for which the growing batch has no room waits
-//! here, and so do all steps behind it. Meanwhile the replica takes no bulk data.
+//! Steps enter the WAL in the order of their tickets. A step for which the growing batch has no room waits here, and so
+//! do all later steps. Meanwhile the replica takes no bulk data.
 
 use super::{Context, LocalReplica};
 use bytes::Bytes;
@@ -10,14 +10,14 @@ use tidelog_types::limits::{PAGE_BYTES, PAGED_PAYLOAD_BYTES, RECORD_ALIGN};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, Ticket};
 use tidelog_wal::Wal;
 
-/// Where the bytes of a step's `Append` lie.
+/// The source of the bytes for a step's `Append`.
 pub(super) enum Source<'a> {
     None,
     Proposal { meta: EntryMeta, payload: &'a Bytes, payload_crc: u32 },
     Message { records: &'a Bytes, metas: &'a [EntryMeta] },
 }
 
-/// One durable step with what it takes to write it, should it have to wait.
+/// One durable step. It owns its data, so that it can wait for room.
 #[derive(Debug)]
 pub(super) enum Write {
     Promise {
@@ -47,7 +47,7 @@ pub(super) enum Write {
         records: Bytes,
         metas: Vec<EntryMeta>,
     },
-    /// Entries of the log that were damaged, at a new place.
+    /// Repaired entries, written at a new place in the WAL.
     Moved {
         records: Bytes,
         metas: Vec<EntryMeta>,
@@ -150,7 +150,7 @@ impl LocalReplica {
         }
     }
 
-    /// Writes what had to wait for room. True if something still waits.
+    /// Writes the steps that waited for room. Returns whether any still wait.
     pub(crate) fn write_waiting(&mut self, cx: &mut Context<'_>) -> bool {
         while let Some((ticket, write)) = self.unwritten.front() {
             if !write.try_into_log(cx.wal, *ticket, self.id) {
@@ -163,7 +163,7 @@ impl LocalReplica {
 }
 
 impl Write {
-    /// False if the log has no room for it now.
+    /// Returns `false` if the WAL has no room for the step now.
     fn try_into_log(&self, wal: &mut Wal, ticket: Ticket, partition: PartitionId) -> bool {
         let written = match self {
             Write::Promise { generation, vote } => wal.append_promise(ticket, partition, *generation, *vote),

@@ -10,9 +10,10 @@ use tidelog_metadata::Map;
 use tidelog_types::{Generation, Index, NodeId, Position};
 
 impl LocalReplica {
-    /// A replica without a leader may have been removed while it was away. It asks all nodes if one has said so, and
-    /// otherwise the voters that the partition map names, if these are newer than its own. If it cannot reach a majority, it
-    /// also asks whoever is connected: the partition may have gone on at a node that this one has never heard of.
+    /// Asks other nodes whether this replica, which has no leader, was removed while it was down. It asks all nodes if
+    /// one has said so. Otherwise it asks the voters in the partition map, if these are newer than its own. If it
+    /// cannot reach a majority, it also asks every connected node, because the partition may have continued on a node
+    /// that this one has never heard of.
     pub(crate) fn ask_strangers(&mut self, cx: &mut Context<'_>, map: Option<&Map>) {
         let (effects, beats, own) = (&mut cx.shared.effects, &cx.shared.beats, self.replica.member().node);
         let reaches = |node| node == own || beats.is_connected(node, self.id);
@@ -32,13 +33,13 @@ impl LocalReplica {
         self.settle(cx, Source::None);
     }
 
-    /// Whether the partition has another configuration than at the last look.
+    /// Whether the partition's configuration has changed since the last call.
     pub(crate) fn has_other_members(&mut self) -> bool {
         let now = Some(self.replica.configured_at());
         std::mem::replace(&mut self.configured, now) != now
     }
 
-    /// Somebody asks for other members, all of them on known nodes.
+    /// Handles a request to change the members, all of which are on known nodes.
     pub(super) fn reconfigure(
         &mut self,
         cx: &mut Context<'_>,
@@ -50,18 +51,18 @@ impl LocalReplica {
         let now = self.replica.configuration();
         let come = voters.iter().chain(&learners).filter(|node| now.member(**node).is_none());
         let newcomers = come.filter_map(|node| cx.addresses.newcomer(*node)).collect();
-        // The answer has the refusal.
+        // A refusal has already been sent as the answer.
         _ = self.change_members(cx, origin, &Change { expect, voters, learners, newcomers, renews: false });
     }
 
-    /// Somebody asks for other members. The answer comes when their configuration is committed.
+    /// Proposes a change of the members. The answer is sent when the new configuration is committed.
     pub(crate) fn change_members(
         &mut self,
         cx: &mut Context<'_>,
         origin: Origin,
         change: &Change,
     ) -> Result<(), ChangeRefused> {
-        // The peers of a quiet partition are heard by the beats of their shards alone.
+        // The peers of a quiesced partition are heard only through shard heartbeats.
         self.hear_beats(&cx.shared.beats, cx.clock);
         let changed = self.replica.change(cx.clock, change, &mut cx.shared.effects);
         match changed {
@@ -88,7 +89,7 @@ impl LocalReplica {
         changed.map(drop)
     }
 
-    /// An operator says that the partition does not have this replica any more.
+    /// Handles an operator's statement that this replica no longer belongs to the partition.
     pub(super) fn forget(&mut self, cx: &mut Context<'_>, origin: Origin) {
         if self.replica.forget(cx.clock, &mut cx.shared.effects) {
             cx.respond(origin, Ok(Reply::Forgotten));
@@ -103,7 +104,7 @@ impl LocalReplica {
         cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
     }
 
-    /// An operator says that the majority is lost for good, and that the replica of `chosen` is about to go on.
+    /// Handles an operator's request to prepare for the recovery of a lost quorum at the replica on `chosen`.
     pub(super) fn prepare_recovery(
         &mut self,
         cx: &mut Context<'_>,
@@ -129,7 +130,7 @@ impl LocalReplica {
         self.settle(cx, Source::None);
     }
 
-    /// An operator says that the majority is lost for good, and that this replica is to go on.
+    /// Handles an operator's request to continue with this replica as the only voter, after the quorum was lost.
     pub(super) fn go_on_alone(
         &mut self,
         cx: &mut Context<'_>,

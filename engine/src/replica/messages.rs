@@ -1,5 +1,5 @@
-//! Messages of other replicas: whom they are for, whether their records are sound, and how much of them the growing
-//! batch takes.
+//! Messages from other replicas: checking their addressee, verifying their records, and splitting them to fit the
+//! growing batch.
 
 use super::log_writes::{Source, fitting};
 use super::{Context, Heard, LocalReplica};
@@ -10,7 +10,7 @@ use tidelog_types::record;
 use tidelog_types::{EntryMeta, Index, NodeId, RecordKind};
 
 impl LocalReplica {
-    /// A peer's message. What the growing batch has no room for comes back, to be given again later.
+    /// Handles a peer's message. Returns the part that did not fit into the growing batch, to be passed in again later.
     pub(crate) fn message(
         &mut self,
         cx: &mut Context<'_>,
@@ -18,7 +18,8 @@ impl LocalReplica {
         mut message: PeerMessage,
     ) -> Option<PeerMessage> {
         if message.ends.to != self.replica.member().added {
-            // For another replica of this node. Whoever speaks to an earlier one may have been away.
+            // The message is for another replica on this node. A sender that addresses an earlier one may be out of
+            // date.
             if message.ends.to < self.replica.member().added {
                 let sender = Member { node: from, added: message.ends.from };
                 self.replica.turn_away(sender, &mut cx.shared.effects);
@@ -67,8 +68,8 @@ impl LocalReplica {
         left
     }
 
-    /// The headers of an append's records, each record verified whole, or the base that came instead. False
-    /// if they are not such as a replica of this partition sends.
+    /// Verifies each record of an append and collects the headers. Returns whether the records are valid for this
+    /// partition, and the base if one came instead of entries.
     fn metas_of(
         &self,
         cx: &Context<'_>,
@@ -91,7 +92,7 @@ impl LocalReplica {
                     }
                     metas.push(header.meta());
                     if header.kind == RecordKind::Configuration {
-                        // The replica refuses the entry if there is no content that it can read.
+                        // The replica refuses the entry if its content cannot be decoded.
                         changes.extend(
                             Reconfiguration::decode(payload).ok().map(|change| (header.index, change)),
                         );
@@ -110,8 +111,7 @@ impl LocalReplica {
         (true, base)
     }
 
-    /// Steps the replica with as many of the entries as the growing batch takes; the rest comes
-    /// back as an append of its own.
+    /// Steps the replica with as many entries as fit into the growing batch. Returns the rest as an append of its own.
     fn step_by_room(
         &mut self,
         cx: &mut Context<'_>,

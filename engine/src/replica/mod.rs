@@ -70,7 +70,7 @@ struct Waiter {
     asked: Asked,
 }
 
-/// What the entry that somebody waits for was made for.
+/// The kind of request for which an awaited entry was made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Asked {
     Append,
@@ -78,13 +78,13 @@ enum Asked {
     Members,
 }
 
-/// What a round of the leader's is waited for with.
+/// A request that waits for one of the leader's read rounds.
 #[derive(Debug)]
 enum Round {
-    /// To be served at the mark of then.
+    /// A read, to be served at the round's high-water mark.
     Read(Wanted),
-    /// To be told: it rests on this replica's log, and holds once that part of it is
-    /// committed under this leadership.
+    /// A refusal that is based on this replica's log. It is valid, and is sent, once that part of the log is committed
+    /// under this leadership.
     Refusal(Origin, RequestError),
 }
 
@@ -92,17 +92,17 @@ enum Round {
 #[derive(Debug)]
 pub(crate) struct Wanted {
     pub(crate) origin: Origin,
-    /// Others who get the same answer.
+    /// Other readers that get the same answer.
     pub(crate) others: Vec<Origin>,
     pub(crate) from: Index,
     pub(crate) to: Option<Index>,
     pub(crate) bytes_max: usize,
     pub(crate) level: Level,
-    /// What it waits for beside its level.
+    /// The condition that the read waits for in addition to its level.
     pub(crate) awaits: Until,
-    /// The question to the state machine, if it is one; no records are wanted then.
+    /// The query, if this read is for the state machine. It then returns no records.
     pub(crate) query: Option<Bytes>,
-    /// It may wait until then; none: not at all.
+    /// The deadline of the read. With `None`, the read must not wait.
     pub(crate) until: Option<Monotonic>,
     pub(crate) came: Monotonic,
     /// The answer reflects everything that was acknowledged before this time, as far as the read itself knows.
@@ -110,12 +110,12 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
-    /// Whether anybody is there to take the answer, as far as this process knows.
+    /// Whether any reader still waits for the answer, as far as this process knows.
     pub(crate) fn is_awaited(&self) -> bool {
         self.origin.is_awaited() || self.others.iter().any(Origin::is_awaited)
     }
 
-    /// Forgets the readers that are gone. False if none is left.
+    /// Forgets the readers that are gone. Returns `false` if none is left.
     pub(crate) fn forget(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
         self.others.retain(|origin| !gone(origin));
         !gone(&self.origin) || self.others.pop().map(|other| self.origin = other).is_some()
@@ -134,32 +134,32 @@ pub(crate) struct LocalReplica {
     round_next: u64,
     parked: Rare<Parked>,
     machine: Option<Box<Machine>>,
-    /// The state machine that a snapshot is to replace, until that counts.
+    /// The state machine that a snapshot replaces, kept until the installation takes effect.
     replaced: Option<Box<Machine>>,
-    /// Without a state machine: everything that could have been applied.
+    /// The applied index of a replica without a state machine: everything that could have been applied.
     applied: Index,
     apply_reading: bool,
     fetches: Rare<BTreeMap<NodeId, Fetch>>,
-    /// The log could not take a read: none begins before this, or each turn would ask for it at once again.
+    /// Set when the WAL refused a read. No read starts before this time, or every turn would retry at once.
     read_again_at: Option<Monotonic>,
-    /// The leader's high-water mark while it has entries above it, and since when it has stood there.
+    /// The leader's high-water mark while it has entries above it, and the time since which it has not moved.
     uncommitted: Option<(Index, Monotonic)>,
     repairs: Rare<Repairs>,
     bases: Rare<Bases>,
     /// Peers that fetch the present snapshot.
     fetchers: Rare<Fetchers>,
     marks: Arc<SharedMarks>,
-    /// As the handles were shown it last.
+    /// The leadership that was last published to the handles.
     shown: Option<Leadership>,
     /// A planned transfer of the leadership that has no outcome yet.
     transfer: Option<Box<transfer::Transfer>>,
     keep: Arc<Keep>,
     done: Done,
-    /// The entry of the newest configuration at the last look.
+    /// The entry of the newest configuration at the last check.
     configured: Option<Position>,
-    /// The leader that it had after its last step, and the generation.
+    /// The leader and generation after the replica's last step.
     bond: (Option<NodeId>, Generation),
-    /// [`Beats::version`](crate::shard::beats::Beats::version) at the last look at the peers' beats.
+    /// [`Beats::version`](crate::shard::beats::Beats::version) at the last check of the shard heartbeats.
     beats_heard: u64,
 }
 
@@ -172,7 +172,7 @@ impl LocalReplica {
         keep: Keep,
         clock: Clock,
     ) -> LocalReplica {
-        // What is not kept any more was applied before.
+        // Entries below the low-water mark were applied earlier.
         let applied = replica.marks().low_water.prev();
         let mut new = LocalReplica {
             id,
@@ -220,12 +220,12 @@ impl LocalReplica {
         self.waiting.len() + if self.replica.is_leader() { self.rounds.len() } else { 0 }
     }
 
-    /// Gives the state machine back, for the shard's next life.
+    /// Returns the state machine, for reuse when the shard reopens its WAL.
     pub(crate) fn into_machine(self) -> Option<Machine> {
         self.replaced.or(self.machine).map(|machine| *machine)
     }
 
-    /// What its state machine has applied, if it has one.
+    /// The applied index of the state machine, if there is one.
     pub(crate) fn applied(&self) -> Option<Index> {
         self.machine.as_ref().map(|_| self.marks().applied)
     }
@@ -242,8 +242,8 @@ impl LocalReplica {
         Marks { low_water, first_readable, applied, durable: m.durable, high_water: m.high_water }
     }
 
-    /// Shows the marks to the handles, and checks their relation (invariants 5, 10).
-    /// True if the leadership is another one than they were shown last.
+    /// Publishes the marks to the handles, and checks their relation (invariants 5, 10). Returns whether the leadership
+    /// has changed since the last call.
     pub(crate) fn publish(&mut self) -> bool {
         let m = self.marks();
         assert!(
@@ -272,7 +272,7 @@ impl LocalReplica {
 
     // --- input -------------------------------------------------------------------------------------------
 
-    /// The log says that everything up to `ticket` is durable here.
+    /// Handles the WAL's report that everything up to `ticket` is durable here.
     pub(crate) fn durable(&mut self, cx: &mut Context<'_>, ticket: Ticket) {
         assert!(ticket > self.durable, "tickets become durable in order");
         self.durable = ticket;
@@ -308,12 +308,12 @@ impl LocalReplica {
         self.end_reads(cx);
         self.seek_repair(cx);
         self.seek_base(cx);
-        // What was committed and durable already when the log was opened, and reads that found no room.
+        // Applies entries that were already committed and durable when the WAL was opened, and retries refused reads.
         self.apply(cx);
         self.shorten(cx);
     }
 
-    /// When the partition wants its tick: for the protocol, for repair, or for what it keeps.
+    /// The time of the partition's next tick: for the protocol, for repair, or for retention.
     pub(crate) fn deadline(&self) -> Monotonic {
         let others = [
             self.base_deadline(),
@@ -379,7 +379,7 @@ impl LocalReplica {
         }
         if let Some(generation) = effects.deposed.take() {
             tracing::info!(partition = %self.id, %generation, waiting = self.waiting.len(), "leadership lost");
-            // Before the new mark is noted: it may cover other entries in the place of those waited for.
+            // This must precede the new high-water mark, which may cover other entries at the awaited indexes.
             self.abandon_appends(cx);
             self.fetches.clear();
         }
@@ -414,7 +414,7 @@ impl LocalReplica {
                     );
                     self.proven(cx, wanted, index);
                 }
-                // Another replica leads, or this one does now: it is asked again.
+                // The leader has changed, possibly to this replica, so the read starts a new round.
                 (Some(Round::Read(wanted)), ReadOutcome::NotLeader)
                     if wanted.until.is_some_and(|until| until > cx.clock.now) =>
                 {
@@ -435,19 +435,18 @@ impl LocalReplica {
         again.into_iter().for_each(|wanted| self.read_round(cx, wanted));
     }
 
-    /// Messages that wait until what they assert is durable.
+    /// The number of messages that wait until what they assert is durable.
     pub(crate) fn held(&self) -> usize {
         self.held.len()
     }
 
-    /// Rounds of heartbeats that reads wait for.
+    /// The number of heartbeat rounds that reads wait for.
     pub(crate) fn rounds(&self) -> usize {
         self.rounds.len()
     }
 
-    /// Keeps a message until its ticket is durable. Of answers that wait for the same ticket the
-    /// newest to a peer says all that the earlier ones did: on a disk that hangs a leader's
-    /// every heartbeat would add one.
+    /// Holds a message until its ticket is durable. A newer reply to the same peer for the same ticket replaces an
+    /// older one that it supersedes. Otherwise, on a hanging disk, every heartbeat of the leader would add a message.
     fn hold(&mut self, ticket: Ticket, out: Outgoing<Asserting>) {
         let said = |(waits, older): &&mut (Ticket, Outgoing<Asserting>)| {
             *waits == ticket && older.to == out.to && older.message.is_superseded_by(&out.message)
@@ -458,7 +457,7 @@ impl LocalReplica {
         }
     }
 
-    /// Says what went wrong, and notes what the shard has to do about it.
+    /// Logs a problem that the protocol reports, and records what the shard must do about it.
     fn tell(&self, shared: &mut Shared, trouble: &Trouble) {
         let partition = self.id;
         match *trouble {
@@ -483,7 +482,7 @@ impl LocalReplica {
         }
     }
 
-    /// Its node takes no part any more.
+    /// Excludes the replica, because its node is excluded.
     pub(crate) fn bar(&mut self) {
         self.replica.bar();
     }
@@ -492,9 +491,9 @@ impl LocalReplica {
         self.send(cx, out.to, PeerBody::Raft(Message::Asserting(out.message)), vec![]);
     }
 
-    /// Sends something to another replica of the partition. False if it was dropped.
+    /// Sends a message to another replica of the partition. Returns `false` if it was dropped.
     fn send(&self, cx: &mut Context<'_>, to: Member, message: PeerBody, records: Vec<Bytes>) -> bool {
-        // Replicas that partitions were formed with are on founders' first directories.
+        // A partition's initial replicas are on the original directories of the initial members.
         let newcomer = || self.replica.configuration().newcomer(to.node);
         let newcomer = if to.added == Position::ZERO { None } else { newcomer() };
         let directory = newcomer.map_or(Incarnation(0), |newcomer| newcomer.incarnation);
@@ -503,13 +502,13 @@ impl LocalReplica {
         cx.transport.send(to.node, message)
     }
 
-    /// The replica is none any more: the handles are shown no leadership.
+    /// Ends the replica and clears the leadership that the handles see.
     pub(crate) fn end(self) {
         self.marks.show_leadership(None);
     }
 
-    /// The shard is fenced or closes: whoever waits for an entry that is not committed is told that the
-    /// outcome is unknown, readers that the node is not available.
+    /// Answers all waiting requests when the shard fails or closes. Appends that are not committed get *unknown*, and
+    /// reads get *unavailable*.
     pub(crate) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
         self.forget_transfer(cx, TransferReason::Other, why);
         self.abandon_appends(cx);

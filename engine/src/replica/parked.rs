@@ -1,9 +1,9 @@
 //! Reads that wait: for the proof that they may be served, for an entry to be committed, or for the state
 //! machine.
 //!
-//! Each has a deadline, and is answered then whatever has come; their number is bounded. They cost nothing while
-//! they wait: an entry that is committed finds those that it wakes by its index. Readers that wait for the same
-//! entry are served by one read of the log and share its bytes.
+//! Each read has a deadline, at which it is answered in any case, and their number is bounded. They cost nothing while
+//! they wait, because a committed entry finds the reads to wake by its index. Readers that wait for the same entry are
+//! served by one read of the log and share its bytes.
 
 use super::{Context, LocalReplica, Origin, Round, Wanted};
 use crate::request::{Records, Reply, RequestError, UnavailableReason};
@@ -13,21 +13,21 @@ use std::time::Duration;
 use tidelog_types::memory::Unused;
 use tidelog_types::{Index, Monotonic, filled};
 
-/// Most reads of a partition that wait for an entry or for the state machine.
+/// The maximum number of a partition's reads that wait for an entry or for the state machine.
 pub(crate) const PARKED_MAX: usize = 16 << 10;
-/// So many questions that have no answer yet are asked again with each change ...
+/// The number of unanswered queries that can be re-evaluated on each change without a pause.
 const ASKED_AT_ONCE: u32 = 64;
-/// ... and for each further one, none is asked again for so long: about ten times what one costs. Otherwise thousands of them
-/// would leave no time for changes.
+/// The pause in re-evaluation for each query beyond `ASKED_AT_ONCE`, about ten times the cost of one. Otherwise
+/// thousands of queries would leave no time for changes.
 const REST: Duration = Duration::from_micros(40);
-/// Most bytes that a read gets which has waited for its first record, that record aside: many may be answered at
-/// once, and none of them has kept room for its answer.
+/// The maximum bytes, beyond the first record, for a read that has waited for that record. Many such reads may be
+/// answered at once, and none has reserved room for its answer.
 const WOKEN_BYTES_MAX: usize = 64 << 10;
 
-/// What a read waits for.
+/// The condition that a read waits for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Place {
-    /// A round of the leader's, by its number.
+    /// The leader's read round with this number completes.
     Round(u64),
     /// The entry of a token, at this index, is committed here. The number tells reads apart.
     Token(Index, u64),
@@ -35,9 +35,9 @@ pub(super) enum Place {
     First(Index, u64),
     /// The entry at this index is applied here.
     Applied(Index, u64),
-    /// The entry at this index is applied here: the question has had no answer until then.
+    /// The entry at this index is applied here. The query had no answer before it.
     Answer(Index, u64),
-    /// The entry at this index is durable here: a majority may have committed it before this disk has it.
+    /// The entry at this index is durable here. A majority may have committed it before this disk has it.
     Durable(Index, u64),
 }
 
@@ -47,11 +47,11 @@ pub(super) struct Parked {
     reads: BTreeMap<Place, Wanted>,
     deadlines: BTreeSet<(Monotonic, Place)>,
     last: u64,
-    /// No question is asked again before this ...
+    /// No query is re-evaluated before this time.
     rests_until: Monotonic,
-    /// ... though there are some that could have an answer.
+    /// Whether queries that could have an answer are delayed by `rests_until`.
     rests: bool,
-    /// The turn in which it was full and was last searched for reads that nobody awaits.
+    /// The time of the last turn in which the list was full and was searched for abandoned reads.
     swept: Monotonic,
 }
 
@@ -76,12 +76,12 @@ impl Parked {
         self.deadlines.first().map(|(at, _)| *at).into_iter().chain(asks_again).min()
     }
 
-    /// A read waits for a round until then.
+    /// Records the deadline of a read that waits for a round.
     pub(super) fn note_round(&mut self, round: u64, until: Option<Monotonic>) {
         self.deadlines.extend(until.map(|until| (until, Place::Round(round))));
     }
 
-    /// It waits for that round no more.
+    /// Removes the deadline of a read that no longer waits for this round.
     pub(super) fn forget_round(&mut self, round: u64, until: Option<Monotonic>) {
         until.into_iter().for_each(|until| _ = self.deadlines.remove(&(until, Place::Round(round))));
     }
@@ -99,7 +99,7 @@ impl Parked {
         Some(wanted)
     }
 
-    /// The first read that waits at one of these places.
+    /// Removes and returns the first read that waits in this range.
     fn next(&mut self, due: RangeInclusive<Place>) -> Option<Wanted> {
         let place = *self.reads.range(due).next()?.0;
         self.remove(place)
@@ -117,7 +117,8 @@ impl Parked {
         });
     }
 
-    /// Whether another read may wait. Reads that the program has dropped give up their places for it.
+    /// Returns whether another read may wait. If the list is full, first removes the reads that the program has
+    /// dropped.
     fn make_room(&mut self, now: Monotonic) -> bool {
         if self.len() >= PARKED_MAX && std::mem::replace(&mut self.swept, now) != now {
             self.forget(&|origin| !origin.is_awaited());
@@ -125,7 +126,7 @@ impl Parked {
         self.len() < PARKED_MAX
     }
 
-    /// Everybody who waits.
+    /// Removes and returns all waiting reads.
     pub(super) fn take(&mut self) -> impl Iterator<Item = Wanted> + use<> {
         self.deadlines.clear();
         std::mem::take(&mut self.reads).into_values()
@@ -133,18 +134,18 @@ impl Parked {
 }
 
 impl LocalReplica {
-    /// Forgets the reads of those who are gone. Whether others wait.
+    /// Forgets the readers that are gone. Returns whether other reads still wait.
     pub(crate) fn forget_readers(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
         self.parked.used().into_iter().for_each(|parked| parked.forget(gone));
         self.parked.len() > 0
     }
 
-    /// Reads that wait for an entry or for the state machine.
+    /// The number of reads that wait for an entry or for the state machine.
     pub(crate) fn parked(&self) -> usize {
         self.parked.len()
     }
 
-    /// A read waits until its entry is committed or applied. It is answered now if it may not wait.
+    /// Parks a read until its entry is committed or applied. A read that may not wait is answered now.
     pub(super) fn park(&mut self, cx: &mut Context<'_>, place: impl FnOnce(u64) -> Place, wanted: Wanted) {
         match wanted.until.filter(|until| *until > cx.clock.now) {
             Some(_) if !self.parked.make_room(cx.clock.now) => {
@@ -159,7 +160,7 @@ impl LocalReplica {
         }
     }
 
-    /// Entries were committed or applied: whoever waited for them goes on.
+    /// Resumes the reads whose entries are now committed or applied.
     pub(super) fn wake_reads(&mut self, cx: &mut Context<'_>) {
         if self.parked.len() == 0 {
             return;
@@ -193,7 +194,7 @@ impl LocalReplica {
         {
             self.serve(cx, wanted);
         }
-        // Those who wait for the same record come one after the other.
+        // Reads that wait for the same record are adjacent, and are merged.
         let mut together: Option<Wanted> = None;
         while let Some(mut wanted) =
             self.parked.next(Place::First(from, 0)..=Place::First(marks.high_water, u64::MAX))
@@ -234,7 +235,7 @@ impl LocalReplica {
         }
     }
 
-    /// What a read waits for has not come in time.
+    /// Answers a read whose condition was not met in time.
     fn answer_late(&self, cx: &mut Context<'_>, place: Place, wanted: Wanted) {
         let marks = self.marks();
         let late = |why: String| Err(RequestError::unavailable(UnavailableReason::Late, why));
@@ -277,7 +278,7 @@ mod tests {
         move |origin| matches!(origin, Origin::Client(client) if client.connection == connection)
     }
 
-    /// The read was dropped with its first reader, and the others never got an answer.
+    /// Regression: the read was dropped with its first reader, and the others never got an answer.
     #[test]
     fn a_merged_read_waits_as_long_as_one_of_its_readers_does() {
         let (mut parked, until) = (Parked::default(), Monotonic(9));

@@ -1,14 +1,13 @@
-//! Repair of damaged entries: this replica fetches them from its peers, and gives its own to them.
+//! Repair of damaged entries: this replica fetches them from its peers, and serves its own entries to them.
 //!
-//! **Fetching.** A replica asks for one damaged range at a time, one peer after the other. A peer that does
-//! not answer, or does not have the entries, passes the turn on. A range that every peer was asked for in
-//! vain goes behind the others, so that entries which no peer holds do not delay the rest. A replica that was
-//! elected and must settle its damage before it leads asks all peers at once for the first range. Records
-//! that arrive are verified one by one and written again at the end of the log. The range is whole when that
-//! write is durable.
+//! **Fetching.** A replica asks for one damaged range at a time, one peer after the other. If a peer does not answer or
+//! lacks the entries, the next peer is asked. A range that no peer has supplied goes to the back of the queue, so that
+//! entries which no peer holds do not delay the rest. An elected replica that must settle its damage before it leads
+//! asks all peers at once for the first range. Records that arrive are verified one by one and written again at the end
+//! of the WAL. The range is repaired when that write is durable.
 //!
-//! **Giving.** Requests of peers are served like followers that are behind: from the tail cache or by a read,
-//! as far as there is room.
+//! **Serving.** Requests of peers are served like lagging followers: from the tail cache or by a read, as far as there
+//! is room.
 //!
 //! - **Promises.** No damaged entry is given to anyone. Of a peer's answer, only verified records count.
 //! - **Not known here.** The leader: repair does not need one.
@@ -27,38 +26,38 @@ use tidelog_types::memory::Unused;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, filled};
 use tidelog_wal::{ReadError, Run};
 
-/// How long an answer may take.
+/// The timeout of a fetch request.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
-/// After the log could not take a read: it reads one segment without a summary at a time, and an entry that is
-/// being moved is in no place to be read from until its batch is written.
+/// The delay after the WAL refused a read. The WAL reads only one segment without a summary at a time, and an entry
+/// that is being moved cannot be read until its batch is written.
 const READ_AGAIN: Duration = Duration::from_millis(2);
-/// Between a denial, or a request that could not leave, and the next one.
+/// The delay before the next request, after a denial or a request that could not be sent.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// For so long what a peer lost is kept for it after it has asked.
+/// The time for which a peer's lost entries are retained after it has asked for them.
 const LACKING_FOR: Duration = Duration::from_secs(10);
 
-/// What a partition does about its damage.
+/// The repair state of a partition.
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
-    /// What was asked for, and until when the answer is waited for.
+    /// The requested range, and the deadline for the answer.
     asked: Option<(DamagedRange, Monotonic)>,
-    /// The range whose turn it is begins here or behind.
+    /// The current range begins at or after this index.
     at: Index,
-    /// How many peers were asked for it since its turn began.
+    /// The number of peers that were asked for the current range.
     in_vain: usize,
-    /// Which peer's turn it is.
+    /// Selects the next peer to ask.
     turn: usize,
     not_before: Monotonic,
-    /// The last generation in which everyone was asked.
+    /// The last generation in which all peers were asked at once.
     decided_in: Generation,
-    /// What was told about the first damage found, for people.
+    /// A description of the first damage found, for messages.
     place: String,
-    /// Entries damaged when last looked at.
+    /// The number of damaged entries at the last check.
     known: u64,
-    /// Who said that they cannot give the entry at this index, the first that is wanted.
+    /// The first wanted index, and the peers that have said that they cannot supply it.
     denied: (Index, BTreeSet<NodeId>),
-    /// What peers asked for that lost it: from which entry on, and when.
+    /// For each peer that asked for lost entries, the first index and the time of the request.
     lacking: BTreeMap<NodeId, (Index, Monotonic)>,
 }
 
@@ -78,16 +77,16 @@ impl Unused for Repairs {
 }
 
 impl LocalReplica {
-    /// Where damage was found, in words, before the replica began.
+    /// Records a description of where damage was found, unless there already is one.
     pub(crate) fn note_damage(&mut self, place: &str) {
         if self.repairs.place.is_empty() {
             place.clone_into(&mut self.repairs.place);
         }
     }
 
-    /// A read found damage in this log, or the log could not take it now.
+    /// Handles a failed read: it found damage, or the WAL could not take it now.
     pub(crate) fn read_failed(&mut self, cx: &mut Context<'_>, error: &ReadError) {
-        // What is not there now would be asked for in each turn, if a peer needs it.
+        // Without a delay, entries that a peer needs and that are not readable now would be requested in every turn.
         if matches!(error, ReadError::Busy | ReadError::NotHere { .. }) {
             self.read_again_at = Some(cx.clock.now.after(READ_AGAIN));
         }
@@ -98,7 +97,7 @@ impl LocalReplica {
         }
     }
 
-    /// Entries turned out to be damaged.
+    /// Marks a range of entries as damaged.
     pub(crate) fn found_damaged(&mut self, cx: &mut Context<'_>, range: DamagedRange) {
         let before = self.replica.damaged_entries();
         self.replica.damaged(cx.clock, range, &mut cx.shared.effects);
@@ -107,7 +106,7 @@ impl LocalReplica {
             cx.shared.damaged.insert(self.id);
         }
         if damaged > before {
-            // What was said before may have been about less.
+            // Earlier denials may have covered a smaller range.
             self.repairs.denied = Default::default();
             tracing::error!(
                 partition = %self.id, first = %range.first, last = %range.last, generation = %range.generation, damaged,
@@ -118,7 +117,7 @@ impl LocalReplica {
         self.settle(cx, Source::None);
     }
 
-    /// What an asker is told that wants the entry at `index`, which is damaged.
+    /// Returns the error for a request that needs the damaged entry at `index`.
     pub(super) fn damage_error(&self, index: Index) -> RequestError {
         let more = match self.replica.damaged_entries() {
             0 | 1 => String::new(),
@@ -155,24 +154,24 @@ impl LocalReplica {
         self.replica.is_alone()
     }
 
-    /// A single voter with damage takes no appends: what it is told that asks for one.
+    /// Returns the error for appends if this replica is a single voter with damage, which takes none.
     pub(super) fn refused_for_damage(&self) -> Option<RequestError> {
         let first = self.replica.damaged_from(Index(1)).filter(|_| self.is_alone())?;
         Some(self.damage_error(first))
     }
 
-    /// When repair wants a turn.
+    /// The time at which repair next needs a turn.
     pub(super) fn repair_deadline(&self) -> Option<Monotonic> {
         let wanted = !self.is_alone() && self.replica.damaged_entries() > 0;
         wanted.then(|| self.repairs.asked.map_or(self.repairs.not_before, |(_, until)| until))
     }
 
-    /// The range whose turn it is. It has it until every helper was asked for it; then come those behind it, and
-    /// then the first again. One that comes back ends its turn with that. While this replica decides, nothing
-    /// helps it but the first.
+    /// Returns the range to ask for. A range stays current until it is repaired or every helper was asked for it. The
+    /// later ranges follow, and then the first one again. While this replica is deciding after an election, only the
+    /// first range is of use.
     ///
-    /// There can be more helpers than peers: a node that left and came again has two replicas. With fewer
-    /// questions than helpers, each turn of a range could go to the same ones.
+    /// There can be more helpers than peers, because a node that left and came back has two replicas. With fewer
+    /// requests than helpers, every round for a range could go to the same ones.
     fn next_wanted(&mut self, deciding: bool) -> Option<DamagedRange> {
         let first = self.replica.repair_wanted()?;
         if deciding {
@@ -190,7 +189,7 @@ impl LocalReplica {
         Some(range)
     }
 
-    /// Asks a peer for the damage whose turn it is, if nobody is being asked.
+    /// Asks a peer for the current damaged range, unless a request is outstanding.
     pub(crate) fn seek_repair(&mut self, cx: &mut Context<'_>) {
         if self.is_damaged()
             && (self.is_alone() || self.hopeless().is_some())
@@ -213,7 +212,7 @@ impl LocalReplica {
         }
         let deciding = self.replica.is_deciding();
         if deciding && self.repairs.decided_in < self.replica.generation() {
-            // An answer to what was asked before the election decides nothing.
+            // An answer to a request from before the election decides nothing.
             self.repairs.decided_in = self.replica.generation();
             self.stop_asking(cx, now);
         }
@@ -226,7 +225,7 @@ impl LocalReplica {
             return;
         }
         let Some(range) = self.next_wanted(deciding) else {
-            self.repairs.not_before = now.after(PAUSE); // on its way into the log
+            self.repairs.not_before = now.after(PAUSE); // the repairs are being written
             return;
         };
         if !cx.reads.begin_fetch() {
@@ -257,8 +256,8 @@ impl LocalReplica {
         (lost.first == *first && self.replica.peers().iter().all(|peer| by.contains(peer))).then_some(lost)
     }
 
-    /// A peer cannot give the entry at this index. What lies behind the first damage is asked for
-    /// again when it is the first.
+    /// Records that a peer cannot supply the entry at `first`, if that is the first damaged one. Later damage is asked
+    /// for again when it becomes the first.
     fn note_lacked(&mut self, by: NodeId, first: Index) {
         if self.replica.repair_wanted().is_none_or(|lost| lost.first != first) {
             return;
@@ -269,7 +268,7 @@ impl LocalReplica {
         self.repairs.denied.1.insert(by);
     }
 
-    /// Peers that lost something a moment ago, and from which entry on.
+    /// Returns the peers that recently asked for lost entries, each with the first such index.
     pub(super) fn lacking(&self, now: Monotonic) -> impl Iterator<Item = (NodeId, Index)> {
         let fresh = self.repairs.lacking.iter().filter(move |(_, (_, at))| now.since(*at) <= LACKING_FOR);
         fresh.map(|(peer, (first, _))| (*peer, *first))
@@ -286,8 +285,8 @@ impl LocalReplica {
         self.send(cx, to, PeerBody::Repair(repair), records)
     }
 
-    /// A peer asks for entries, or answers; `metas` are those of the records that came along, verified. What
-    /// the growing batch has no room for comes back, to be given again later.
+    /// Handles a peer's repair request or answer. `came` describes the verified records of the message. Returns the
+    /// message if the growing batch has no room for it, to be passed in again later.
     pub(super) fn on_repair(
         &mut self,
         cx: &mut Context<'_>,
@@ -307,7 +306,7 @@ impl LocalReplica {
                 self.note_lacked(from.node, first);
                 let before = self.replica.damaged_entries();
                 if !damaged && self.replica.is_deciding() && promised < self.replica.generation() {
-                    // Its promise is on the way to its disk: its denial will count in a moment.
+                    // The peer's hard state is still being written, so its denial will count in a moment.
                     let soon = cx.clock.now.after(PAUSE);
                     self.repairs.asked = self.repairs.asked.map(|(asked, until)| (asked, until.min(soon)));
                 }
@@ -336,7 +335,7 @@ impl LocalReplica {
                 let asked = asked.filter(|asked| {
                     asked.generation == generation && asked.first <= first && first <= asked.last
                 });
-                // One that is late is as good as ever: only what is wanted is taken.
+                // A late answer is still valid, because only the wanted entries are taken.
                 if !known || (asked.is_none() && self.replica.damaged_entries() == 0) {
                     return None;
                 }
@@ -346,7 +345,7 @@ impl LocalReplica {
                     message.records = vec![records];
                     return Some(message);
                 };
-                // What does not fit is asked for again.
+                // Entries that do not fit are requested again.
                 if let Some(asked) = asked.filter(|asked| asked.first < first) {
                     self.note_lacked(from.node, asked.first);
                 }
@@ -365,7 +364,7 @@ impl LocalReplica {
         None
     }
 
-    /// Gives a peer what it lost, as far as it is whole here.
+    /// Sends a peer the entries that it lost, as far as they are intact here.
     fn give(&mut self, cx: &mut Context<'_>, to: Member, first: Index, last: Index, generation: Generation) {
         let Some((from, last)) = self.replica.can_give_of(first, last, generation) else {
             self.repairs.lacking.remove(&to.node);
@@ -374,9 +373,9 @@ impl LocalReplica {
             self.say(cx, to, Repair::Missing { generation, first, damaged, promised }, Vec::new());
             return;
         };
-        // It may not have taken all of it in yet, nor may this be all of it.
+        // Retain the entries, because the peer may not take all of them at once, or may need more.
         self.repairs.lacking.insert(to.node, (from, cx.clock.now));
-        // What finds no room now is asked for again, here or elsewhere.
+        // If there is no room now, the peer asks again, here or elsewhere.
         let bytes_max = APPEND_BYTES_MAX.min(cx.transport.room(to.node, self.id));
         if bytes_max == 0 {
             return;
@@ -391,16 +390,16 @@ impl LocalReplica {
         }
     }
 
-    /// Entries for a peer that lost them are here.
+    /// Sends a run of entries to a peer that lost them.
     pub(crate) fn give_run(&self, cx: &mut Context<'_>, to: Member, run: Run) {
         if let Some(generation) = self.replica.generation_at(run.first) {
-            // Whether these are the ones is the receiver's to see: it compares each.
+            // The receiver checks that these are the right entries by comparing each one.
             let count = run.last.0 - run.first.0 + 1;
             self.say(cx, to, Repair::Fetched { generation, first: run.first, count }, run.pieces);
         }
     }
 
-    /// The last index up to which entries from `from` on can be read here; none if `from` itself is damaged.
+    /// Returns the last index up to which entries from `from` on can be read here, or `None` if `from` is damaged.
     pub(super) fn readable(&self, from: Index, last: Index) -> Option<Index> {
         match self.replica.damaged_from(from) {
             Some(lost) if lost == from => None,
@@ -409,7 +408,7 @@ impl LocalReplica {
         }
     }
 
-    /// A new life of the log has begun: what was asked of whom does not count any more.
+    /// Reports the damage found when the WAL was opened, and lets repair start at once.
     pub(crate) fn damage_at_opening(&mut self, clock: Clock, place: &str) {
         if self.replica.damaged_entries() > 0 {
             self.note_damage(place);

@@ -12,7 +12,7 @@ use tidelog_wal::{Run, Sweep};
 /// A partition that has a majority commits its entries within this time.
 const COMMITS_WITHIN: Duration = Duration::from_millis(100);
 
-/// Records on their way from disk to a peer that the tail cache no longer serves.
+/// A disk read for a peer that the tail cache no longer serves.
 #[derive(Debug)]
 pub(super) enum Fetch {
     Reading,
@@ -20,10 +20,10 @@ pub(super) enum Fetch {
 }
 
 impl LocalReplica {
-    /// Sends what each peer lacks and the log has frozen. True if something is left that only waits for the
-    /// log's next batch.
+    /// Sends each peer the entries that it lacks and that the WAL has frozen. Returns whether further entries wait only
+    /// for the WAL's next batch.
     pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> bool {
-        // Whatever reads came in this turn, one question serves them.
+        // One read-index request serves all reads that came in this turn.
         if let Some(Outgoing { to, message }) = self.replica.take_question(cx.clock) {
             self.send(cx, to, PeerBody::Raft(Message::Free(message)), vec![]);
         }
@@ -45,7 +45,7 @@ impl LocalReplica {
                 let lost = self.replica.next_for(peer).and_then(|first| self.replica.damaged_from(first));
                 let append = self.replica.take_append(cx.clock, peer, &mut |first, last, budget| {
                     let last = last.min(frozen);
-                    // What is damaged here is sent when it is whole again.
+                    // Damaged entries are sent only after their repair.
                     let last = lost
                         .map_or(last, |lost| if lost <= first { Index::ZERO } else { last.min(lost.prev()) });
                     let bytes_max = APPEND_BYTES_MAX
@@ -91,7 +91,7 @@ impl LocalReplica {
                 };
                 let Some(to) = self.replica.member_of(peer) else { break };
                 if !self.send(cx, to, PeerBody::Raft(Message::Free(Free::Append(append))), records) {
-                    // Dropped: the replica must not wait for its answer, it begins with a probe again.
+                    // The message was dropped. The replica must not wait for the answer, and restarts with a probe.
                     self.replica.peer_down(cx.clock, peer);
                     self.replica.peer_up(cx.clock, peer);
                     break;
@@ -115,15 +115,15 @@ impl LocalReplica {
         self.uncommitted.is_some_and(|(_, since)| now.since(since) >= COMMITS_WITHIN)
     }
 
-    /// Drops what was read for a peer and could not leave: kept until it can, it would be memory for each
-    /// partition and peer. It is read again.
+    /// Drops records that were read for a peer but could not be sent; they are read again later. Keeping them would
+    /// cost memory for each partition and peer.
     fn drop_unsent(&mut self, peer: NodeId) {
         if matches!(self.fetches.get(&peer), Some(Fetch::Ready(_))) {
             self.fetches.remove(&peer);
         }
     }
 
-    /// Records read for a peer have arrived.
+    /// Handles a completed disk read for a peer.
     pub(crate) fn fetched(&mut self, peer: NodeId, run: Option<Run>) {
         if let Some(fetch) = self.fetches.get_mut(&peer)
             && matches!(fetch, Fetch::Reading)
@@ -138,8 +138,8 @@ impl LocalReplica {
     }
 }
 
-/// Begins to read entries from the disk for a peer. False: the partition has got in line for it. `urgent`: it
-/// waits neither for its turn nor for the rate.
+/// Starts a disk read for a peer. Returns `false` if the partition was queued instead. An `urgent` read waits neither
+/// for its turn nor for the rate limit.
 fn begin_read(
     cx: &mut Context<'_>,
     (id, peer): (PartitionId, NodeId),

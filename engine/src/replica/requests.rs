@@ -1,7 +1,6 @@
-//! Requests to a replica: what is proposed, what is read, and how a refusal is told.
+//! Requests to a replica: proposals, reads and refusals.
 //!
-//! A refusal that says something about the log is told only when that can no longer
-//! change ([`Round::Refusal`]).
+//! A refusal that depends on the log is sent only when that part of the log can no longer change ([`Round::Refusal`]).
 
 use super::consistent_core::Standing;
 use super::log_writes::Source;
@@ -16,18 +15,18 @@ use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::record::record_bytes;
 use tidelog_types::{EntryMeta, Index, RecordKind, SessionKey, SessionRef};
 
-/// No read waits for longer: whoever has gone away without a word is forgotten then.
+/// The longest wait of a read. It bounds how long a reader that vanished silently is remembered.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Time after which a writer asks again whose token the consistent core may just have granted.
+/// The retry delay for a writer whose fencing token the consistent core may just have granted.
 const GRANTED_AFTER: Duration = Duration::from_millis(5);
 
-/// The answer to writers while the leadership moves: the time that the last part of a
-/// planned transfer usually takes.
+/// The answer to writers during a leadership transfer. The retry delay is the usual duration of the last part of a
+/// planned transfer.
 pub(super) const HANDING_OVER: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::HandingOver };
 
-/// A read of everything, to be narrowed down.
+/// Returns a read of the whole log, for the caller to narrow down.
 fn wanted(cx: &Context<'_>, origin: Origin, level: Level, patience: Patience) -> Wanted {
     let now = cx.clock.now;
     Wanted {
@@ -46,18 +45,17 @@ fn wanted(cx: &Context<'_>, origin: Origin, level: Level, patience: Patience) ->
 }
 
 impl LocalReplica {
-    /// Whether a request is for the log of a replica that leads: only such a one may
-    /// have to wait for room in it.
+    /// Whether a request writes to the log of a leader. Only such a request may have to wait for room in the WAL.
     pub(crate) fn writes(&self, request: &Request) -> bool {
         matches!(request, Request::Append { .. } | Request::OpenSession { .. }) && self.replica.is_leader()
     }
 
-    /// A client's request. Gives it back if the growing batch has no room for it now; whoever asks a replica
-    /// that does not lead is told so at once, whatever its disk does.
+    /// Handles a client's request. Returns the request if the growing batch has no room for it now. A replica that does
+    /// not lead refuses writes at once, whatever the state of its disk.
     ///
-    /// A network client's checksum is verified before its record gets an index. That of a handle was computed
-    /// in this process a moment ago and is verified once, by the log in its copy: a difference there is
-    /// broken memory, and stops the node.
+    /// A network client's checksum is verified before its record gets an index. A handle's checksum was just computed
+    /// in this process and is verified only once, when the WAL copies the record. A mismatch there means faulty memory,
+    /// and stops the node.
     #[allow(clippy::result_large_err)] // the request itself, given back
     pub(crate) fn request(
         &mut self,
@@ -93,7 +91,7 @@ impl LocalReplica {
                     let conditions = conditions.unwrap_or_default();
                     let session = session
                         .map(|of| SessionRef { session: self.replica.session_in_log(of.session), ..of });
-                    // A record that is in the log already is answered with its place, also if the lease is over.
+                    // A record that is already in the log is answered with its position, even if the lease has ended.
                     let is_new = session.is_none_or(|request| self.replica.is_next(request));
                     match conditions.fence.filter(|_| is_new).map(|fence| self.standing_of(cx, fence)) {
                         None | Some(Standing::Good) => {}
@@ -211,8 +209,7 @@ impl LocalReplica {
         }
     }
 
-    /// Answers a proposal that was not admitted: at once, or when what the refusal
-    /// rests on can no longer change.
+    /// Answers a proposal that was not admitted: at once, or when the reason for the refusal can no longer change.
     pub(super) fn refuse(&mut self, cx: &mut Context<'_>, origin: Origin, refused: Refused) {
         let ms = Duration::from_millis;
         let error = match refused {
@@ -260,7 +257,7 @@ impl LocalReplica {
             Err(Refused::HandingOver) => cx.respond(origin, Err(HANDING_OVER)),
             Err(_) => cx.respond(origin, Err(RequestError::busy(cx.retry_after))),
         }
-        // What proves an expiry may be among them.
+        // The effects may include the proof of an expiry.
         self.settle(cx, Source::None);
     }
 }

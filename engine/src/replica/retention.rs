@@ -6,9 +6,9 @@
 //! replica that never returns cannot fill the disk; it needs a snapshot then. Readers see the log start at
 //! once, even if entries below it are still held.
 //!
-//! Where the disk has little space, entries for other replicas give way. A need that is only supposed gives
-//! way as soon as space is short: a follower does not know whether any peer is behind. A need that is known
-//! gives way on a full disk, once the peer has confirmed nothing for [`PATIENCE`].
+//! When the disk has little space, entries held for other replicas are released. A follower does not know whether any
+//! peer is behind, so it releases them as soon as space is short. Entries that a peer is known to need are released on
+//! a full disk, once the peer has confirmed nothing for [`PATIENCE`].
 
 use super::log_writes::Source;
 use super::{Context, LocalReplica};
@@ -20,39 +20,39 @@ use tidelog_consensus::Replica;
 use tidelog_types::{Clock, Index, Monotonic, Position};
 use tidelog_wal::Wal;
 
-/// Time between two looks at the age and size of a log; and if so many bytes have come since the last one,
-/// lest segments be given back in bursts.
+/// The interval between two checks of a log's age and size. It is `RETAIN_SOON` once `RETAIN_BYTES` have been appended
+/// since the last check, so that segments are not freed in bursts.
 const RETAIN_EVERY: Duration = Duration::from_secs(1);
 const RETAIN_SOON: Duration = Duration::from_millis(250);
 const RETAIN_BYTES: u64 = 4 << 20;
-/// Time between two rises of the low-water mark that do not reach what may go.
+/// The interval between two rises of the low-water mark that stop short of all removable entries.
 const RAISE_EVERY: Duration = Duration::from_secs(1);
 
 /// Longest time for which a log on a full disk waits for a replica that is behind and does not move.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Time between two looks at what may go, while there is something.
+/// The interval between two checks while there are removable entries.
 const UPKEEP_EVERY: Duration = Duration::from_millis(100);
 
-/// When what was done last.
+/// The times at which the periodic tasks last ran.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Done {
-    /// A look at what may be applied, and at what may go.
+    /// The last check for entries to apply or to remove.
     pub(super) upkeep: Monotonic,
     snapshot: Monotonic,
     retain: Monotonic,
-    /// The last entry that was there then.
+    /// The last entry of the log at the time `retain`.
     retained: Index,
     raise: Monotonic,
     shortage: Shortage,
 }
 
-/// The lack of disk space as of the last look.
+/// The lack of disk space as of the last check.
 #[derive(Clone, Copy, Debug, Default)]
 struct Shortage {
     /// There is less space than the next segments take.
     short: bool,
-    /// The log has refused entries for want of space since then, and no follower has confirmed anything new.
+    /// The time since which the WAL has been full and no follower has confirmed anything new.
     full: Option<Monotonic>,
     /// Sum of the indexes that followers had confirmed.
     confirmed: u64,
@@ -77,15 +77,15 @@ impl Shortage {
 }
 
 impl Done {
-    /// Nothing yet, as of now.
+    /// Returns the initial state at `now`.
     pub(super) fn since(now: Monotonic) -> Done {
         Done { snapshot: now, ..Done::default() }
     }
 }
 
 impl LocalReplica {
-    /// When this replica is to be looked at for what it keeps, and for what its state machine waits for,
-    /// though nothing happens. Most have nothing to wait for.
+    /// The time of the next check for retention or for the state machine, even if nothing else happens. Most replicas
+    /// need none.
     pub(super) fn upkeep_deadline(&self) -> Option<Monotonic> {
         let soon = self.done.upkeep.after(UPKEEP_EVERY);
         let low_water = self.replica.marks().low_water;
@@ -100,8 +100,7 @@ impl LocalReplica {
         if machine.applied < self.replica.applicable_behind(machine.applied) {
             return Some(soon);
         }
-        // What it has made durable itself it says when it is asked; a snapshot by time is
-        // due when the time has come.
+        // The state machine's own durable index must be polled, and a periodic snapshot is due at its time.
         let lets_go = self.keep.retention.is_bounded() || self.replica.log_start() > low_water;
         let interval =
             self.keep.snapshot_interval.filter(|_| machine.applied > self.replica.snapshot().index);
@@ -124,7 +123,7 @@ impl LocalReplica {
     pub(crate) fn wants_snapshot(&self, now: Monotonic) -> bool {
         let Some(machine) = &self.machine else { return false };
         let news = machine.applied > self.replica.snapshot().index;
-        // Entries that no replica has, and that are applied, go with a snapshot.
+        // A snapshot replaces damaged entries that are applied and that no replica has.
         if self.is_damaged() && self.hopeless().is_some_and(|lost| lost.last <= machine.applied) {
             return news;
         }
@@ -140,8 +139,8 @@ impl LocalReplica {
         if covered <= last.index {
             return Beginning::Same(last);
         }
-        // A state machine that lived before the log was opened again may be ahead of the mark for a moment.
-        // And the present snapshot stays while a peer fetches it.
+        // A state machine from before the WAL was reopened may be ahead of the mark for a moment. Also, the current
+        // snapshot stays while a peer fetches it.
         let fetched = self.is_fetched(now) || self.lacks_snapshot().is_some();
         if covered > applicable || fetched || self.replica.is_marking() {
             return Beginning::Later;
@@ -158,7 +157,7 @@ impl LocalReplica {
         }
     }
 
-    /// The snapshot's file is durable and verified: orders its mark. False if it is of no use any more.
+    /// Writes the mark of a snapshot whose file is durable and verified. Returns `false` if the snapshot is obsolete.
     pub(crate) fn snapshot_taken(&mut self, cx: &mut Context<'_>, covered: Position) -> bool {
         if !self.replica.takes_snapshot(covered) {
             return false;
@@ -168,7 +167,7 @@ impl LocalReplica {
         true
     }
 
-    /// Proposes a later log start if the log is too old or too long, and lets go what is not needed any more.
+    /// Proposes a later log start if the log is too old or too long, and releases entries that are no longer needed.
     pub(crate) fn shorten(&mut self, cx: &mut Context<'_>) {
         let (now, retention) = (cx.clock.now, self.keep.retention);
         self.done.shortage.look(cx.wal, &self.replica, now);
@@ -209,14 +208,14 @@ impl LocalReplica {
             self.done.raise = now;
             let first = self.marks.pins.give_up(first);
             if first <= low {
-                return; // pinned in this very moment
+                return; // a pin was just taken
             }
             self.replica.raise_low_water(first, &mut cx.shared.effects);
             self.settle(cx, Source::None);
         }
     }
 
-    /// Whether the disk had little space at the last look.
+    /// Whether the disk had little space at the last check.
     pub(super) fn is_short_of_space(&self) -> bool {
         self.done.shortage.short
     }
@@ -226,32 +225,30 @@ impl LocalReplica {
         if come >= RETAIN_BYTES { RETAIN_SOON } else { RETAIN_EVERY }
     }
 
-    /// Damaged entries that may be removed, and that no replica has any more, are removed with
-    /// everything before them. No replica could catch up across them from this log anyway. Returns
-    /// the first entry behind them.
+    /// Returns the first entry after damaged entries that may be removed and that no replica has any more. They are
+    /// removed with everything before them, since no replica could catch up across them from this log anyway.
     fn given_up(&self, may: Index, reader: Option<Index>) -> Index {
         let Some(lost) = self.hopeless().filter(|lost| lost.first < may && self.replica.knows(lost.first))
         else {
             return Index::ZERO;
         };
         let unknown = self.replica.unknown_from(lost.first).unwrap_or(may);
-        // A plain log applies nothing: what is let go is passed over. A state machine needs each
-        // entry that it has not applied.
+        // A plain log applies nothing and skips removed entries. A state machine needs each entry that it has not
+        // applied.
         let applied = if self.machine.is_some() { self.marks().applied.next() } else { may };
         lost.last.next().min(may).min(unknown).min(applied).min(reader.unwrap_or(applied))
     }
 
-    /// What the durable snapshot covers or the committed log start says: everything below this may go.
+    /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
     fn may_go(&self) -> Index {
         self.may_go_with(self.replica.log_start())
     }
 
-    /// The same if the log start were this one.
+    /// Returns the index below which entries could be removed if the log start were `log_start`.
     pub(super) fn may_go_with(&self, log_start: Index) -> Index {
         let snapshot = self.replica.snapshot().index.next();
         match &self.machine {
-            // After a restart it needs what is behind the snapshot, or behind what
-            // it has made durable itself.
+            // After a restart, the state machine needs the entries after the snapshot or after its own durable index.
             Some(machine) => {
                 let has = machine.durable().next().max(snapshot);
                 snapshot.max(log_start.min(has))
@@ -260,7 +257,7 @@ impl LocalReplica {
         }
     }
 
-    /// First index that is needed here, and what for. `reader`: first index of a read under way.
+    /// Returns the first index that is needed here, and why. `reader` is the first index of a read in progress.
     pub(crate) fn needed(&self, clock: Clock, reader: Option<Index>) -> (Index, HeldBy) {
         let may = self.may_go();
         let mut first = match self.replica.snapshot().index.next() {
@@ -290,8 +287,8 @@ impl LocalReplica {
         if self.is_alone() {
             return first;
         }
-        // Let go of, it would never be known, and this replica could not lead any more
-        // in this life or the next.
+        // If an entry with an unknown effect were removed, the effect would never be known, and this replica could not
+        // lead again, even after a restart.
         let kept = self.replica.marks().low_water.max(Index(1));
         // Entries that no replica has are skipped; later ones may still be repaired.
         let hopeless = self.hopeless().filter(|lost| self.replica.unknown_from(kept) == Some(lost.first));
@@ -303,7 +300,7 @@ impl LocalReplica {
         first
     }
 
-    /// Tells `hold` what the peers need of this log, or may need, as far as the settings and the disk allow.
+    /// Calls `hold` with the entries that peers need or may need, as far as the settings and the disk allow.
     fn hold_for_peers(&self, now: Monotonic, hold: &mut impl FnMut(Index, HeldBy)) {
         let (keep, shortage) = (&self.keep, self.done.shortage);
         // A peer that asks again and again is not waited for longer than others are.
@@ -328,7 +325,7 @@ impl LocalReplica {
         for peer in self.replica.followers().filter(|peer| !peer.needs_snapshot) {
             let next = peer.matched.next();
             if peer.matched == Index::ZERO {
-                // It has not said anything yet.
+                // The peer has confirmed nothing yet.
                 if !shortage.short || now.since(peer.moved) < PATIENCE {
                     hold(unknown(), HeldBy::Follower(peer.node));
                 }

@@ -1,8 +1,8 @@
 //! Clients' reads of a replica's log. Nothing above the high-water mark is read (R18).
 //!
-//! A read is served once this log is as fresh as its level says. What is not there yet is waited for
-//! ([`super::parked`]), if the read may wait. A leader proves for a linearizable read that it leads; any other
-//! replica asks the leader how far its log must be committed ([`tidelog_consensus::Replica::ask_read_index`]).
+//! A read is served once this log is as fresh as its level says. Until then it is parked ([`super::parked`]), if it may
+//! wait. For a linearizable read, a leader proves that it still leads. Any other replica asks the leader how far its
+//! log must be committed ([`tidelog_consensus::Replica::ask_read_index`]).
 
 use super::parked::Place;
 use super::{Context, LocalReplica, Round};
@@ -15,11 +15,11 @@ use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Index, Position, filled};
 use tidelog_wal::Run;
 
-/// Most linearizable reads waiting for their round in one partition.
+/// The maximum number of a partition's linearizable reads that wait for their round.
 pub(crate) const READS_WAITING_MAX: usize = 4096;
 
 impl LocalReplica {
-    /// A read, or one that goes on after it has waited.
+    /// Handles a new read, or resumes one that has waited.
     pub(super) fn read(&mut self, cx: &mut Context<'_>, wanted: Wanted) {
         match wanted.level {
             Level::Local => self.reflect(cx, wanted, Index::ZERO),
@@ -58,7 +58,7 @@ impl LocalReplica {
         }
     }
 
-    /// The log is as fresh as the read's level says; the read reflects the entry at `index`.
+    /// Continues a read whose level is satisfied. The read must reflect the entry at `index`.
     fn reflect(&mut self, cx: &mut Context<'_>, wanted: Wanted, index: Index) {
         let marks = self.marks();
         match wanted.awaits {
@@ -74,7 +74,7 @@ impl LocalReplica {
         }
     }
 
-    /// The state machine shows what was asked for.
+    /// Answers a read whose required entries the state machine has applied.
     pub(super) fn answer_applied(&mut self, cx: &mut Context<'_>, wanted: Wanted) {
         if let Some(query) = &wanted.query {
             let answer = self.answer_query(query);
@@ -95,19 +95,19 @@ impl LocalReplica {
         cx.respond_reader(wanted, Ok(Reply::Records(records)));
     }
 
-    /// How old the state may be that an answer shows now.
+    /// Returns an upper bound on the age of the state that an answer shows now.
     pub(super) fn staleness_of(&self, cx: &Context<'_>, wanted: &Wanted) -> Option<Duration> {
         let fresh = self.replica.fresh_since(cx.clock).max(wanted.fresh)?;
         Some(cx.clock.now.since(fresh))
     }
 
-    /// The word came for which a read has waited: what is committed up to `index` reflects all that it must.
+    /// Continues a read whose read index is confirmed. The entries up to `index` are all that it must reflect.
     pub(super) fn proven(&mut self, cx: &mut Context<'_>, mut wanted: Wanted, index: Index) {
         wanted.fresh = Some(wanted.came);
         self.reflect(cx, wanted, index);
     }
 
-    /// Waits for the proof that this replica leads, or for the word of the one that does.
+    /// Starts a read round, which waits for the proof that this replica leads, or for the leader's read index.
     pub(super) fn read_round(&mut self, cx: &mut Context<'_>, wanted: Wanted) {
         if self.rounds.len() >= READS_WAITING_MAX {
             let busy = RequestError::busy(cx.retry_after);
@@ -149,7 +149,7 @@ impl LocalReplica {
         }
     }
 
-    /// A read that may be answered from here on: it gets in line for its share of a turn.
+    /// Queues a read that is ready to be answered for its share of a turn.
     pub(super) fn serve(&mut self, cx: &mut Context<'_>, wanted: Wanted) {
         if let Err(wanted) = cx.reads.wait(self.id, wanted) {
             let busy = RequestError::busy(cx.retry_after);
@@ -157,14 +157,14 @@ impl LocalReplica {
         }
     }
 
-    /// Answers a read in its turn, or begins to read for it. The bytes that this took; the read, if it has to
-    /// wait for others to come from the disk.
+    /// Answers a read in its turn, or starts a disk read for it. Returns the bytes that this used, or the read itself
+    /// if it must wait for other disk reads.
     #[allow(clippy::result_large_err)] // the read itself, given back
     pub(crate) fn serve_now(&mut self, cx: &mut Context<'_>, wanted: Wanted) -> Result<usize, Wanted> {
         let marks = self.marks();
         let (from, high_water) = (wanted.from.max(Index(1)), marks.high_water);
         let last = wanted.to.map_or(high_water, |to| to.min(high_water));
-        // The log may begin later already, and a disk that has stalled lets that become durable late.
+        // The WAL's low-water mark may already be higher, and a stalled disk delays its becoming durable.
         let first = self.first_readable().max(cx.wal.low_water(self.id));
         let answer = if from < first {
             Err(RequestError::Truncated { first })
@@ -214,7 +214,7 @@ impl LocalReplica {
         cx.respond_reader(wanted, Ok(Reply::Records(records)));
     }
 
-    /// A client's read from the disk failed: if what it asked for has gone meanwhile, that is the answer.
+    /// Answers a client whose disk read failed. If its entries were removed meanwhile, the answer is *truncated*.
     pub(crate) fn refuse_read(&self, cx: &mut Context<'_>, wanted: Wanted, error: RequestError) {
         let first = self.first_readable();
         let gone = wanted.from.max(Index(1)) < first;

@@ -1,9 +1,9 @@
-//! Snapshots between replicas: who needs one, which one is of use to a peer, and how a log
-//! begins behind one that came.
+//! Snapshot transfers between replicas: when a replica needs one, which one a peer can use, and how a received one is
+//! installed.
 //!
-//! The shard moves the bytes (`crate::snapshot`). A replica keeps its log for a peer that has asked for a
-//! snapshot: while the snapshot is taken, while it travels, and until the peer has nearly caught up. A large state
-//! takes long for all that, so the bound is that of a pin.
+//! The shard moves the bytes (`crate::snapshot`). A replica retains its log for a peer that has asked for a snapshot:
+//! while the snapshot is taken, while it is sent, and until the peer has nearly caught up. This takes long for a large
+//! state, so the limits are those of a pin.
 
 use super::log_writes::Source;
 use super::{Context, LocalReplica, Machine};
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tidelog_consensus::{Member, SnapshotMeta};
 use tidelog_types::{Index, Monotonic, NodeId, PartitionId, Position};
 
-/// For so long a snapshot is kept for a peer after it has asked.
+/// The time for which a snapshot is kept for a peer after its last request.
 const KEPT_FOR: Duration = Duration::from_secs(10);
 
 /// A peer's message about a snapshot, for the shard.
@@ -30,7 +30,7 @@ pub(crate) struct Heard {
 /// A peer that has asked for a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fetcher {
-    /// The last entry that its snapshot covers. If that snapshot is still to be taken: the least that it will cover.
+    /// The last entry that the peer's snapshot covers, or a lower bound if the snapshot is still to be taken.
     covered: Index,
     /// The time of its last request.
     asked: Monotonic,
@@ -40,7 +40,7 @@ pub(super) struct Fetcher {
 pub(super) type Fetchers = BTreeMap<NodeId, Fetcher>;
 
 impl LocalReplica {
-    /// Whether only a snapshot of a peer brings this replica on: the entry that it must cover at least.
+    /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
     pub(crate) fn lacks_snapshot(&self) -> Option<Index> {
         if self.is_alone() || self.replica.is_leader() || self.is_restoring() {
             return None;
@@ -51,12 +51,12 @@ impl LocalReplica {
         if let Some(stall) = self.stall() {
             return Some(stall.index);
         }
-        // No replica has what the state machine needs next.
+        // No replica has the entries that the state machine needs next.
         let machine = self.machine.as_ref().filter(|_| self.is_damaged())?;
         self.hopeless().filter(|lost| machine.applied < lost.last).map(|lost| lost.last)
     }
 
-    /// Whom to ask for a snapshot: the leader first.
+    /// Returns the replicas to ask for a snapshot, the leader first.
     pub(crate) fn snapshot_sources(&self) -> Vec<Member> {
         let mut sources = self.replica.helpers();
         let leader = self.replica.leader();
@@ -74,13 +74,13 @@ impl LocalReplica {
         self.send(cx, to, PeerBody::Snapshot(message), bytes);
     }
 
-    /// The snapshot for a peer that needs one which covers the entry `above`; none if there is none of use.
-    /// The log goes on behind it.
+    /// Returns the snapshot for a peer that needs the entry `above` covered, or `None` if there is no usable one. A
+    /// snapshot is usable only if the log continues right after it.
     pub(crate) fn snapshot_for(&mut self, now: Monotonic, to: NodeId, above: Index) -> Option<Position> {
         let covered = self.replica.snapshot();
         let goes_on = covered.index.next() >= self.replica.marks().low_water;
         if covered == Position::ZERO || covered.index < above || !goes_on {
-            // The next snapshot is of use only if the log goes on behind it.
+            // The next snapshot is usable only if the log continues right after it.
             let waiting = self.fetchers.remove(&to).map(|fetcher| fetcher.covered);
             let next = waiting.filter(|at| *at > covered.index).or(self.applied());
             let next = next.filter(|at| *at > covered.index);
@@ -91,7 +91,7 @@ impl LocalReplica {
         Some(covered)
     }
 
-    /// Whether a peer fetches the present snapshot, or is about to. A newer one would make it begin again.
+    /// Whether a peer fetches the current snapshot, or is about to. A newer snapshot would restart its transfer.
     pub(super) fn is_fetched(&self, now: Monotonic) -> bool {
         let own = self.replica.snapshot().index;
         let fetches = |fetcher: &Fetcher| fetcher.covered <= own && now.since(fetcher.asked) <= KEPT_FOR;
@@ -103,7 +103,7 @@ impl LocalReplica {
         self.fetchers.iter().filter_map(move |(node, of)| Some((*node, self.kept_for(*node, *of, now)?)))
     }
 
-    /// Forgets the peers that ask no more, and for which nothing is kept.
+    /// Forgets the peers that have stopped asking and for which nothing is retained.
     pub(super) fn forget_fetchers(&mut self, now: Monotonic) {
         if !self.fetchers.is_empty() {
             let kept: Vec<NodeId> = self.kept_for_fetchers(now).map(|(node, _)| node).collect();
@@ -111,8 +111,8 @@ impl LocalReplica {
         }
     }
 
-    /// The first entry that is kept for a peer. None if it is silent, too far behind, or so close that
-    /// `retention.follower_bytes` is enough. Only a leader sees what the peer does after its last request.
+    /// Returns the first entry that is retained for a peer. Returns `None` if the peer is silent, too far behind, or so
+    /// close that `retention.follower_bytes` is enough. Only a leader sees its progress after its last request.
     fn kept_for(&self, node: NodeId, fetcher: Fetcher, now: Monotonic) -> Option<Index> {
         let (keep, peer) = (&self.keep, self.replica.followers().find(|peer| peer.node == node));
         let patience = if peer.is_some() { KEPT_FOR.max(keep.follower_age) } else { KEPT_FOR };
@@ -123,15 +123,15 @@ impl LocalReplica {
         (!is_close && now.since(moved) <= patience && self.may_keep_for_fetchers(next)).then_some(next)
     }
 
-    /// Whether the log from `first` on is there, and within the bounds.
+    /// Whether the log from `first` on still exists and is within the limits.
     fn may_keep_for_fetchers(&self, first: Index) -> bool {
         let pin_bytes = if self.is_short_of_space() { 0 } else { self.keep.pin_bytes };
         first >= self.replica.marks().low_water
             && self.replica.bytes_from(first) <= pin_bytes.max(self.keep.follower_bytes)
     }
 
-    /// A snapshot that `from` gave lies on the disk, whole: the log begins behind it. The state machine gets
-    /// it when that is durable. False if it is of no use any more.
+    /// Installs a snapshot from `from` that is complete on the disk, so that the log begins after it. The state machine
+    /// is restored when that is durable. Returns `false` if the snapshot is obsolete.
     pub(crate) fn install(&mut self, cx: &mut Context<'_>, meta: &SnapshotMeta, from: NodeId) -> bool {
         let lacks = self.lacks_snapshot().is_some();
         if !lacks || !self.replica.install(cx.clock, meta, from, &mut cx.shared.effects) {
@@ -145,7 +145,7 @@ impl LocalReplica {
         true
     }
 
-    /// A snapshot that was installed counts now: its state machine is to be restored.
+    /// Requests the restore of the state machine once an installed snapshot has taken effect.
     pub(super) fn note_installed(&self, cx: &mut Context<'_>) {
         if self.replaced.is_some() && !self.replica.is_marking() {
             cx.shared.installed.push(self.id);

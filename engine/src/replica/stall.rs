@@ -1,11 +1,11 @@
 //! A state machine of the consistent core that has failed at an entry. Its replica and the rest of the node go on.
 //!
-//! The state stays that before the entry. There are two ways on:
+//! The state stays as it was before the entry. There are two ways to recover:
 //!
-//! - **A peer has applied the entry.** The replica fetches a snapshot that covers it. A leader cannot, so it hands its
-//!   leadership over.
-//! - **No node can apply it.** An operator has [`Command::Skip`] appended. The stalled replica reads on in its log and looks for
-//!   that command alone. It leaves out everything from the failed entry up to there: clients repeat a command that has no
+//! - **A peer has applied the entry.** The replica fetches a snapshot that covers it. A leader cannot, so it transfers
+//!   its leadership.
+//! - **No node can apply it.** An operator appends [`Command::Skip`]. The stalled replica scans its log for that
+//!   command alone. It skips everything from the failed entry up to there, because clients repeat a command that has no
 //!   outcome, so the same one may follow several times.
 //!
 //! A node that has applied a skipped entry has another state than its peers. It stalls at the skip, and fetches a snapshot.
@@ -17,15 +17,15 @@ use std::time::Duration;
 use tidelog_metadata::Command;
 use tidelog_types::{Index, Monotonic, RecordHeader, RecordKind, filled};
 
-/// Shortest and longest time between two transfers of the leadership. If all nodes stall, it goes round ever more slowly.
+/// The shortest and longest time between two leadership transfers. If all nodes stall, the transfers back off.
 const TRANSFER_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// See the module.
+/// The state of a consistent core that has failed at an entry.
 #[derive(Debug)]
 pub(crate) struct Stall {
     /// The entry that has failed.
     pub(super) index: Index,
-    /// The last entry that was looked at.
+    /// The last entry that was scanned.
     pub(super) scanned: Index,
     pub(crate) why: String,
     since: Monotonic,
@@ -40,7 +40,7 @@ impl Stall {
         stall
     }
 
-    /// Looks at the next entry. True if it is the skip of the failed one.
+    /// Scans the next entry. Returns whether it is the command that skips the failed entry.
     pub(super) fn ends_with(&mut self, header: &RecordHeader, payload: &[u8]) -> bool {
         assert!(header.index == self.scanned.next(), "no entry is overlooked");
         self.scanned = header.index;
@@ -59,7 +59,7 @@ impl Stall {
         RequestError::unavailable(UnavailableReason::Other, self.message())
     }
 
-    /// Its line in the status.
+    /// Returns the stall's line in the status.
     pub(crate) fn wait(&self, now: Monotonic) -> WaitStatus {
         let Stall { index, why, since, .. } = self;
         filled!(WaitStatus {
@@ -72,7 +72,7 @@ impl Stall {
         })
     }
 
-    /// Whether the leader is to try a transfer now.
+    /// Whether the leader should try a transfer now. If so, schedules the next attempt.
     fn transfers(&mut self, now: Monotonic) -> bool {
         let is_due = now >= self.transfer_at;
         if is_due {
@@ -87,7 +87,8 @@ impl LocalReplica {
         self.machine.as_ref()?.stall.as_deref()
     }
 
-    /// A stalled leader takes only the skip of its entry, and no other leader takes a skip.
+    /// Returns the refusal of a command, if any. A stalled leader accepts only the skip of its entry, and no other
+    /// leader accepts a skip.
     pub(crate) fn refusal_of(&self, command: &Command) -> Option<RequestError> {
         match (self.stall(), command) {
             _ if !self.replica.is_leader() => None,
@@ -102,7 +103,7 @@ impl LocalReplica {
         }
     }
 
-    /// A stalled leader hands over to the next voter in the order of their ids, so that each of them gets a turn.
+    /// Transfers a stalled leader's leadership to the next voter in the order of ids, so that each voter gets a turn.
     pub(super) fn hand_over_if_stalled(&mut self, cx: &mut Context<'_>) {
         let stall = self.machine.as_mut().and_then(|machine| machine.stall.as_mut());
         if stall.is_some_and(|stall| self.replica.is_leader() && stall.transfers(cx.clock.now)) {

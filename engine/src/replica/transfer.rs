@@ -1,8 +1,8 @@
-//! Requests to hand a partition's leadership over, and their answers.
+//! Requests to transfer a partition's leadership, and their answers.
 //!
-//! The protocol moves the leadership ([`tidelog_consensus::NoTransfer`] lists what prevents it). Here it is
-//! told to whoever asked: when the next leader is known, or when the transfer was aborted. Everybody who asks
-//! for the same transfer while it is under way gets the same answer.
+//! The protocol moves the leadership ([`tidelog_consensus::NoTransfer`] lists what prevents it). This module answers
+//! the requests when the next leader is known, or when the transfer is aborted. All requests for the same ongoing
+//! transfer get the same answer.
 
 use super::log_writes::Source;
 use super::{Context, LocalReplica, Origin};
@@ -10,27 +10,27 @@ use crate::request::{Reply, RequestError, TransferReason};
 use tidelog_consensus::NoTransfer;
 use tidelog_types::{Generation, Monotonic, NodeId};
 
-/// Most requests that wait for one transfer.
+/// The maximum number of requests that wait for one transfer.
 pub(crate) const WAITING_MAX: usize = 64;
 
 /// A transfer whose outcome is not known yet.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     to: NodeId,
-    /// The generation that it ends.
+    /// The generation that the transfer ends.
     generation: Generation,
     asked: Vec<Origin>,
-    /// The new leader is waited for until then.
+    /// The deadline for learning the new leader.
     until: Monotonic,
 }
 
 impl LocalReplica {
-    /// Requests that wait for the end of the transfer.
+    /// The number of requests that wait for the end of the transfer.
     pub(crate) fn asked_transfers(&self) -> usize {
         self.transfer.as_ref().map_or(0, |transfer| transfer.asked.len())
     }
 
-    /// Hands the leadership over, to the best placed voter if none is named.
+    /// Handles a request to transfer the leadership to `to`, or to the best-placed voter if `to` is `None`.
     pub(super) fn ask_transfer(&mut self, cx: &mut Context<'_>, origin: Origin, to: Option<NodeId>) {
         let (leader, generation) = (self.replica.leader(), self.replica.generation());
         if let Some(leader) = leader.filter(|node| self.replica.is_leader() && to == Some(*node)) {
@@ -56,7 +56,7 @@ impl LocalReplica {
         }
     }
 
-    /// Begins a transfer, or goes on with the one that is under way.
+    /// Begins a transfer, or continues the ongoing one.
     pub(crate) fn begin_transfer(
         &mut self,
         cx: &mut Context<'_>,
@@ -78,13 +78,13 @@ impl LocalReplica {
         Ok(())
     }
 
-    /// The leader leads on.
+    /// Handles an aborted transfer. This replica remains the leader.
     pub(super) fn transfer_aborted(&mut self, cx: &mut Context<'_>, why: NoTransfer) {
         tracing::warn!(partition = %self.id, %why, "the leadership was not handed over; this node leads on");
         self.forget_transfer(cx, reason(&why), &why.to_string());
     }
 
-    /// The leadership changed, or time passed: answers those who wait, if the next leader is known.
+    /// Answers the waiting requests if the next leader is known, or the deadline has passed.
     pub(super) fn look_after_transfer(&mut self, cx: &mut Context<'_>) {
         let Some(transfer) = &self.transfer else { return };
         let (leader, generation) = (self.replica.leader(), self.replica.generation());
@@ -108,12 +108,12 @@ impl LocalReplica {
         }
     }
 
-    /// When the next leader is waited for no more.
+    /// The deadline for learning the next leader.
     pub(super) fn transfer_deadline(&self) -> Option<Monotonic> {
         self.transfer.as_ref().map(|transfer| transfer.until)
     }
 
-    /// Tells those who wait that the leadership is not where they want it.
+    /// Ends the transfer and answers the waiting requests with a failure.
     pub(super) fn forget_transfer(&mut self, cx: &mut Context<'_>, reason: TransferReason, why: &str) {
         for origin in self.transfer.take().into_iter().flat_map(|transfer| transfer.asked) {
             cx.respond(origin, Err(RequestError::NotTransferred { reason, why: why.to_owned() }));

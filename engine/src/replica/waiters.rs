@@ -12,9 +12,9 @@ use tidelog_types::{Generation, Index, Position};
 #[derive(Debug)]
 pub(crate) struct WaitingList<W: 'static> {
     generation: Generation,
-    /// For entries proposed by this leader, in index order.
+    /// Waiters for entries that this leader proposed, in index order.
     proposed: VecDeque<(Position, W)>,
-    /// For entries that were in the log already when a retry asked for them.
+    /// Waiters for entries that were already in the log when a retry asked for them.
     found: Rare<BTreeMap<Index, Vec<(Position, W)>>>,
     /// Entries up to here are committed.
     committed: Index,
@@ -44,7 +44,7 @@ impl<W> WaitingList<W> {
         self.proposed.push_back((position, waiter));
     }
 
-    /// Waiters come in under the leader of `generation`.
+    /// Records that the waiters belong to the leader of `generation`.
     fn enter(&mut self, generation: Generation) {
         assert!(
             generation >= self.generation && (self.generation == generation || self.len() == 0),
@@ -60,7 +60,7 @@ impl<W> WaitingList<W> {
         self.found.entry(position.index).or_default().push((position, waiter));
     }
 
-    /// Everything up to `high_water` is committed, as the log is now that these requests wait for.
+    /// Marks the entries up to `high_water` as committed, in the log that these requests wait for.
     pub(crate) fn committed(&mut self, high_water: Index) {
         self.committed = self.committed.max(high_water);
     }
@@ -70,13 +70,13 @@ impl<W> WaitingList<W> {
         self.committed
     }
 
-    /// Whether somebody waits for an entry up to this one.
+    /// Whether any request waits for an entry up to `index`.
     pub(crate) fn has_waiter_up_to(&self, index: Index) -> bool {
         self.proposed.front().is_some_and(|(first, _)| first.index <= index)
             || self.found.first_key_value().is_some_and(|(first, _)| *first <= index)
     }
 
-    /// Hands out everyone who waits for an entry up to this one, which must be committed.
+    /// Passes each waiter for an entry up to `to`, which must be committed, to `done`.
     pub(crate) fn take(&mut self, to: Index, mut done: impl FnMut(Position, W)) {
         assert!(to <= self.committed, "nobody is told that an entry is in the log before it is committed");
         while self.proposed.front().is_some_and(|(p, _)| p.index <= to) {
@@ -94,7 +94,7 @@ impl<W> WaitingList<W> {
         }
     }
 
-    /// Leadership is gone: hands out everyone.
+    /// Passes all waiters to `unknown`, after the leadership is lost.
     pub(crate) fn abandon(&mut self, mut unknown: impl FnMut(W)) {
         self.proposed.drain(..).for_each(|(_, waiter)| unknown(waiter));
         while let Some((_, waiters)) = self.found.used().and_then(BTreeMap::pop_first) {
@@ -107,7 +107,7 @@ impl<W> WaitingList<W> {
         P::ends(&self.proposed);
     }
 
-    /// Gives back memory that it does not use now.
+    /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
         self.proposed.shrink_to_fit();
         self.found.shrink_if(BTreeMap::is_empty);

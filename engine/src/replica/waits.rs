@@ -5,7 +5,7 @@ use crate::request::{PartitionStatus, WaitStatus};
 use core::time::Duration;
 use tidelog_types::{Monotonic, filled};
 
-/// A leader that commits nothing for so long has more than a slow disk.
+/// A leader that commits nothing for this long has a worse problem than a slow disk.
 const COMMIT_WAIT: Duration = Duration::from_secs(10);
 const PLAN: &str = "tidelog recover plan";
 
