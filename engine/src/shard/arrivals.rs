@@ -1,4 +1,4 @@
-//! Records from peers that wait for room in the log.
+//! Records from peers that wait for room in the WAL.
 //!
 //! A follower with a slow or hanging disk receives faster than it writes. Records for which the growing batch
 //! has no room wait here in order, up to a bound. Beyond it, further records are dropped, and the leader
@@ -15,16 +15,16 @@ use tidelog_io::BufferPool;
 use tidelog_types::NodeId;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// What a message takes beside its records, about.
+/// The approximate memory of a message without its records.
 const MESSAGE_BYTES: usize = 256;
 
-/// See the module.
+/// A bounded queue of peers' messages whose records wait for room in the WAL.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals {
     queue: VecDeque<(NodeId, PeerMessage, usize)>,
     bytes: usize,
     bytes_max: usize,
-    /// Messages dropped since nothing waited.
+    /// Messages dropped since the queue was last empty.
     dropped: u64,
 }
 
@@ -42,10 +42,10 @@ impl Arrivals {
         self.bytes
     }
 
-    /// A message that there is no room for now. One alone always waits, however large.
+    /// Queues a message, or drops it if the bound is reached. An empty queue accepts a message of any size.
     pub(super) fn push(&mut self, pool: &BufferPool, from: NodeId, mut message: PeerMessage) {
         let records: usize = message.records.iter().map(Bytes::len).sum();
-        // Small ones on the heap, others in buffers of the pool, which come in powers of two.
+        // Small messages go on the heap, others into buffers of the pool, whose sizes are powers of two.
         let pooled = records > PAGE_BYTES / 2;
         let held = if pooled { records.next_multiple_of(PAGE_BYTES).next_power_of_two() } else { records };
         let held = held + MESSAGE_BYTES;
@@ -68,26 +68,26 @@ impl Arrivals {
         self.queue.push_back((from, message, held));
     }
 
-    /// The channel to this shard broke: what came over it is sent again.
+    /// Drops the messages from a peer's shard whose channel broke. The peer sends them again.
     pub(super) fn forget(&mut self, peer: PeerShard) {
         self.queue.retain(|(from, message, _)| *from != peer.node || !peer.holds(message.partition));
         self.bytes = self.queue.iter().map(|(_, _, held)| held).sum();
     }
 
-    /// The first in line, with what it counts for.
+    /// Removes the first message, and returns it with the bytes that it counts for.
     pub(super) fn pop(&mut self) -> Option<(NodeId, PeerMessage, usize)> {
         let (from, message, held) = self.queue.pop_front()?;
         self.bytes -= held;
         Some((from, message, held))
     }
 
-    /// What is left of the one that was just taken; there was no room for it. Its buffer is held as before.
+    /// Puts back the rest of the message just taken, for which there was no room. Its buffer counts as before.
     pub(super) fn put_back(&mut self, from: NodeId, rest: PeerMessage, held: usize) {
         self.bytes += held;
         self.queue.push_front((from, rest, held));
     }
 
-    /// If nothing waits any more: how many messages were dropped while something did.
+    /// If the queue is empty, returns and resets the number of dropped messages. Otherwise returns 0.
     pub(super) fn over(&mut self) -> u64 {
         if self.queue.is_empty() { std::mem::take(&mut self.dropped) } else { 0 }
     }

@@ -12,32 +12,32 @@ use std::task::Waker;
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
-/// A batch waits no longer than the last write took, since what is won by it is up to a whole one; and at
-/// most so long, whatever the device.
+/// The longest delay of a batch on any device. The delay is also limited to the duration of the last write, because it
+/// saves at most one write.
 const LONGEST: Duration = Duration::from_micros(100);
-/// A batch with so many bytes waits for nobody: a larger write takes longer, and with more to encode than
-/// that it is better to encode one half of the records while the other half is being written.
+/// A batch of this size is not delayed. A larger write takes longer, and it is then better to encode one half of the
+/// records while the other half is being written.
 const ENOUGH_BYTES: usize = 64 << 10;
-/// Confidence at which batches wait; each time that all came back in time adds one, each time that they did
-/// not takes two, so that waiting in vain stays the exception.
+/// The confidence at which batches wait. It rises by one when all writers return in time and falls by two when they do
+/// not, so that useless delays stay rare.
 const CONFIDENT: u8 = 4;
 const CONFIDENCE_MAX: u8 = 8;
 
-/// See the module.
+/// Counts the writers that were just answered and are expected to return.
 #[derive(Debug, Default)]
 pub(crate) struct Returning {
-    /// Answered, and not back yet.
+    /// The number of writers that were answered and have not returned yet.
     away: usize,
-    /// When the last of them was answered.
+    /// The time at which the last writer was answered.
     since: Monotonic,
     bound: Duration,
     confidence: u8,
-    /// Whoever waits for answers of this turn that are stored already.
+    /// The wakers of the answers that were stored in this turn.
     wakers: Vec<Waker>,
 }
 
 impl Returning {
-    /// A writer has its answer; the write that made its record durable took `write`.
+    /// Records that a writer was answered. `write` is the duration of the write that made its record durable.
     pub(crate) fn answered(&mut self, now: Monotonic, write: Duration) {
         if now > self.since {
             if self.away > 0 {
@@ -49,7 +49,7 @@ impl Returning {
         self.away += 1;
     }
 
-    /// A writer's record has come in.
+    /// Records that a writer's record has arrived.
     pub(crate) fn came(&mut self, now: Monotonic) {
         if self.away == 0 {
             return;
@@ -64,19 +64,19 @@ impl Returning {
         }
     }
 
-    /// Whether a batch of so many bytes that could leave now should wait, and until when.
+    /// Returns the time until which a batch of `bytes` that is ready now should wait, if at all.
     pub(crate) fn wait(&self, now: Monotonic, bytes: usize) -> Option<Monotonic> {
         let until = self.since.after(self.bound);
         (bytes < ENOUGH_BYTES && self.away > 0 && self.confidence >= CONFIDENT && now < until)
             .then_some(until)
     }
 
-    /// Whoever waits for a stored answer is woken when all answers at hand are stored.
+    /// Defers a wake-up until all available answers are stored.
     pub(crate) fn wake_later(&mut self, waker: Option<Waker>) {
         self.wakers.extend(waker);
     }
 
-    /// Wakes them.
+    /// Runs the deferred wake-ups.
     pub(crate) fn wake(&mut self) {
         self.wakers.drain(..).for_each(Waker::wake);
     }
@@ -103,7 +103,7 @@ mod tests {
         Monotonic(1_000_000 + micros * 1000)
     }
 
-    /// Rounds of three writers answered at once, the last of whom is back after `last`.
+    /// Runs rounds of three writers that are answered together. The last one returns after `last`.
     fn rounds(returning: &mut Returning, from: u64, count: u64, last: u64) -> u64 {
         for round in 0..count {
             let start = from + round * 1000;
@@ -135,11 +135,11 @@ mod tests {
     fn a_batch_does_not_wait_for_writers_that_stay_away() {
         let mut returning = Returning::default();
         let next = rounds(&mut returning, 0, 100, 5);
-        // Each comes back, but late.
+        // Each writer returns, but late.
         let next = rounds(&mut returning, next, 3, 61);
         returning.answered(at(next), WRITE);
         assert_eq!(returning.wait(at(next), 1000), None);
-        // Or not at all.
+        // The writers do not return at all.
         let next = rounds(&mut returning, next + 1000, 100, 5);
         (0..4).for_each(|round| returning.answered(at(next + round * 1000), WRITE));
         assert_eq!(returning.wait(at(next + 3000), 1000), None);

@@ -1,25 +1,27 @@
-//! Beats: the sign of life between this shard and those of other nodes, for all their partitions together.
+//! Shard heartbeats (`Beat`): the liveness signal between this shard and those of other nodes, for all their partitions
+//! together. In this module, *heartbeat* alone means a shard heartbeat.
 //!
-//! A shard sends a beat to each connected shard once in a heartbeat interval, and answers those that come.
-//! Followers need no heartbeat of their partition while beats come from their leader's shard, and quiet leaders
-//! send none ([`tidelog_consensus`], `replica/beats.rs`). Both sides rely on being told when that is over:
+//! A shard sends a heartbeat to each connected shard once per interval, and answers those that it receives. Followers
+//! need no per-partition heartbeat while their leader's shard sends heartbeats, and quiesced leaders send none
+//! ([`tidelog_consensus`], `replica/beats.rs`). Both sides rely on being told when that ends:
 //!
-//! - Every beat and answer names the partitions in which its sender has stopped to lead the receiver, or to
-//!   follow it, since the last one ([`Beats::end`]). Beats leave behind the messages of their turn, and are
-//!   judged after all messages that came with them, so nothing older overtakes them.
-//! - A beat has the epoch of its sender's log. When the log is closed or opened again, everything is over.
-//! - If the channel breaks, or beats or answers stop for an election time-out, each partition looks after itself
-//!   as it did before.
+//! - Every heartbeat and answer names the partitions in which its sender has stopped leading or following the receiver
+//!   since the last one ([`Beats::end`]). Heartbeats are sent after the other messages of their turn, and are processed
+//!   after all messages that came with them, so no older message overtakes them.
+//! - A heartbeat carries the epoch of its sender's WAL. When the WAL is closed or reopened, all of its roles end.
+//! - If the channel breaks, or heartbeats or answers stop for an election time-out, each partition falls back to its
+//!   own heartbeats.
 //!
-//! A shard that answers a peer's beat in the second half of its own interval sends its own beats with the answer. So the
-//! shards of a cluster fall into step, and an idle one wakes at one time in each interval.
+//! A shard that answers a peer's heartbeat in the second half of its own interval sends its own heartbeats with the
+//! answer. So the shards of a cluster synchronise, and an idle one wakes once in each interval.
 //!
-//! Reads at leaders wait for an answer to a beat that left after they came, so they have beats sent in between. While
-//! one is under way on a channel, no further one leaves for reads: those that come meanwhile share the next one, which
-//! leaves when the answer is here. Each turn with reads would otherwise cost every node a message and a wake-up.
+//! A read at a leader waits for the answer to a heartbeat that was sent after the read arrived, so reads trigger extra
+//! heartbeats. While one is outstanding on a channel, no further one is sent for reads. The reads that arrive meanwhile
+//! share the next one, which is sent when the answer arrives. Otherwise each turn with reads would cost every node a
+//! message and a wake-up.
 //!
-//! Where lease reads are allowed, an answer also pledges that the replicas here which follow the receiver help to elect
-//! nobody else for a while ([`tidelog_consensus`], `replica/lease.rs`).
+//! If lease reads are allowed, an answer is also a lease promise: the replicas here that follow the receiver help to
+//! elect no other leader for a while ([`tidelog_consensus`], `replica/lease.rs`).
 //!
 //! Nothing here counts votes or entries.
 
@@ -34,123 +36,122 @@ use tidelog_consensus::{AnsweredBeat, Disk, PLEDGE_MAX};
 use tidelog_io::Io;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, ShardId};
 
-/// Most sending times that are known for a peer. With [`TIMES_PART`] they cover several election time-outs.
+/// The maximum number of send times kept for a peer. With [`TIMES_PART`] they cover several election time-outs.
 const TIMES_MAX: usize = 256;
-/// Reads cause further beats. Of beats within such a part of the interval, only the first one's time is kept: it
-/// serves for all, and is that much too early at most.
+/// Reads cause extra heartbeats. Within the interval divided by this number, only the first send time is kept. It
+/// stands for all of them, and is too early by at most that much.
 const TIMES_PART: u32 = 4;
-/// After such a part of the interval, reads wait no longer for the answer to an earlier beat before theirs leaves: the
-/// peer may hang, or be far away.
+/// After the interval divided by this number, reads send their heartbeat without waiting for the answer to an earlier
+/// one, because the peer may hang or be far away.
 const READS_PART: u32 = 8;
-/// Time between two quiet leaders that greet a peer which has come back.
+/// The spacing at which quiesced leaders contact a peer that has reconnected.
 const GREET_EVERY: Duration = Duration::from_micros(20);
 
-/// The lease reads of a shard.
+/// The lease settings of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Leases {
-    /// How long the replicas here help to elect nobody else after an answer to a beat.
+    /// The duration of the lease promise in each answer to a heartbeat.
     pledge: Duration,
-    /// How far any node's clock may run wrong, in millionths.
+    /// The maximum drift of any node's clock, in parts per million.
     drift_ppm: u32,
 }
 
 impl Leases {
-    /// Replicas pledge what they keep to anyway, as long as they see nothing of their leader's end.
+    /// Replicas promise only what they do anyway while they see no sign that their leader has ended.
     pub(crate) fn new(election_timeout: Duration, drift_ppm: u32) -> Leases {
         Leases { pledge: election_timeout.min(PLEDGE_MAX), drift_ppm }
     }
 
-    /// The part of a peer's pledge that has passed on no clock before it has on this one: the peer's may run fast, and
-    /// this one slow.
+    /// Returns the part of a peer's lease promise that is safe on this clock. The peer's clock may run fast, and this
+    /// one slow.
     fn certain(self, pledge: Duration) -> Duration {
         pledge.saturating_sub(pledge.saturating_mul(2 * self.drift_ppm) / 1_000_000)
     }
 }
 
-/// What a beat has changed.
+/// The changes that a received heartbeat caused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct News {
-    /// The peer's log is another one than before, or closed: no replica there leads or follows one of this shard
-    /// any more.
+    /// The peer's WAL was closed or reopened, so no replica there leads or follows one of this shard any more.
     pub(super) over: bool,
-    /// Beats of the peer come again: its followers here need not hear it otherwise.
+    /// The peer's heartbeats have resumed, so its followers here can quiesce.
     pub(super) vouches: bool,
-    /// The peer answers beats from now on, and names what ends. It did not before: it may have stopped following
+    /// The peer has begun to answer heartbeats and to name the roles that end. Until now it may have stopped following
     /// leaders here unnoticed.
     pub(super) answers: bool,
 }
 
-/// The beats between this shard and one other.
+/// The heartbeat state between this shard and one other.
 #[derive(Debug, Default)]
 struct Pair {
-    /// The epoch of the peer's log as it said last; none before its first beat.
+    /// The last reported epoch of the peer's WAL, or `None` before its first heartbeat.
     opening: Option<u64>,
-    /// When its last beat came, while they come.
+    /// The arrival time of the peer's last heartbeat, or `None` while they do not arrive.
     heard: Option<Monotonic>,
-    /// A pause of this process was not held against the peer, and nothing came since.
+    /// Whether a pause of this process has extended the peer's time-out, and nothing has arrived since.
     excused: bool,
-    /// Its beat that is to be answered; 0: none.
+    /// The number of the peer's heartbeat that is to be answered, or 0.
     to_answer: u64,
-    /// Reads wait for a beat that has not left to this peer yet.
+    /// Whether reads wait for a heartbeat that has not been sent to this peer yet.
     wanted: bool,
-    /// The last beat and its sending time, until it is answered.
+    /// The number and send time of the last heartbeat, until it is answered.
     under_way: Option<(u64, Monotonic)>,
-    /// Numbers and sending times of beats, from the last answered one on.
+    /// Numbers and send times of heartbeats, from the last answered one on.
     sent: VecDeque<(u64, Monotonic)>,
-    /// It has answered a beat on this channel.
+    /// Whether the peer has answered a heartbeat on this channel.
     answers: bool,
-    /// The last answer, while they come.
+    /// The last answer, or `None` while answers do not arrive.
     answered: Option<AnsweredBeat>,
-    /// Leaderships in which this shard does not lead the peer, or follow it, any more. It was not told yet.
+    /// Leaderships in which this shard no longer leads or follows the peer, and which are not reported to it yet.
     ended: Vec<(PartitionId, Generation)>,
-    /// High-water marks that it is told with the next beat.
+    /// High-water marks to send with the next heartbeat.
     marks: Vec<(PartitionId, Generation, Index)>,
 }
 
 impl Pair {
-    /// When a beat that reads wait for may leave; none: no read waits.
+    /// The time at which a heartbeat for reads may be sent, or `None` if no read waits.
     fn reads_at(&self, interval: Duration) -> Option<Monotonic> {
         let free_at = self.under_way.map_or(Monotonic(0), |(_, sent)| sent.after(interval / READS_PART));
         self.wanted.then_some(free_at)
     }
 }
 
-/// See the module.
+/// The heartbeat state of a shard with all connected peer shards.
 #[derive(Debug, Default)]
 pub(crate) struct Beats {
     pairs: BTreeMap<PeerShard, Pair>,
-    /// Number of the last beat.
+    /// The number of the last heartbeat.
     number: u64,
-    /// When the next beats to all peers are due.
+    /// The time at which the next heartbeats to all peers are due.
     next_at: Monotonic,
-    /// Grows when a peer has answered, has come or has gone.
+    /// Increases when a peer answers, connects or disconnects.
     version: u64,
     /// Partitions with reads that wait for answers.
     readers: Vec<PartitionId>,
-    /// None: lease reads are not allowed here.
+    /// `None` if lease reads are not allowed here.
     leases: Option<Leases>,
-    /// Until when replicas here help to elect nobody but these nodes, if they follow them. It outlasts the channel.
+    /// The end of the lease promise to each node, which binds its followers here. It outlasts the channel.
     pledges: BTreeMap<NodeId, Monotonic>,
 }
 
 impl Beats {
-    /// Of a new life.
+    /// Creates the state for a newly opened WAL.
     pub(crate) fn new(leases: Option<Leases>) -> Beats {
         Beats { leases, ..Beats::default() }
     }
 
-    /// Until when a replica that follows this node helps to elect nobody else.
+    /// Returns the end of the lease promise to `leader`.
     pub(crate) fn pledged(&self, leader: NodeId) -> Option<Monotonic> {
         self.pledges.get(&leader).copied()
     }
 
-    /// A channel is there. What was known of an earlier one is over.
+    /// Registers a new channel, discarding the state of an earlier one.
     pub(crate) fn connected(&mut self, peer: PeerShard) {
         self.pairs.insert(peer, Pair::default());
         self.version += 1;
     }
 
-    /// The channel is gone. Returns when the peer was heard last, if it vouched for its leaderships.
+    /// Removes a closed channel. Returns the time of the peer's last heartbeat, if they were still arriving.
     pub(super) fn disconnected(&mut self, peer: PeerShard) -> Option<Monotonic> {
         self.version += 1;
         self.pairs.remove(&peer)?.heard
@@ -168,18 +169,17 @@ impl Beats {
         self.pairs.keys().filter(move |peer| peer.holds(partition)).map(|peer| peer.node)
     }
 
-    /// Grows whenever [`Self::answered`] or [`Self::is_connected`] may say something else.
+    /// Increases whenever the result of [`Self::answered`] or [`Self::is_connected`] may change.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
-    /// The number of the next beat. It leaves at the end of a turn.
+    /// The number of the next heartbeat, which is sent at the end of a turn.
     pub(crate) fn next_number(&self) -> u64 {
         self.number + 1
     }
 
-    /// Reads of this partition wait for the next beat: it is to leave soon, and the partition is to be told of the
-    /// answers.
+    /// Requests an early heartbeat for the reads of this partition, which is then notified of the answers.
     pub(crate) fn want(&mut self, partition: PartitionId) {
         self.pairs.values_mut().for_each(|pair| pair.wanted = true);
         if self.readers.last() != Some(&partition) {
@@ -187,31 +187,31 @@ impl Beats {
         }
     }
 
-    /// The last beat that a node's shard of a partition answered, while it answers them.
+    /// The last heartbeat that a node's shard of a partition answered, as long as it keeps answering.
     pub(crate) fn answered(&self, node: NodeId, partition: PartitionId) -> Option<&AnsweredBeat> {
         self.pairs.get(&self.holder(node, partition)?)?.answered.as_ref()
     }
 
-    /// Whether there is a channel to that shard.
+    /// Whether there is a channel to the node's shard of this partition.
     pub(crate) fn is_connected(&self, node: NodeId, partition: PartitionId) -> bool {
         self.holder(node, partition).is_some()
     }
 
-    /// Whether the beats of that shard come: it says when a leadership of it ends.
+    /// Whether heartbeats arrive from the node's shard of this partition, so that it reports when a leadership ends.
     pub(crate) fn vouches(&self, node: NodeId, partition: PartitionId) -> bool {
         let pair = self.holder(node, partition).and_then(|peer| self.pairs.get(&peer));
         pair.is_some_and(|pair| pair.heard.is_some())
     }
 
-    /// This shard does not lead this generation of a partition any more. All nodes are told, and not only its members: a
-    /// replica whose removal is not committed yet still follows it.
+    /// Records that this shard no longer leads this generation of a partition. All nodes are told, not only its
+    /// members, because a replica whose removal is not committed yet still follows it.
     pub(crate) fn end_leadership(&mut self, partition: PartitionId, generation: Generation) {
         for (_, pair) in self.pairs.iter_mut().filter(|(peer, _)| peer.holds(partition)) {
             pair.ended.push((partition, generation));
         }
     }
 
-    /// This shard does not follow a node in this generation of a partition any more.
+    /// Records that this shard no longer follows a node in this generation of a partition.
     pub(crate) fn end(&mut self, node: NodeId, partition: PartitionId, generation: Generation) {
         let peer = self.holder(node, partition);
         if let Some(pair) = peer.and_then(|peer| self.pairs.get_mut(&peer)) {
@@ -219,13 +219,13 @@ impl Beats {
         }
     }
 
-    /// Whether a beat says that the log of its sender is closed, or is another one than before.
+    /// Whether a heartbeat shows that its sender's WAL was closed or reopened.
     fn ends_log(&self, from: PeerShard, beat: &Beat) -> bool {
         let before = self.pairs.get(&from).and_then(|pair| pair.opening);
         before.is_some_and(|before| before != 0 && before != beat.opening)
     }
 
-    /// A beat, or an answer, has come. The partitions that it names are the caller's.
+    /// Handles a heartbeat or an answer. The caller handles the partitions that it names.
     pub(super) fn hear(&mut self, clock: Clock, from: PeerShard, beat: &Beat) -> News {
         let (newest, over) = (self.number, self.ends_log(from, beat));
         let Some(pair) = self.pairs.get_mut(&from) else { return News::default() };
@@ -261,8 +261,8 @@ impl Beats {
         news
     }
 
-    /// The process did not run for a while. The peers are not blamed for it, unless nothing was heard of them since
-    /// the last such pause.
+    /// Restarts the peers' time-outs after a pause of this process, except for peers that have been silent since the
+    /// previous pause.
     pub(super) fn paused(&mut self, now: Monotonic) {
         for pair in self.pairs.values_mut() {
             if !std::mem::replace(&mut pair.excused, true) {
@@ -271,7 +271,7 @@ impl Beats {
         }
     }
 
-    /// A peer whose beats have not come for an election time-out, and when the last one came.
+    /// Takes a peer whose heartbeats have stopped for an election time-out, with the time of the last one.
     pub(super) fn take_silent(
         &mut self,
         now: Monotonic,
@@ -283,7 +283,7 @@ impl Beats {
         })
     }
 
-    /// A peer that has answered nothing which was sent within `timeout`.
+    /// Takes a peer that has answered no heartbeat sent within `timeout`.
     pub(super) fn take_unanswered(&mut self, now: Monotonic, timeout: Duration) -> Option<PeerShard> {
         let version = &mut self.version;
         self.pairs.iter_mut().find_map(|(peer, pair)| {
@@ -293,7 +293,7 @@ impl Beats {
         })
     }
 
-    /// When something is due though nothing comes in.
+    /// The next time at which something is due without any input.
     pub(super) fn deadline(&self, timeout: Duration, interval: Duration) -> Option<Monotonic> {
         let silent = self.pairs.values().filter_map(|pair| Some(pair.heard?.after(timeout)));
         let unanswered = self.pairs.values().filter_map(|pair| Some(pair.answered?.sent.after(timeout)));
@@ -302,19 +302,19 @@ impl Beats {
         silent.chain(unanswered).chain(next).chain(reads).min()
     }
 
-    /// Whether a beat leaves in this turn.
+    /// Whether a heartbeat is sent in this turn.
     pub(super) fn are_due(&self, now: Monotonic, interval: Duration) -> bool {
         let for_reads = |pair: &Pair| pair.reads_at(interval).is_some_and(|at| now >= at);
         self.are_all_due(now, interval) || self.pairs.values().any(for_reads)
     }
 
-    /// Whether beats leave to all peers in this turn.
+    /// Whether heartbeats are sent to all peers in this turn.
     fn are_all_due(&self, now: Monotonic, interval: Duration) -> bool {
         let joins = |pair: &Pair| pair.to_answer > 0 && now.after(interval / 2) >= self.next_at;
         !self.pairs.is_empty() && now >= self.next_at || self.pairs.values().any(joins)
     }
 
-    /// The marks of partitions that this shard leads, for the peers that have all their entries.
+    /// Queues the high-water marks of partitions that this shard leads, for the peers that have all their entries.
     pub(super) fn tell_marks(
         &mut self,
         partitions: &mut Partitions,
@@ -333,7 +333,7 @@ impl Beats {
         }
     }
 
-    /// End of a turn: sends the beats that are due, and answers those that came.
+    /// Sends the due heartbeats and answers the received ones, at the end of a turn.
     pub(super) fn send(
         &mut self,
         transport: &mut dyn Transport,
@@ -385,7 +385,7 @@ impl Beats {
         }
     }
 
-    /// The log is closed: no replica here leads or follows any more.
+    /// Tells all peers that the WAL is closed, so that no replica here leads or follows any more.
     pub(super) fn close(&mut self, transport: &mut dyn Transport, clock: Clock, disk: Disk) {
         let beat = Beat {
             opening: 0,
@@ -403,7 +403,7 @@ impl Beats {
     }
 }
 
-/// Takes at most so many from the front of a list.
+/// Takes at most `most` items from the front of a list.
 fn first<T>(list: &mut Vec<T>, most: usize) -> Vec<T> {
     let rest = list.split_off(most.min(list.len()));
     std::mem::replace(list, rest)
@@ -415,8 +415,8 @@ impl Shard {
         beats.deadline(self.options.election_timeout, self.options.heartbeat)
     }
 
-    /// The channel to a peer's shard is up. Leaders in whose partitions nothing else happens tell the peer one after
-    /// the other that they are there: thousands at once would hold up the beats to all other nodes.
+    /// Handles a new channel to a peer's shard. Quiesced leaders contact the peer one after the other, because
+    /// thousands at once would delay the heartbeats to all other nodes.
     pub(super) fn greet(&mut self, peer: PeerShard) {
         let Some(Life { shared, replicas, .. }) = &mut self.life else { return };
         if shared.beats.pairs.contains_key(&peer) {
@@ -441,7 +441,7 @@ impl Shard {
         }
     }
 
-    /// Judges the beats that came in this turn, after its messages. Notices peers whose beats or answers are late.
+    /// Processes the heartbeats of this turn, after its messages. Detects peers whose heartbeats or answers are late.
     pub(super) fn hear_beats(&mut self, io: &mut dyn Io) {
         let mut came = std::mem::take(&mut self.beats);
         let (timeout, now) = (self.options.election_timeout, self.clock.now);
@@ -511,14 +511,14 @@ impl Shard {
 }
 
 impl Replicas {
-    /// The replicas take over a peer's last answer, and the pledges to it, before the shard forgets its beats. A quiet
-    /// leader has not looked at them for long. Without the answer it would count the peer as silent since then.
+    /// Passes a peer's last answer, and the lease promises to it, to the replicas before the shard discards them. A
+    /// quiesced leader has not checked them for a long time, and would otherwise count the peer as silent since then.
     pub(super) fn keep_answers(&mut self, peer: PeerShard, beats: &Beats, clock: Clock) {
         self.shared_with(peer).for_each(|p| p.hear_beats(beats, clock));
     }
 
-    /// Does something with each replica of a partition that this shard has in common with a peer's, and looks
-    /// at it at the end of the turn.
+    /// Calls `visit` on each replica whose partition this shard shares with `peer`, and marks it for the end of the
+    /// turn.
     fn visit_shared(&mut self, peer: PeerShard, mut visit: impl FnMut(&mut crate::replica::LocalReplica)) {
         let Replicas { partitions, touched, .. } = self;
         for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {

@@ -7,11 +7,11 @@
 //!   operator can ask for: see [`moves`].
 //! - It reports the members of its partition until the map has them.
 //! - Shard 0 reports whether the disk of the node is full, so that the node gets no new replicas then.
-//! - The core's own leader plans the next orders, and keeps the core's members in order. It also ends leases that were not
-//!   kept, and spreads tasks: see [`leases`].
+//! - The core's own leader plans the next orders, and maintains the core's members. It also expires leases that were
+//!   not renewed, and assigns tasks: see [`leases`].
 //!
-//! All of this rests on states, not on messages. Whatever is lost, or decided by a leader that was deposed, is found
-//! missing at the next look. Partitions do not need the core to commit, to elect or to serve.
+//! All of this is driven by state, not by messages. Anything that is lost, or was decided by a deposed leader, is found
+//! missing at the next check. Partitions do not need the core to commit, to elect or to serve.
 
 mod leases;
 mod moves;
@@ -36,53 +36,53 @@ use tidelog_metadata::{
 };
 use tidelog_types::{AppendOptions, Monotonic, NodeId, PartitionId, Position, ShardId};
 
-/// Time between two looks at orders that are under way.
+/// The interval between two checks of the orders in progress.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// A report waits so long for changes of other partitions: they often come together.
+/// The delay of a report, so that it can include changes of other partitions, which often come together.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
 /// Time after which a report that did not arrive is sent again.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
-/// Most partitions in one report.
+/// The maximum number of partitions in one report.
 const REPORTED_MAX: usize = 256;
-/// Time between two looks of the core's leader at the nodes.
+/// The interval at which the core's leader checks the nodes.
 const LEAD_EVERY: Duration = Duration::from_millis(250);
 /// A node that was away for this long gets no new replicas.
 const AWAY_AFTER: Duration = Duration::from_secs(10);
-/// A voter of the core that was away for this long gives its seat to another node.
+/// A voter of the core that was away for this long is replaced by another node.
 const SILENT_AFTER: Duration = Duration::from_secs(300);
 
-/// See the module.
+/// The state of the shard's work for the consistent core.
 #[derive(Debug, Default)]
 pub(super) struct CoreWork {
     /// Partitions that this shard may lead, and whose members the map may not have. Each has the configuration that
     /// was reported last, and the time at which that report is repeated.
     unreported: BTreeMap<PartitionId, (Position, Monotonic)>,
-    /// The time of the next report; of the next look at orders; of the core's leader's next look.
+    /// The times of the next report, the next check of the orders, and the next check by the core's leader.
     report_at: Monotonic,
     look_at: Monotonic,
     lead_at: Monotonic,
-    /// The map that the node was given, by the shard that holds the core.
+    /// The last map that was given to the node. Only the shard that holds the core sets it.
     given: Option<Arc<Map>>,
-    /// The map that the last plan was made from, if it did not lead to another one yet.
+    /// The inputs of the last plan (map version and nodes that are up), and the time at which it is made again.
     planned: Option<(u64, Vec<NodeId>, Monotonic)>,
     moves: Moves,
     /// Empty unless this node leads the core.
     stalls: Stalls,
     /// Learners that moves may have left behind. Every node looks for them, because it may lead the core next.
     strays: Strays,
-    /// The highest token that the node was told of.
+    /// The highest fencing token that was reported to the node.
     granted: u64,
-    /// The times of leases, while this node leads the core.
+    /// The timers of leases, while this node leads the core.
     leases: leases::Times,
-    /// Nodes, and when they were connected last, since this node leads the core.
+    /// The time at which each node was last connected, since this node leads the core.
     heard: BTreeMap<NodeId, Monotonic>,
-    /// Whether the disk is full, as the node was told last; and the reports of that to the core.
+    /// Whether the disk is full, as last reported to the node. `disk_reports` paces the reports to the core.
     full: Option<bool>,
     disk_reports: Repeated,
 }
 
-/// Reports of the same that this node's copy of the map does not show. On a full disk that copy may stay old, though the
-/// core has the report: so each wait is twice as long as the one before.
+/// Exponential back-off for a report that this node's copy of the map does not show. On a full disk that copy may stay
+/// old even though the core has the report.
 #[derive(Debug, Default)]
 struct Repeated {
     times: u32,
@@ -90,10 +90,10 @@ struct Repeated {
 }
 
 impl Repeated {
-    /// Most doublings of [`REPORT_EVERY`].
+    /// The maximum number of doublings of [`REPORT_EVERY`].
     const DOUBLINGS_MAX: u32 = 7;
 
-    /// Whether to send it now.
+    /// Whether to send the report now. If so, schedules the next one.
     fn is_due(&mut self, now: Monotonic) -> bool {
         let due = now >= self.next_at;
         if due {
@@ -104,11 +104,11 @@ impl Repeated {
     }
 }
 
-/// There is nothing to look at before something changes.
+/// The deadline when nothing needs a check until something changes.
 const NEVER: Monotonic = Monotonic(u64::MAX);
 
 impl CoreWork {
-    /// The leader or the members of a partition have changed.
+    /// Records that the leader or the members of a partition have changed.
     pub(super) fn note(&mut self, now: Monotonic, partition: PartitionId) {
         if self.unreported.is_empty() {
             self.report_at = now.after(REPORT_AFTER);
@@ -117,22 +117,22 @@ impl CoreWork {
         self.hasten(now);
     }
 
-    /// There may be something to do for the partitions of this shard.
+    /// Brings all checks forward, because there may be work for the partitions of this shard.
     fn hasten(&mut self, now: Monotonic) {
         self.look_at = Monotonic(0);
-        // What the core's leader does changes something itself: it must not wake itself at once.
+        // The core's leader causes changes itself, so it must not wake itself at once.
         self.lead_at = self.lead_at.min(now.after(REPORT_AFTER));
         self.report_at = self.report_at.min(now.after(REPORT_AFTER));
     }
 
-    /// The time of the next look.
+    /// The time of the next check.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         let report_at = if self.unreported.is_empty() { NEVER } else { self.report_at };
         Some(self.look_at.min(report_at).min(self.lead_at)).filter(|at| *at != NEVER)
     }
 }
 
-/// The committed members of a partition that this replica leads; none while they change.
+/// Returns the committed members of a partition that this replica leads, or `None` while they change.
 fn members(replica: &Replica) -> Option<Members> {
     let (now, at) = (replica.configuration(), replica.configured_at());
     let settled = replica.is_leader() && !now.is_joint() && at.index <= replica.marks().high_water;
@@ -140,13 +140,13 @@ fn members(replica: &Replica) -> Option<Members> {
     settled.then(|| Members { at, ..Members::new(now.voters().to_vec(), now.learners().to_vec(), directory) })
 }
 
-/// The tag of the data directory with which a node is a member; none if it is no member.
+/// Returns the tag of the data directory with which a node is a member, or `None` if it is not one.
 fn tag_in(configuration: &Configuration, node: NodeId) -> Option<u32> {
     let directory = configuration.newcomer(node).map(|newcomer| newcomer.incarnation);
     configuration.member(node).map(|_| directory_tag(directory))
 }
 
-/// A node that was admitted after the formation, as configurations are to name it.
+/// Returns the entry by which configurations name a node that was admitted after the bootstrap.
 pub(super) fn newcomer_in(map: &Map, node: NodeId) -> Option<Newcomer> {
     Some(Newcomer { node, incarnation: map.directory(node)? })
 }
@@ -157,7 +157,7 @@ impl Shard {
         self.core_replica()?.core().map(tidelog_metadata::Core::map)
     }
 
-    /// Why the core's state machine stands still, if it does and is in this shard: for checkers.
+    /// The reason why the core's state machine has stalled, if it has and is in this shard. For checkers.
     pub fn core_failure(&self) -> Option<&str> {
         Some(&self.core_replica()?.stall()?.why)
     }
@@ -172,7 +172,7 @@ impl Shard {
         self.core.moves.waits(now, map).chain(self.core.stalls.waits(now, map)).collect()
     }
 
-    /// The node has another view of the cluster than before.
+    /// Reacts to a new partition map in the node's view.
     pub(super) fn follow_map(&mut self, before: &View) {
         let version = |view: &View| view.map.as_ref().map(|map| map.version());
         if version(before) == version(&self.node) {
@@ -221,7 +221,7 @@ impl Shard {
         self.report_disk(io, &map, news);
     }
 
-    /// Gives the node the map, if it has changed.
+    /// Sends the map and the granted tokens to the node, if they have changed.
     fn hand_out_map(&mut self, core: PartitionId, news: &mut Vec<News>) {
         let replica = self.life.as_ref().and_then(|life| life.replicas.partitions.get(core));
         let Some(state) = replica.and_then(LocalReplica::core) else { return };
@@ -249,7 +249,7 @@ impl Shard {
     fn carry_out_orders(&mut self, io: &mut dyn Io, map: &Map) {
         let (clock, Some(life)) = (self.clock, &mut self.life) else { return };
         for (partition, _) in map.orders() {
-            // The peers of a quiet partition are heard by the beats of their shards alone.
+            // The peers of a quiesced partition are heard only through shard heartbeats.
             let led = life.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
             led.into_iter().for_each(|local| local.hear_beats(&life.shared.beats, clock));
         }
@@ -275,8 +275,7 @@ impl Shard {
         self.core.look_at = if self.core.moves.are_under_way() { clock.now.after(LOOK_EVERY) } else { NEVER };
     }
 
-    /// Proposes other members for a partition that this shard leads. If that is refused, it is proposed again at a
-    /// later look.
+    /// Proposes new members for a partition that this shard leads. A refused change is proposed again at a later check.
     fn propose_members(
         &mut self,
         io: &mut dyn Io,
@@ -293,8 +292,8 @@ impl Shard {
         replicas.touched.insert(partition);
         replica.hear_beats(&cx.shared.beats, cx.clock);
         let stays = |node: NodeId| now.voters.contains(&node) && next.voters.contains(&node);
-        // A leader that loses its vote would leave its writers without an answer. It hands over first, and the next
-        // leader goes on. If that fails once in a leadership, the change is more important.
+        // A leader that loses its vote would leave its writers without an answer. So it first transfers the leadership,
+        // and the next leader continues. If that one attempt fails, the change goes ahead anyway.
         if !stays(own)
             && self.core.moves.hands_over(partition, replica.replica().generation())
             && let Some(to) = replica.replica().heir(cx.clock, &stays)
@@ -313,7 +312,7 @@ impl Shard {
         }
     }
 
-    /// Tells the core who the members of this shard's partitions are, as far as the map does not have it.
+    /// Reports the members of this shard's partitions to the core, unless the map already has them.
     fn report_members(&mut self, io: &mut dyn Io, map: &Map) {
         let (clock, Some(life)) = (self.clock, &self.life) else { return };
         let (mut reports, mut again) = (Vec::new(), REPORT_EVERY);
@@ -341,8 +340,8 @@ impl Shard {
         }
     }
 
-    /// Tells the node whether the disk of this shard is full, and the core whether that of any shard is, as far as the map
-    /// does not have it.
+    /// Tells the node whether this shard's disk is full. Tells the core whether any shard's disk is full, unless the
+    /// map already shows that.
     fn report_disk(&mut self, io: &mut dyn Io, map: &Map, news: &mut Vec<News>) {
         let (now, node) = (self.clock.now, self.options.node);
         let own = self.spread.lasting_space(now).filter(|full| self.core.full != Some(*full));
@@ -367,7 +366,7 @@ impl Shard {
 
     // --- the core's leader -------------------------------------------------------------------------------
 
-    /// Keeps the core's members and the partition map in order, if this node leads the core.
+    /// Maintains the core's members and the partition map, if this node leads the core.
     fn lead_core(&mut self, io: &mut dyn Io, core: PartitionId) {
         let clock = self.clock;
         let led = self.life.as_ref().and_then(|life| Some((life, life.replicas.partitions.get(core)?)));
@@ -380,10 +379,10 @@ impl Shard {
             return;
         };
         self.core.lead_at = clock.now.after(LEAD_EVERY);
-        // Its state has everything that was committed before this leadership.
+        // The state must include everything that was committed before this leadership.
         let marks = replica.marks();
         let knows = replica.replica().fresh_since(clock).is_some() && marks.applied == marks.high_water;
-        // This turn has handed the map out just before.
+        // `hand_out_map` has updated `given` earlier in this turn.
         let map = self.core.given.clone().filter(|_| knows && replica.core().is_some());
         let (Some(map), Some(now)) = (map, members(replica.replica())) else { return };
         let founders = life.founding.founders().to_vec();
@@ -394,7 +393,7 @@ impl Shard {
         for node in nodes {
             let (runs_on, is_lost) = (self.runs_on(node), map.is_lost(&now, node));
             let is_here = !is_lost && (node == self.options.node || runs_on == Some(now.directory(node)));
-            // After an election every node has its whole time again, and so has a new data directory.
+            // A node's time-out restarts after an election, and for a new data directory.
             let heard = self.core.heard.entry(node).or_insert(clock.now);
             if is_here || is_lost {
                 *heard = clock.now;
@@ -406,17 +405,17 @@ impl Shard {
                 false if away >= SILENT_AFTER => Presence::Silent,
                 false => Presence::Away,
             };
-            // A node whose disk hangs takes a replica no better than one that is away.
+            // A node whose disk hangs is as unfit for a replica as one that is away.
             let disk = life.shared.beats.answered(node, core).map(|beat| beat.disk);
             let hangs = Duration::from_millis(disk.map_or(0, |disk| disk.oldest_ms));
             presence.insert(node, (how, away.max(hangs)));
         }
         let seen: BTreeMap<NodeId, Presence> =
             presence.iter().map(|(node, (how, _))| (*node, *how)).collect();
-        // After its majority was lost, founders may run on directories that an operator has given up.
+        // After the core has lost its quorum, initial members may run on directories that an operator has given up.
         let recovered = now.at.generation.0 > GENERATIONS_LEFT_OUT;
         let come = if recovered { &[][..] } else { &founders };
-        // An admitted data directory begins as a learner. A lost one has to give up its vote before.
+        // An admitted data directory begins as a learner. A lost one must first give up its vote.
         let named = replica.replica().configuration();
         let is_due = |node: &NodeId| {
             newcomer_in(&map, *node).is_some_and(|newcomer| named.newcomer(*node) != Some(newcomer))
@@ -462,7 +461,7 @@ impl Shard {
         };
         let stated = members.all().filter_map(|node| self.addresses.stated(node)).filter(is_present);
         let news: Vec<Stated> = stated.filter(|it| map.news(it).is_some()).cloned().collect();
-        // Nobody looks for a node that is alone.
+        // A single node needs no recorded address.
         if !news.is_empty() && members.all().count() > 1 {
             self.command_core(io, &Command::Record(news));
         }
@@ -494,8 +493,8 @@ impl Shard {
 
     // --- requests ----------------------------------------------------------------------------------------
 
-    /// The refusal of a request that must not reach the core's log. The shard that a client asks decides
-    /// this: the shard that holds the core cannot tell a client's request from a node's once it was handed over.
+    /// Returns the refusal of a request that must not reach the core's log. The shard that receives the request decides
+    /// this, because the core's shard cannot tell a client's forwarded request from a node's.
     pub(super) fn refused_by_core(&self, origin: &Origin, request: &Request) -> Option<RequestError> {
         let why = match request {
             Request::Append { partition: PartitionId::CORE, .. }
@@ -517,7 +516,8 @@ impl Shard {
         Some(RequestError::invalid(InvalidReason::NotPermitted, why))
     }
 
-    /// Turns a client's command into an append to the core's log. None: it was a node's command, and is dealt with.
+    /// Turns a client's command into an append to the core's log. Returns `None` for a node's command, which it handles
+    /// itself.
     pub(super) fn take_core_command(&mut self, io: &mut dyn Io, command: Bytes) -> Option<Request> {
         if Command::decode(&command).is_some_and(|command| command.is_for_clients()) {
             return Some(Request::append(PartitionId::CORE, AppendOptions::new(), command));
@@ -537,7 +537,7 @@ impl Shard {
         let Some(replica) = replicas.partitions.get_mut(core) else { return };
         if replica.replica().is_leader() {
             let request = Request::append(core, AppendOptions::new(), command);
-            // If there is no room, it comes again.
+            // If there is no room, the command is sent again later.
             drop(replica.request(&mut cx, Origin::Node, request));
             replicas.touched.insert(core);
         } else {
@@ -550,7 +550,7 @@ impl Shard {
 mod tests {
     use super::*;
 
-    /// A node with a full disk reported that twice a second, because its own copy of the map could not follow.
+    /// Regression: a node with a full disk reported that twice a second, because its copy of the map could not follow.
     #[test]
     fn a_report_that_the_map_does_not_show_is_repeated_less_and_less() {
         let mut reports = Repeated::default();

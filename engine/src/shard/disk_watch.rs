@@ -1,4 +1,4 @@
-//! Disks that stall: noticing a disk that hangs without an error, and ranking it behind others afterwards.
+//! Detection of a disk that hangs without an error, and its lower ranking after the stall.
 //!
 //! A hanging disk reports nothing, so the shard watches the age of the oldest write that is not durable. A
 //! disk whose oldest write is older than the stall time-out is *stalled* until that write is done. Then it is
@@ -10,41 +10,40 @@ use std::time::Duration;
 use tidelog_consensus::{Disk, Health};
 use tidelog_types::Monotonic;
 
-/// For so many election time-outs a disk ranks behind after its first stall.
+/// The number of election time-outs for which a disk ranks behind others after its first stall.
 const BEHIND_TIMEOUTS: u32 = 10;
-/// Most doublings of that.
+/// The maximum number of times that this period doubles.
 const DOUBLINGS_MAX: u32 = 6;
 
-/// What is to be told of a disk.
+/// A change in the health of the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DiskNews {
-    /// It has stalled.
+    /// The disk has stalled.
     Stalled {
-        /// Its oldest write has been under way for so long.
+        /// The age of the oldest write.
         oldest: Duration,
     },
-    /// It takes writes again.
+    /// The disk takes writes again.
     Back {
-        /// It had stalled for so long.
+        /// The duration of the stall.
         stalled: Duration,
-        /// It ranks behind others for so long.
+        /// The time for which the disk ranks behind others.
         behind: Duration,
     },
 }
 
-/// What is known of a shard's disk.
+/// The stall history and current health of a shard's disk.
 #[derive(Debug)]
 pub(super) struct DiskWatch {
     timeout: Duration,
     behind_least: Duration,
-    /// Relapses since it was last given the benefit of the doubt.
+    /// The number of relapses in a row.
     relapses: u32,
     stalled_since: Option<Monotonic>,
     behind_until: Monotonic,
-    /// Another stall before this is a relapse.
+    /// Another stall before this time is a relapse.
     forgiven_at: Monotonic,
-    /// A pause of the process is not held against the disk: the write that was then
-    /// the oldest counts from here.
+    /// The write that was oldest during a pause of the process, and the time from which its age counts instead.
     excused: Option<(Monotonic, Monotonic)>,
     now: Monotonic,
     oldest: Option<Monotonic>,
@@ -67,8 +66,8 @@ impl DiskWatch {
         }
     }
 
-    /// The process did not run for a while, up to `now`: its log may not have been told yet what the disk has
-    /// done meanwhile. Once for each write.
+    /// Restarts the age of the oldest write after a pause of the process, because the WAL may not have seen the disk's
+    /// completions yet. Each write is excused only once.
     pub(super) fn paused(&mut self, now: Monotonic) {
         if let Some(oldest) = self.oldest
             && self.excused.is_none_or(|(write, _)| write != oldest)
@@ -77,7 +76,7 @@ impl DiskWatch {
         }
     }
 
-    /// `oldest`: since when the oldest write waits that is not durable.
+    /// Updates the disk's health. `oldest` is the start time of the oldest write that is not durable.
     pub(super) fn observe(&mut self, now: Monotonic, oldest: Option<Monotonic>) -> Option<DiskNews> {
         (self.now, self.oldest) = (now, oldest);
         let age = self.age();
@@ -108,7 +107,7 @@ impl DiskWatch {
         from.map_or(Duration::ZERO, |from| self.now.since(from))
     }
 
-    /// What the replicas are told.
+    /// Returns the disk's state for the replicas.
     pub(super) fn disk(&self) -> Disk {
         let health = match self.stalled_since {
             Some(_) => Health::Stalled,
@@ -118,23 +117,23 @@ impl DiskWatch {
         Disk { oldest_ms: millis(self.age()), health }
     }
 
-    /// When it would stall if nothing became durable.
+    /// The time at which the disk would stall if nothing became durable.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         let left = self.timeout.saturating_sub(self.age());
         (self.oldest.is_some() && self.stalled_since.is_none()).then(|| self.now.after(left))
     }
 
-    /// How long the oldest write has been under way, if that is a stall; 0 otherwise.
+    /// The age of the oldest write during a stall, otherwise 0.
     pub(super) fn stalled_ms(&self) -> u64 {
         self.stalled_since.map_or(0, |_| millis(self.age()).max(1))
     }
 
-    /// How long it still ranks behind others.
+    /// The remaining time for which the disk ranks behind others.
     pub(super) fn behind_ms(&self) -> u64 {
         if self.stalled_since.is_some() { 0 } else { millis(self.behind_until.since(self.now)) }
     }
 
-    /// How often it has stalled.
+    /// The number of stalls so far.
     pub(super) fn stalls(&self) -> u64 {
         self.stalls
     }
@@ -158,7 +157,7 @@ mod tests {
         DiskWatch::new(Duration::from_millis(200), Duration::from_millis(100), at(0))
     }
 
-    /// The disk stalls at `from` for `ms`: for how long it ranks behind.
+    /// Stalls the disk at `from` for `ms`, and returns the time for which it ranks behind.
     fn stall(watch: &mut DiskWatch, from: u64, ms: u64) -> u64 {
         assert_eq!(watch.observe(at(from), Some(at(from))), None);
         assert!(matches!(watch.observe(at(from + ms), Some(at(from))), Some(DiskNews::Stalled { .. })));
@@ -184,7 +183,7 @@ mod tests {
         );
         assert_eq!(watch.observe(at(300), Some(at(5))), None);
         assert_eq!(watch.stalled_ms(), 295);
-        // That one is done; the next one is younger.
+        // The oldest write is done, and the next one is younger.
         let back =
             DiskNews::Back { stalled: Duration::from_millis(395), behind: Duration::from_millis(1000) };
         assert_eq!(watch.observe(at(400), Some(at(390))), Some(back));

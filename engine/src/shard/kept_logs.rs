@@ -12,15 +12,15 @@ use tidelog_wal::Wal;
 #[derive(Clone, Copy, Debug)]
 struct KeptLog {
     partition: PartitionId,
-    /// The entry that had added its replica.
+    /// The entry that had added the removed replica.
     added: Position,
     until: Monotonic,
 }
 
-/// See the module.
+/// The retained logs of removed replicas.
 #[derive(Debug, Default)]
 pub(super) struct KeptLogs {
-    /// In the order of their ends. A partition has at most one.
+    /// Ordered by expiry. A partition has at most one.
     logs: VecDeque<KeptLog>,
 }
 
@@ -30,7 +30,7 @@ impl KeptLogs {
         self.logs.push_back(KeptLog { partition, added, until });
     }
 
-    /// The log of a new replica has replaced the kept one, if there was one.
+    /// Forgets a partition's kept log, if any, because the log of a new replica has replaced it.
     pub(super) fn forget(&mut self, partition: PartitionId) {
         self.logs.retain(|log| log.partition != partition);
     }

@@ -1,9 +1,9 @@
-//! A node that is to stop hands its leaderships over first.
+//! The transfer of a node's leaderships before it stops.
 //!
-//! All of them at once, each to the voter that is best placed, while the node serves its clients as before.
-//! The stop goes on when each partition has another leader that this node knows, or cannot be handed over; at
-//! the latest after two election time-outs. Before that, a node that has led stays for a heartbeat interval
-//! and tells its clients where to go: an append that meets a closed connection would end as unknown.
+//! All transfers run at once, each to the best-placed voter, while the node serves its clients as before. The stop
+//! continues when each partition has another leader that this node knows, or cannot be transferred, and at the latest
+//! after two election time-outs. Before that, a node that has led stays for a heartbeat interval and redirects its
+//! clients, because an append that meets a closed connection would end as unknown.
 
 use super::turn::split;
 use super::{DRAIN_MAX, Shard};
@@ -12,29 +12,29 @@ use std::collections::BTreeSet;
 use tidelog_io::Io;
 use tidelog_types::{Monotonic, PartitionId};
 
-/// Most election time-outs that handing over may take: one to catch up, one for the last part.
+/// The maximum election time-outs for the transfers: one to catch up, one for the last part.
 const TIMEOUTS_MAX: u32 = 2;
 
 /// The leaderships of a node that is to stop.
 #[derive(Debug)]
 pub(super) struct Leaving {
     until: Monotonic,
-    /// Partitions without another leader; none before the first look.
+    /// Partitions without another leader yet. `None` before the first check.
     left: Option<BTreeSet<PartitionId>>,
-    /// Everything is handed over, and clients are sent on until then.
+    /// Set once all leaderships are transferred. Clients are redirected until this time.
     staying: Option<Monotonic>,
 }
 
 impl Leaving {
-    /// When the stop goes on though nothing comes in.
+    /// The time at which the stop continues even without any input.
     pub(super) fn deadline(&self) -> Monotonic {
         self.staying.unwrap_or(self.until)
     }
 }
 
 impl Shard {
-    /// Begins a clean stop: leaderships are handed over, new work is refused, what is in flight
-    /// drains, the log is sealed.
+    /// Begins a clean stop: leaderships are transferred, new work is refused, work in flight drains, and the WAL is
+    /// sealed.
     pub fn stop(&mut self) {
         if self.stopping.is_none() && self.leaving.is_none() {
             let until = self.clock.now.after(self.options.election_timeout * TIMEOUTS_MAX);
@@ -42,7 +42,7 @@ impl Shard {
         }
     }
 
-    /// Hands over what is led here, and refuses new work when that has ended.
+    /// Transfers this shard's leaderships, and begins to refuse new work when that has ended.
     pub(super) fn leave(&mut self, io: &mut dyn Io) {
         let Some(Leaving { until, left, staying }) = &mut self.leaving else { return };
         let now = self.clock.now;
@@ -98,13 +98,12 @@ impl Shard {
         self.stopping = Some(now.after(DRAIN_MAX));
     }
 
-    /// Whether its node was asked to stop.
+    /// Whether the node was asked to stop.
     pub(crate) fn is_to_stop(&self) -> bool {
         self.leaving.is_some() || self.stopping.is_some() || self.inbox.life_cycle.is_stopping()
     }
 
-    /// The refusal of a request while the node stops. Requests for a leader are sent
-    /// to the one that took over.
+    /// Returns the refusal of a request while the node stops. Requests for a leader are redirected to the new one.
     pub(super) fn refused_for_stop(&self, partition: PartitionId, request: &Request) -> RequestError {
         let replica = self.life.as_ref().and_then(|life| life.replicas.partitions.get(partition));
         let leader = replica.and_then(|p| p.replica().leader()).filter(|node| *node != self.options.node);

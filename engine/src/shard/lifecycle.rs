@@ -1,4 +1,4 @@
-//! The life of a shard's log: opening it, starting the replicas, draining it after a failure, and closing it.
+//! The life cycle of a shard's WAL: opening it, starting the replicas, draining it after a failure, and closing it.
 
 use super::arrivals::Arrivals;
 use super::kept_logs::KeptLogs;
@@ -24,7 +24,7 @@ use tidelog_io::{Completion, Foreground, Io, IoErrorKind, TokenClass, Wait};
 use tidelog_types::{Incarnation, Monotonic, PartitionId, Position};
 use tidelog_wal::{OpenError, Wal, WalError, WalEvent};
 
-/// Verifies the snapshot that the log's mark names and gives it to the state machine, unless that has it all.
+/// Verifies the snapshot that the WAL's mark names, and restores the state machine from it if that is behind.
 fn open_snapshot(
     fg: &mut Foreground<'_>,
     data_dir: &Path,
@@ -65,7 +65,7 @@ fn open_snapshot(
     Ok(())
 }
 
-/// A log that is open, and that nothing lives on yet.
+/// An open WAL whose replicas have not started yet.
 pub(crate) struct OpenedLog {
     wal: Wal,
     recovering: Recovering,
@@ -73,43 +73,43 @@ pub(crate) struct OpenedLog {
     cluster: u32,
     epoch: u64,
     taken: (u64, u64),
-    /// The data directory, if it is a newcomer's; otherwise 0.
+    /// The incarnation of the data directory if it belongs to a joined node, otherwise 0.
     directory: Incarnation,
 }
 
 impl OpenedLog {
-    /// The epoch that it has begun.
+    /// The epoch that this opening has begun.
     pub(crate) fn epoch(&self) -> u32 {
         u32::try_from(self.epoch).unwrap_or(u32::MAX)
     }
 
-    /// The epoch before that, and the last batch that was taken over from it.
+    /// The previous epoch, and the last batch that was recovered from it.
     pub(crate) fn taken(&self) -> (u64, u64) {
         self.taken
     }
 }
 
-/// A log that failed, until nothing of it is under way any more.
+/// A failed WAL whose operations have not all completed yet.
 pub(super) struct Draining {
     wal: Wal,
     snapshots: Snapshots,
     since: Monotonic,
-    /// The node ends then, with this error.
+    /// The error with which the node ends after the drain, if any.
     ending: Option<Error>,
 }
 
 impl Draining {
-    /// When there is something to do though nothing completes.
+    /// The time of the next action if nothing completes.
     pub(super) fn deadline(&self) -> Monotonic {
         Wal::gives_up_reads_at(self.since)
     }
 }
 
 impl Shard {
-    /// Opens the log. None if there is no space for that: it is wanted again later.
+    /// Opens the WAL. Returns `None` if there is no space for that; the opening is retried later.
     ///
     /// # Errors
-    /// If the log is damaged in a way that it cannot be opened with.
+    /// If the WAL is too damaged to be opened.
     pub(crate) fn open_log(
         &mut self,
         io: &mut dyn Io,
@@ -119,7 +119,7 @@ impl Shard {
         let formed = identity.formed.clone().expect("the log is opened once the cluster is formed");
         let founding = Founding::new(&self.options, &formed)
             .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
-        // A newcomer has no replica that a partition was formed with, also if it has a founder's id.
+        // A joined node holds none of a partition's initial replicas, even if it has the id of an initial member.
         let options = &self.options;
         let founded = founding.held_by(options.node);
         let mut recovering =
@@ -151,18 +151,17 @@ impl Shard {
         }
     }
 
-    /// Closes a log that was opened and cannot be used for want of space.
+    /// Closes a WAL that was opened but cannot be used for lack of space.
     pub(crate) fn close_unused(&mut self, io: &mut dyn Io, mut opened: OpenedLog, why: String) {
         let others = opened.wal.close(io).others;
         self.hand_out(io, others);
         self.wait_for_space(why);
     }
 
-    /// Starts a replica, as a follower, for each partition that was formed with one here, or
-    /// of which the log has one.
+    /// Starts a replica, as a follower, for each partition that has an initial replica here or one in the WAL.
     ///
     /// # Errors
-    /// If what the log holds of a partition, or its snapshot, is not such as a replica can begin with.
+    /// If a partition's data in the WAL, or its snapshot, is not a valid state for a replica to start from.
     pub(crate) fn begin_life(
         &mut self,
         io: &mut dyn Io,
@@ -271,7 +270,7 @@ impl Shard {
         machine.map(Machine::new)
     }
 
-    /// Completions that arrived while the node ran something to completion.
+    /// Handles the completions that arrived while the node waited for an operation of its own.
     pub(crate) fn take_back(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
@@ -280,7 +279,7 @@ impl Shard {
         }
     }
 
-    /// The same, of what has nothing to do with a log.
+    /// Handles the completions that arrived during such a wait, except those that concern a WAL.
     pub(super) fn hand_out(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
@@ -293,8 +292,8 @@ impl Shard {
         }
     }
 
-    /// The log failed: nothing more is acknowledged. Everyone who waits learns so, what is in flight drains
-    /// and is discarded, and the log is to be opened again.
+    /// Fails the shard after a WAL error, so that nothing more is acknowledged. All waiting requests are answered,
+    /// operations in flight drain and are discarded, and the WAL is then reopened.
     pub(super) fn fence(&mut self, io: &mut dyn Io, error: &WalError) {
         let why = error.to_string();
         self.meter.fenced();
@@ -321,12 +320,11 @@ impl Shard {
         self.reopening = true;
     }
 
-    /// Looks whether everything has ended that was under way when the log failed; then it may be opened
-    /// again. The shard serves its clients meanwhile, with refusals: a disk that failed once may take long to
-    /// say what became of the rest.
+    /// Checks whether all operations of the failed WAL have ended, so that it may be reopened. Meanwhile the shard
+    /// answers its clients with refusals, because a disk that failed once may take long to complete the rest.
     ///
     /// # Errors
-    /// If the log has failed too often: the node is to stop with this error.
+    /// If the WAL has failed too often. The node must stop with this error.
     pub(super) fn drain(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let now = self.clock.now;
         let drained = |d: &mut Draining| d.wal.has_ended(d.since, now) && d.snapshots.is_drained();
@@ -337,17 +335,17 @@ impl Shard {
         draining.ending.map_or(Ok(()), Err)
     }
 
-    /// A completion of the log that failed.
+    /// Handles a completion of the failed WAL.
     pub(super) fn complete_drained(&mut self, io: &mut dyn Io, completion: Completion) {
         let Some(draining) = &mut self.draining else { return };
         match completion.token.class {
             TokenClass::Engine => draining.snapshots.drained(completion),
-            // Nobody is told: everyone who waited was answered when it failed.
+            // The events are dropped, because all waiting requests were answered at the failure.
             _ => draining.wal.complete(io, completion, &mut Vec::new()),
         }
     }
 
-    /// Answers everyone who waits for this life of the log.
+    /// Answers all requests that wait for the open WAL.
     fn abandon(&mut self, io: &mut dyn Io, reason: UnavailableReason, why: &str) {
         if let Some((replicas, mut cx)) =
             split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
@@ -367,8 +365,7 @@ impl Shard {
         self.wake_answered();
     }
 
-    /// Drops the replicas, and gives back the log and its snapshots. The state
-    /// machines stay for the next life.
+    /// Drops the replicas, and returns the WAL and its snapshots. The state machines are kept for the next opening.
     fn end_life(&mut self) -> Option<(Wal, Snapshots)> {
         let life = self.life.take()?;
         self.meter.life_ends(&life);
@@ -388,14 +385,14 @@ impl Shard {
             })
     }
 
-    /// Answers everyone, seals the log and ends this life.
+    /// Answers all requests, and seals and closes the WAL.
     ///
     /// # Errors
     /// If the disk does not finish a write. The directory must stay locked then.
     pub(super) fn close(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let late = !self.drained();
         if late {
-            // Whoever still waits does so for the disk or for other nodes, and has waited long enough.
+            // The remaining requests wait for the disk or for other nodes, and have waited long enough.
             tracing::warn!(
                 "stopping: some requests were not answered in time, and their outcome is unknown. The node waits up to {} s for the disk",
                 CLOSE_MAX.as_secs()
@@ -409,7 +406,7 @@ impl Shard {
             let closed = life.wal.close_until(io, Some(until));
             unfinished += closed.unfinished;
             if !late {
-                // A log that failed on its last step is not opened again just to be closed.
+                // A WAL that failed on its last step is not opened again just to be closed.
                 let reported = closed.events.into_iter().filter(|e| !matches!(e, WalEvent::Fenced { .. }));
                 self.wal_events.extend(reported);
                 self.handle_wal_events(io);
@@ -424,7 +421,7 @@ impl Shard {
         self.abandon(io, UnavailableReason::Stopped, "the node has stopped");
         self.end_life();
         self.transport.flush(io);
-        // What was just queued for clients leaves with one more submission.
+        // One more submission sends the responses that were just queued.
         self.completions.clear();
         io.poll(Wait::No, &mut self.completions);
         if unfinished > 0 {

@@ -1,31 +1,30 @@
-//! How much the shard's log writes, and what may be read for peers beside it. Background work gives way to a log
-//! that is busy.
+//! The write load of the shard's WAL, and the rate limit on reads for peers. Background work yields to a busy WAL.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_types::{Monotonic, NodeId};
 
-/// After so long without a write the log is idle.
+/// The time without a write after which the WAL is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
-/// The log's rate is that of a time of this length.
+/// The window over which the WAL's write rate is measured.
 const WINDOW: Duration = Duration::from_millis(500);
-/// Most bytes of a read for a peer that is behind, while the log is busy.
+/// The maximum bytes of one read for a lagging peer while the WAL is busy.
 const PIECE_BYTES: usize = 512 << 10;
-/// Time whose share may be used at once.
+/// The burst allowance, as a time at the full rate.
 const BURST: Duration = Duration::from_millis(100);
 
-/// What the log writes, observed in each turn.
+/// The write load of the WAL, observed in each turn.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LogLoad {
     bytes: u64,
     idle_at: Monotonic,
-    /// The beginning of the time that is being measured, and the bytes written by then.
+    /// The start of the current window, and the bytes written by then.
     window: (Monotonic, u64),
     rate: u64,
 }
 
 impl LogLoad {
-    /// `bytes`: what the log has written since it was opened.
+    /// Updates the load. `bytes` is the total that the WAL has written since it was opened.
     pub(crate) fn observe(&mut self, now: Monotonic, bytes: u64) {
         if bytes != self.bytes {
             (self.bytes, self.idle_at) = (bytes, now.after(IDLE_AFTER));
@@ -38,12 +37,12 @@ impl LogLoad {
         }
     }
 
-    /// Bytes written since the log was opened.
+    /// Bytes written since the WAL was opened.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether the log has written nothing for a while.
+    /// Whether the WAL has written nothing for a while.
     pub(crate) fn is_idle(&self, now: Monotonic) -> bool {
         now >= self.idle_at
     }
@@ -51,13 +50,13 @@ impl LogLoad {
 
 /// The rate at which a shard reads entries and snapshots from disk for each peer that is behind.
 ///
-/// While the log is idle, nothing limits it. Otherwise it is `replication.catch_up_rate`, or twice the rate of
-/// the log if that is more, so that every peer catches up in any case.
+/// While the WAL is idle, the rate is unlimited. Otherwise it is `replication.catch_up_rate`, or twice the WAL's write
+/// rate if that is more, so that every peer catches up in any case.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUp {
-    /// Bytes in a second; 0: no limit.
+    /// Bytes per second. 0 means no limit.
     rate: u64,
-    /// When the next read for a peer may begin on a busy log.
+    /// For each peer, the earliest time of the next read while the WAL is busy.
     next_at: BTreeMap<NodeId, Monotonic>,
 }
 
@@ -66,7 +65,7 @@ impl CatchUp {
         CatchUp { rate, next_at: BTreeMap::new() }
     }
 
-    /// How much of `bytes` may be read for a peer now; nothing: later, at [`Self::next_at`].
+    /// Returns how much of `bytes` may be read for a peer now. With 0, the read must wait until [`Self::next_at`].
     pub(crate) fn may_read(&self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) -> usize {
         match self.is_paced(load, now) {
             false => bytes,
@@ -80,12 +79,12 @@ impl CatchUp {
         self.rate > 0 && !load.is_idle(now)
     }
 
-    /// When the next read for a peer may begin on a busy log.
+    /// The earliest time of the next read for a peer while the WAL is busy.
     pub(crate) fn next_at(&self, peer: NodeId) -> Monotonic {
         self.next_at.get(&peer).copied().unwrap_or_default()
     }
 
-    /// So many bytes were read for a peer.
+    /// Records that `bytes` were read for a peer.
     pub(crate) fn has_read(&mut self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) {
         let rate = self.rate.max(load.rate.saturating_mul(2)).max(1);
         let took = Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate);
@@ -104,7 +103,8 @@ mod tests {
         Monotonic(0).after(Duration::from_secs(1000) + Duration::from_millis(ms))
     }
 
-    /// Bytes read for each of two peers in ten seconds, with a turn in each millisecond, while the log writes so much.
+    /// Returns the bytes read for each of two peers in ten seconds, with one turn per millisecond, while the WAL writes
+    /// at `log_rate`.
     fn read(rate: u64, log_rate: u64) -> u64 {
         let (mut load, mut catch_up, mut sum) = (LogLoad::default(), CatchUp::new(rate), 0);
         for ms in 0..10_000 {

@@ -1,7 +1,7 @@
 //! State machines that the program attaches to partitions, and detaches, while the node runs.
 //!
-//! Orders wait until the log is open, and until the partition is between two steps that concern its state
-//! machine: a snapshot, the removal of entries, a restoration. They are looked at again in each turn.
+//! Orders wait until the WAL is open, and until the partition is between two steps that concern its state machine: a
+//! snapshot, the removal of entries, a restore. They are checked again in each turn.
 
 use super::Shard;
 use super::turn::split;
@@ -16,13 +16,13 @@ use tidelog_cluster::{Placement, Ring};
 use tidelog_io::Io;
 use tidelog_types::{Index, PartitionId};
 
-/// See the module.
+/// The pending orders to attach and detach state machines.
 pub(super) struct Orders {
     waiting: VecDeque<MachineOrder>,
     restores: Restores,
-    /// Who waits for a state machine to be restored.
+    /// The callers that wait for a state machine to be restored.
     restoring: BTreeMap<PartitionId, oneshot::Sender<Moved<()>>>,
-    /// A state machine did not take a peer's snapshot: the node is to end with this error.
+    /// Set if a state machine could not be restored from a peer's snapshot. The node must end with this error.
     pub(super) failed: Option<Error>,
 }
 
@@ -33,8 +33,8 @@ impl Orders {
 }
 
 impl Shard {
-    /// Makes the state machines of a founder whose cluster is not formed yet. Its logs will be empty, so a state
-    /// machine with entries is refused now, while the program's call to open the node can still fail.
+    /// Makes the state machines of an initial member before the bootstrap. Its logs will be empty, so a state machine
+    /// with entries is refused now, while the program's call to open the node can still fail.
     pub(crate) fn make_first_machines(&mut self) -> Result<(), Error> {
         let options = &self.options;
         let founders = Ring::new(options.nodes.iter().map(|(node, _)| *node));
@@ -71,7 +71,7 @@ impl Shard {
         }
     }
 
-    /// Gives state machines the peers' snapshots that count now.
+    /// Starts to restore state machines from the peers' snapshots that have taken effect.
     fn restore_installed(&mut self, io: &mut dyn Io) {
         let Some(life) = &mut self.life else { return };
         let replicas = &mut life.replicas.partitions;
@@ -84,7 +84,7 @@ impl Shard {
         }
     }
 
-    /// Carries out an order, or gives it back if its time has not come.
+    /// Carries out an order, or returns it if it must wait.
     fn carry_out(&mut self, io: &mut dyn Io, order: MachineOrder) -> Option<MachineOrder> {
         if self.stopping.is_some() {
             order.refuse(RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping"));
@@ -106,7 +106,7 @@ impl Shard {
         }
         replicas.touched.insert(id);
         match order {
-            // The snapshot and the log's beginning are looked at, and must not change behind that.
+            // An attachment depends on the snapshot and the low-water mark, which must not change afterwards.
             MachineOrder::Attach { .. } if takes_snapshot || partition.replica().is_raising() => Some(order),
             MachineOrder::Attach { machine, answer, .. } => {
                 match partition.attach(&mut cx, machine) {
@@ -120,12 +120,12 @@ impl Shard {
                 }
                 None
             }
-            // Whoever asked has given up.
+            // The caller has given up.
             MachineOrder::Detach { answer, .. } if answer.is_canceled() => None,
             MachineOrder::Detach { answer, .. } => {
                 let detached = partition.detach(&mut cx).map_err(|reason| MachineError::new(reason, None));
                 if let Err(Ok(machine)) = answer.send(detached) {
-                    // The caller gave up in this moment: nothing has changed.
+                    // The caller has just given up, so undo the detachment.
                     drop(partition.attach(&mut cx, machine));
                 }
                 None
@@ -133,12 +133,12 @@ impl Shard {
         }
     }
 
-    /// A state machine comes back from its snapshot. The log may have been closed meanwhile.
+    /// Handles the end of a state machine's restore. The WAL may have been closed meanwhile.
     fn restored(&mut self, io: &mut dyn Io, restored: Restored) {
         let Restored { partition, covered, machine, outcome } = restored;
         let (machine, refused) = match outcome {
             Ok(()) => (machine, None),
-            // The log begins behind this snapshot, and nothing else brings the state machine there.
+            // The log begins after this snapshot, so the state machine has no other way to catch up.
             Err(why) if !self.orders.restoring.contains_key(&partition) => {
                 self.orders.failed = Some(Error::StateMachine { partition, index: covered, why });
                 return;

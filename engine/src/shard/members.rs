@@ -1,10 +1,10 @@
 //! Replicas that begin and end while the node runs, because the members of their partitions change.
 //!
-//! A leader sends to every member of its configuration. A node that has no such replica begins one, durably,
-//! when the first of these messages comes; the message itself is dropped, and the leader sends it again. A
-//! replica that is told of a committed configuration without it ends. Its log stays for a while
-//! ([`super::kept_logs`]), and its promise for ever, with the entry that had added it. So no vote of this node is given twice, and a late
-//! message does not bring that replica back.
+//! A leader sends to every member of its configuration. A node that has no such replica creates one, durably, when the
+//! first of these messages comes; the message itself is dropped, and the leader sends it again. A replica ends when it
+//! learns of a committed configuration without it. Its log stays for a while ([`super::kept_logs`]). Its hard state
+//! stays for ever, with the entry that had added it. So this node never votes twice, and a late message does not bring
+//! that replica back.
 
 use super::Shard;
 use super::turn::{Replicas, split};
@@ -22,11 +22,11 @@ pub(super) const SINGLE_VOTERS: &str = "the cluster was formed with [cluster] re
 /// A replica that has left its partition.
 #[derive(Debug)]
 pub(super) struct Former {
-    /// The entry that had added it.
+    /// The entry that had added the replica.
     pub(super) added: Position,
-    /// As checkpoints keep it.
+    /// The replica's state, encoded as in checkpoints.
     pub(super) state: Vec<u8>,
-    /// The last configuration that it knew, if that is not the one of formation.
+    /// The last configuration that the replica knew, unless that is the initial one.
     pub(super) last: Option<Configuration>,
 }
 
@@ -42,8 +42,8 @@ impl Former {
 pub(super) type FormerReplicas = BTreeMap<PartitionId, Former>;
 
 impl Replicas {
-    /// A message is for a replica that this node does not have: if a leader sent it, and the replica is newer
-    /// than the one that is or was here, that one is to begin.
+    /// Returns the replica to create for a message whose addressee this node does not have. A leader must have sent the
+    /// message, and the replica must be newer than the one that is or was here.
     pub(super) fn joining(&self, message: &PeerMessage) -> Option<(PartitionId, Position)> {
         let leads = matches!(
             &message.message,
@@ -51,15 +51,14 @@ impl Replicas {
         );
         let (id, added) = (message.partition, message.ends.to);
         let here = self.partitions.get(id).map(|p| p.replica());
-        // One with entries has to be told first that it has left: a false message must not take its log.
+        // A replica with entries must first learn that it was removed, so that a false message cannot destroy its log.
         if here.is_some_and(|replica| replica.last() != Position::ZERO) {
             return None;
         }
         let here = here.map(|replica| replica.member().added);
         let known =
             here.or_else(|| self.former.get(&id).map(|former| former.added)).unwrap_or(Position::ZERO);
-        // What was meant for an earlier directory of this node is not for this one: that directory may have
-        // confirmed entries as this replica.
+        // Ignore a message for an earlier directory of this node, which may have confirmed entries as this replica.
         let meant = message.ends.directory == self.directory;
         (leads && meant && added > known).then_some((id, added))
     }
@@ -82,7 +81,7 @@ impl Shard {
         }
     }
 
-    /// Why a request cannot make nodes members, whatever the partition says to it.
+    /// Returns the refusal of a membership request that is invalid regardless of the partition's decision.
     pub(super) fn cannot_be_members(&self, request: &Request) -> Option<RequestError> {
         let refused = |why: String| Some(RequestError::invalid(InvalidReason::NotPermitted, why));
         let (partition, voters, learners, force) = match request {
@@ -118,7 +117,7 @@ impl Shard {
         })
     }
 
-    /// Why a node cannot be added now: it would only hold the log back.
+    /// Refuses to add a node that is not connected, because it would only hold the log back.
     pub(super) fn is_not_there(&self, replica: &Replica, request: &Request) -> Option<RequestError> {
         let Request::Reconfigure { voters, learners, .. } = request else { return None };
         let now = replica.configuration();
@@ -137,7 +136,7 @@ impl Shard {
         let Some(partition) = replicas.partitions.get(id) else { return };
         let added = partition.replica().member().added;
         if cx.wal.append_removed(id, added).is_err() {
-            return cx.shared.left.push(id); // when there is room
+            return cx.shared.left.push(id); // retried when there is room
         }
         let mut restored = Restored::joining(added, Ticket(0), cx.wal.promised(id));
         restored.learn_members(partition.replica());
@@ -182,7 +181,7 @@ impl Shard {
         }
     }
 
-    /// Drops a replica, if there is one. Whoever waits for it is answered.
+    /// Drops a replica, if there is one, and answers the requests that wait for it.
     fn drop_replica(&mut self, io: &mut dyn Io, id: PartitionId) {
         let Some((replicas, mut cx)) =
             split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)

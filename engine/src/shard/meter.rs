@@ -5,28 +5,28 @@ use super::turn::Life;
 use crate::handle::metrics::Metrics;
 use tidelog_consensus::Role;
 
-/// What is counted across openings of the log.
+/// The counters that persist across openings of the WAL.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    /// Counters of earlier lives of the log, and those that the log does not keep.
+    /// Counters of earlier openings of the WAL, and those that the WAL does not keep.
     counted: Metrics,
-    /// Durable writes of this life that are in the histogram.
+    /// The number of this opening's durable writes that are in the histogram.
     writes_seen: u64,
 }
 
 impl Meter {
-    /// A partition's leader or this node's role changed.
+    /// Counts a change of a partition's leader or of this node's role.
     pub(super) fn leadership_changed(&mut self, role: Role) {
         self.counted.leadership_changes += 1;
         self.counted.elections_won += u64::from(role == Role::Leader);
     }
 
-    /// The log failed.
+    /// Counts a failure of the WAL.
     pub(super) fn fenced(&mut self) {
         self.counted.fences += 1;
     }
 
-    /// The log has been given a completion: perhaps of a durable write.
+    /// Records the duration of a durable write, if the WAL's last completion ended one.
     pub(super) fn log_completed(&mut self, life: &Life) {
         let writes = life.wal.writes();
         if writes != self.writes_seen {
@@ -35,13 +35,13 @@ impl Meter {
         }
     }
 
-    /// A life of the log ends: its counters are kept.
+    /// Keeps the counters of a WAL that is being closed.
     pub(super) fn life_ends(&mut self, life: &Life) {
         self.counted = self.with(life);
         self.writes_seen = 0;
     }
 
-    /// All counters, with those of the life that is on.
+    /// Returns all counters, including those of the open WAL.
     fn with(&self, life: &Life) -> Metrics {
         let (stats, scrubbed, mut all) = (life.wal.stats(), life.wal.scrubbed(), self.counted);
         all.records += stats.records;
@@ -55,7 +55,7 @@ impl Meter {
 }
 
 impl Shard {
-    /// Publishes the counters, and the levels as they are now.
+    /// Publishes the counters and the current gauges.
     pub(super) fn publish_metrics(&self) {
         let mut now = self.meter.counted;
         if let Some(life) = &self.life {

@@ -1,4 +1,4 @@
-//! The shard: one thread with a log, the replicas on it, and the network.
+//! The shard: one thread with a WAL, the replicas on it, and the network.
 //!
 //! `Shard::turn` is the body of the loop. A turn takes completions, messages of peers and requests, passes
 //! each to the replica that it concerns, writes all new records as one batch, sends the messages, and says
@@ -7,25 +7,25 @@
 //! | File | Content |
 //! |---|---|
 //! | `turn` | the parts of a turn that deal with replicas, and its end: write, send, publish |
-//! | `lifecycle`, `recovery` | opening the log and starting the replicas; failure, draining, closing |
-//! | `beats` | signs of life between shards, instead of heartbeats of each partition |
-//! | `leaving`, `spread` | handing leaderships over: before a stop, and because others should have them |
-//! | `wal_events` | reports of the log, passed to the replicas |
+//! | `lifecycle`, `recovery` | opening the WAL and starting the replicas; failure, draining, closing |
+//! | `beats` | shard heartbeats, which replace the heartbeats of each partition |
+//! | `leaving`, `spread` | leadership transfers: before a stop, and because other nodes should lead |
+//! | `wal_events` | reports of the WAL, passed to the replicas |
 //! | `schedule` | the replicas, and the time at which each wants its tick |
-//! | `requests`, `reservations` | requests of clients and programs, and the room that is promised to them |
+//! | `requests`, `reservations` | requests of clients and programs, and the room that is reserved for them |
 //! | `siblings` | requests that other shards of the node answer |
 //! | `arrivals`, `reads`, `batch_delay` | queues: records that wait for room, reads from disk, batches that wait for writers |
 //! | `space`, `disk_watch` | disks that are full, disks that hang |
-//! | `steady_clock`, `small_file` | the time of day that replicas see; the writer of the files beside the log |
-//! | `machines` | state machines that come and go while the node runs |
+//! | `steady_clock`, `small_file` | the time of day that replicas see; the writer of the files beside the WAL |
+//! | `machines` | state machines that are attached and detached while the node runs |
 //! | `members`, `newcomers` | replicas that begin and end because the members of their partitions change; nodes that join the cluster |
 //! | `kept_logs` | the logs of removed replicas, which stay for a while |
-//! | `consistent_core` | the consistent core: its commands and questions, the moves of partitions that it wants |
+//! | `consistent_core` | the consistent core: its commands and queries, and the moves of partitions that it orders |
 //! | `peers`, `peer_memory`, `status` | other nodes; what is remembered of them; reports for operators |
 //!
-//! After a failed write or sync the shard is *fenced*. Waiting writers get `Unknown`, the replicas are
-//! dropped, and the node opens the log again from disk; its replicas begin as followers (R12). The third
-//! failure within ten minutes stops the node. A lack of space does not count as a failure (see `space`).
+//! After a failed write or sync the shard has *failed*. Waiting writers get `Unknown`, the replicas are dropped, and
+//! the node opens the WAL again from disk; its replicas begin as followers (R12). The third failure within ten minutes
+//! stops the node. A lack of space does not count as a failure (see `space`).
 
 mod arrivals;
 pub(crate) mod batch_delay;
@@ -93,23 +93,23 @@ use tidelog_io::{Completion, Io, Token, TokenClass, Wait};
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ReplicatedMs, ShardId};
 use tidelog_wal::{RecoveryReport, Wal, WalError, WalEvent};
 
-/// When a peer's process has ended, its partitions elect new leaders within this time for each partition.
+/// The time per partition over which the elections are spread after a peer's process has ended.
 const CAMPAIGN_SPREAD: Duration = Duration::from_micros(20);
-/// Failures of the log within [`FAILURE_WINDOW`] after which the node stops.
+/// Failures of the WAL within [`FAILURE_WINDOW`] after which the node stops.
 const FAILURES_MAX: usize = 3;
-/// What a writer is told to wait when the disk is full.
+/// The answer to a writer when the disk is full.
 const DISK_FULL: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(500), reason: BusyReason::DiskFull };
 const FAILURE_WINDOW: Duration = Duration::from_secs(600);
 /// How long a stopping shard waits for what is in flight.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
-/// How long it then waits for the disk to finish what is being written. Nobody waits for an answer any more.
+/// How long a stopping shard then waits for the disk to finish its writes. All requests are answered by then.
 const CLOSE_MAX: Duration = Duration::from_secs(30);
 
 /// Makes the state machine of a partition, if it has one.
 pub type MachineFactory = Box<dyn FnMut(PartitionId) -> Option<Box<dyn StateMachine>> + Send>;
 
-/// What a turn came to.
+/// The result of a turn.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Turn {
     /// Run again when something completes, or at this time.
@@ -124,49 +124,49 @@ fn newest_timestamp(life: Option<&Life>) -> ReplicatedMs {
     replicas.map(|(_, p)| p.replica().newest_timestamp()).max().unwrap_or_default()
 }
 
-/// One shard with its log, its replicas and its way to the outside.
+/// One shard with its WAL, its replicas and its transport.
 pub struct Shard {
     options: Options,
     transport: Box<dyn Transport>,
     inbox: Commands,
     machines: MachineFactory,
-    /// What its node is, as the node said last.
+    /// The latest view published by the node.
     node: Arc<View>,
-    /// The node's book, as the transport was told last.
+    /// The address book that was last passed to the transport.
     addresses: Arc<AddressBook>,
     newcomers: newcomers::Newcomers,
     started: Monotonic,
     life: Option<Life>,
-    /// A log that failed and has not ended yet.
+    /// A failed WAL that is still draining.
     draining: Option<Draining>,
     /// The feature level that the node is to use from now on.
     raises: Option<u32>,
-    /// Why the feature level could not be made durable, until somebody is told.
+    /// The reason why the feature level could not be made durable, kept until it is reported.
     pub(crate) not_raised: Option<String>,
-    /// The log is closed, and there is nothing more to wait for before it is opened.
+    /// Whether the WAL is closed and ready to be opened.
     wants_log: bool,
-    /// The log was open before, or has waited for space: programs are told when it is open.
+    /// Whether the WAL was open before or has waited for space, so that its opening is published as an event.
     reopening: bool,
-    /// State machines of earlier lives, while there is none.
+    /// The state machines, kept while the WAL is closed.
     machines_kept: BTreeMap<PartitionId, Option<Machine>>,
     connected: BTreeSet<PeerShard>,
     marks: Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>,
-    /// Why the log failed, until the end of the turn that noticed.
+    /// The failure of the WAL, until the end of the turn that noticed it.
     fenced: Option<WalError>,
     room: space::Room,
     failures: VecDeque<Monotonic>,
-    /// Across openings of the log.
+    /// The health of the disk, kept across openings of the WAL.
     disk: DiskWatch,
     pauses: u64,
     meter: meter::Meter,
-    /// The node is to stop, and hands its leaderships over first.
+    /// Set while the node transfers its leaderships before a stop.
     leaving: Option<leaving::Leaving>,
     spread: spread::Spread,
     core: consistent_core::CoreWork,
     stopping: Option<Monotonic>,
-    /// The growing batch waits until then for writers that are about to come back.
+    /// The time until which the growing batch waits for writers that are about to return.
     sealing: Option<Monotonic>,
-    /// Clients' reads are in line that this turn had no time for.
+    /// Whether clients' reads are queued that this turn had no time for.
     reading_on: bool,
     wanted: Monotonic,
     /// The readings of this turn, with the steady clock as the wall clock.
@@ -175,27 +175,27 @@ pub struct Shard {
     report: Option<RecoveryReport>,
     completions: Vec<Completion>,
     wal_events: Vec<WalEvent>,
-    /// Of the events at hand.
+    /// Prefetches the replicas that the current events concern.
     visits: Visits,
-    /// Commands taken from the inbox that are next.
+    /// Commands that were taken from the inbox and are handled next.
     commands: VecDeque<Command>,
-    /// A turn's bound left some in the inbox.
+    /// Whether the limit of a turn left commands in the inbox.
     commands_left: bool,
     reservations: reservations::Reservations,
     orders: machines::Orders,
     events: Vec<Event>,
-    /// Beats that came in this turn.
+    /// Shard heartbeats that arrived in this turn.
     beats: Vec<(PeerShard, Beat)>,
     peer_memory: SmallFile,
-    /// Only shard 0 writes it.
+    /// The file `addresses`. Only shard 0 writes it.
     address_file: SmallFile,
     routes: routes::Recent,
-    /// None: the node has one shard.
+    /// `None` if the node has only one shard.
     siblings: Option<siblings::Siblings>,
 }
 
 impl Shard {
-    /// A shard without a log yet, which listens nowhere yet.
+    /// Creates a shard that has no WAL and does not listen yet.
     pub(crate) fn new(
         io: &mut dyn Io,
         options: Options,
@@ -260,7 +260,7 @@ impl Shard {
         }
     }
 
-    /// Reads the time that the shard knew last. Must be called before its log is opened.
+    /// Reads the time that the shard knew last. Must be called before its WAL is opened.
     ///
     /// # Errors
     /// If the directory cannot be used.
@@ -281,37 +281,37 @@ impl Shard {
         self.transport.remember(known);
         let address = self.transport.start(io, hello)?;
         self.steady.start(io.clock(), newest_timestamp(self.life.as_ref()));
-        // Opening is not a pause: what it took is not held against the peers.
+        // The time that the opening took must not count as a pause, or against the peers.
         self.clock = self.steady.read(io.clock());
         self.wanted = self.clock.now;
         Ok(address)
     }
 
-    /// Peers are told what its node is now.
+    /// Sends the node's current hello to the peers.
     pub(crate) fn introduce(&mut self, io: &mut dyn Io, hello: Hello) {
         self.transport.introduce(io, hello);
     }
 
-    /// What the node is from now on.
+    /// Applies a new view of the node.
     pub(crate) fn see(&mut self, node: Arc<View>) {
         let before = std::mem::replace(&mut self.node, node);
         self.note_granted();
         self.follow_map(&before);
     }
 
-    /// Its node takes no part any more. The next turn ends its channels.
+    /// Marks the node as excluded. The next turn closes the shard's channels.
     pub(crate) fn bar(&mut self, why: Barred) {
         if let Some(life) = &mut self.life {
             life.shared.barred.get_or_insert(why);
         }
     }
 
-    /// Whether its node is to open its log now.
+    /// Whether the node should open this shard's WAL now.
     pub(crate) fn wants_log(&self) -> bool {
         self.wants_log && self.stopping.is_none()
     }
 
-    /// Its node did something with it: it wants its next turn at once, which looks after all of its replicas.
+    /// Requests an immediate turn after the node changed this shard. That turn visits all of its replicas.
     pub(crate) fn hurry(&mut self, io: &mut dyn Io) -> Monotonic {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.clock.now;
@@ -327,12 +327,12 @@ impl Shard {
         !self.connected.is_empty()
     }
 
-    /// What recovery found at the last opening; none before formation.
+    /// The recovery report of the last opening, or `None` before the bootstrap.
     pub fn recovery(&self) -> Option<&RecoveryReport> {
         self.report.as_ref()
     }
 
-    /// Whether the cluster is formed and the log open.
+    /// Whether the cluster is bootstrapped and the WAL is open.
     pub fn is_formed(&self) -> bool {
         self.life.is_some()
     }
@@ -342,21 +342,21 @@ impl Shard {
         self.pauses
     }
 
-    /// How often its log has failed within the time in which failures are counted.
+    /// The number of WAL failures within the window in which they are counted.
     pub fn failures(&self) -> usize {
         self.failures.len()
     }
 
-    /// Whether every replica here leads, with its whole log committed and applied: what a single node
-    /// waits for before it is given to its embedder. On a full disk nothing can be committed, and
-    /// there is no point in waiting. It looks at every replica, so it is not for each turn of a node that serves.
+    /// Whether every replica here leads, with its whole log committed and applied. A single node waits for this before
+    /// it is given to the embedding program. A full disk also counts, because nothing can be committed then. This
+    /// visits every replica, so a serving node must not call it in each turn.
     pub fn is_settled(&self) -> bool {
         self.room.lacking().is_some()
             || self.life.as_ref().is_some_and(|life| {
                 life.replicas.full
                     || life.replicas.partitions.iter().all(|(_, p)| {
                         let (replica, marks) = (p.replica(), p.marks());
-                        // Damage keeps the only voter from leading, and waiting heals nothing.
+                        // Damage keeps the only voter from leading, and waiting does not repair it.
                         replica.damaged_entries() > 0
                             || replica.is_leader()
                                 && marks.high_water == replica.marks().last
@@ -370,7 +370,7 @@ impl Shard {
         self.life.as_ref()?.replicas.partitions.get(partition).map(LocalReplica::replica)
     }
 
-    /// The log, for checkers and measurements.
+    /// The WAL, for checkers and measurements.
     pub fn wal(&self) -> Option<&Wal> {
         self.life.as_ref().map(|l| &l.wal)
     }
@@ -379,10 +379,10 @@ impl Shard {
         Arc::clone(&self.marks)
     }
 
-    /// One turn. `wait` says how long it may wait for something to do; `news` is for the node.
+    /// Runs one turn. `wait` says how long it may wait for work. `news` receives the events for the node.
     ///
     /// # Errors
-    /// If the shard cannot go on: the node is to stop with this error.
+    /// If the shard cannot continue. The node must stop with this error.
     pub(crate) fn turn(&mut self, io: &mut dyn Io, wait: Wait, news: &mut Vec<News>) -> Result<Turn, Error> {
         let wait = match (self.sealing, wait) {
             (Some(sealing), Wait::Until(deadline)) => Wait::Briefly(sealing.min(deadline)),
@@ -432,15 +432,14 @@ impl Shard {
             return closed.map(|()| Turn::Stopped);
         }
         self.publish_metrics();
-        // What is due already is due now: a turn is not late for something that was wanted
-        // before the last one ended.
+        // A deadline in the past counts as now, so that the next turn does not appear late because of it.
         self.wanted = self.deadline().max(self.clock.now);
         Ok(Turn::Until(self.wanted))
     }
 
     // --- the turn's parts --------------------------------------------------------------------------------
 
-    /// A process that did not run for a while must not blame its peers for the silence (R7).
+    /// Detects a pause of this process, whose silence must not count against its peers (R7).
     fn notice_pause(&mut self) {
         let late = self.clock.now.since(self.wanted);
         if late > self.options.election_timeout / 2 {
@@ -460,7 +459,7 @@ impl Shard {
         }
     }
 
-    /// Looks whether the disk has stalled, or takes writes again.
+    /// Checks whether the disk has stalled, or takes writes again.
     fn watch_disk(&mut self) {
         let now = self.clock.now;
         let Some(life) = &mut self.life else { return };
@@ -491,7 +490,7 @@ impl Shard {
         life.disk = self.disk.disk();
         self.spread.note_space(now, life.wal.is_full());
         if self.spread.stands_back() && life.disk.health == Health::Steady {
-            life.disk.health = Health::Behind; // so others come first
+            life.disk.health = Health::Behind; // so that other nodes are preferred as leaders
         }
     }
 
@@ -517,14 +516,14 @@ impl Shard {
         }
     }
 
-    /// A state machine that cannot go on ends the node. The replicas and the log are not told: it is as if
-    /// the process had been killed, and whoever waits learns that the outcome is unknown.
+    /// Returns the error of a failed state machine, which ends the node. The replicas and the WAL are not told. The
+    /// effect is that of a killed process, and waiting requests get *unknown*.
     fn heed_failed_machine(&mut self) -> Result<(), Error> {
         let failed = self.life.as_mut().and_then(|life| life.shared.failed.take());
         failed.or(self.orders.failed.take()).map_or(Ok(()), Err)
     }
 
-    /// Those who were answered, now that all of them are.
+    /// Wakes the callers whose answers are stored.
     pub(super) fn wake_answered(&mut self) {
         if let Some(life) = &mut self.life {
             life.returning.wake();
@@ -569,7 +568,8 @@ impl Shard {
                     if let Some(Life { shared, replicas, .. }) = &mut self.life {
                         replicas.keep_answers(peer, &shared.beats, self.clock);
                         let heard = shared.beats.disconnected(peer);
-                        // What comes over the next channel may be of another process, and must not follow it.
+                        // The next channel may come from another process, whose messages must not follow those queued
+                        // from this one.
                         replicas.arrivals.forget(peer);
                         let lost = |from: NodeId, of| from == peer.node && peer.holds(of);
                         replicas.messages.retain(|(from, message)| !lost(*from, message.partition));
@@ -656,7 +656,7 @@ impl Shard {
             life.and_then(|l| l.replicas.ticks.next()),
             life.and(self.disk.deadline()),
             self.beats_deadline(),
-            // Past that, completions wake it.
+            // After that deadline, only completions wake the shard.
             self.draining.as_ref().map(Draining::deadline).filter(|at| *at > self.clock.now),
             self.leaving.as_ref().map(leaving::Leaving::deadline),
             life.filter(|_| self.leaving.is_none() && self.stopping.is_none())

@@ -1,8 +1,8 @@
-//! Nodes that join the cluster after its formation.
+//! Nodes that join the cluster after its bootstrap.
 //!
 //! An operator names the node's id and an address. The leader of the consistent core connects to that address, and
 //! learns the data directory and the statement of the node that waits there. The core records both in its register.
-//! Every node follows the register: it connects to the newcomer, hears it, and tells clients its address.
+//! Every node follows the register: it connects to the joined node, accepts it, and tells clients its address.
 //!
 //! Clients are never told the name of a data directory, so a leader finds it out itself. The operator's
 //! command asks again until it is known.
@@ -25,27 +25,27 @@ use tidelog_types::{Address, Incarnation, Monotonic, NodeId, PartitionId};
 /// How long the answer of a node is used before it is asked again. A node that is emptied meanwhile has
 /// another directory.
 const FOUND_FOR: Duration = Duration::from_secs(5);
-/// Time between two searches for a node that was not found.
+/// Time between two lookups of a node that was not found.
 const SEEK_AGAIN: Duration = Duration::from_millis(500);
-/// Time after which a search without an answer is begun again.
+/// Time after which a lookup without an answer is restarted.
 const SEEK_MAX: Duration = Duration::from_secs(3);
-/// Most nodes that are looked for at the same time.
+/// The maximum number of concurrent lookups.
 const SOUGHT_MAX: usize = 64;
 
-/// Data directories of other nodes, as these have said them.
+/// The data directories of other nodes, as those nodes report them.
 #[derive(Debug, Default)]
 pub(super) struct Newcomers {
-    /// Of peers that are connected, and the feature level that their programs speak.
+    /// The directory of each connected peer, and the feature level that its program supports.
     heard: BTreeMap<NodeId, (Incarnation, u32)>,
-    /// Of nodes that an operator wants to admit.
+    /// The lookups of nodes that an operator wants to admit.
     sought: BTreeMap<NodeId, Sought>,
-    /// Nodes that say that another directory has taken the place of this one.
+    /// Nodes that report that another directory has replaced this one.
     replaced_by: BTreeSet<NodeId>,
-    /// The last opening of this node's log that each peer has accepted, by its epoch.
+    /// The epoch of the last opening of this node's WAL that each peer has accepted.
     accepted_by: BTreeMap<NodeId, u64>,
 }
 
-/// The result of a search.
+/// The result of a lookup.
 type Found = Result<Introduced, NotFound>;
 
 #[derive(Debug)]
@@ -56,7 +56,7 @@ struct Sought {
 }
 
 impl Newcomers {
-    /// A peer has said hello.
+    /// Records a peer's hello.
     pub(super) fn heard(&mut self, hello: &Hello) {
         self.heard.insert(hello.node, (hello.incarnation, hello.feature_level));
     }
@@ -71,19 +71,20 @@ impl Newcomers {
         self.heard.get(&node).map(|(incarnation, _)| *incarnation)
     }
 
-    /// Its connection is gone.
+    /// Forgets a peer whose connection is closed.
     pub(super) fn gone(&mut self, peer: PeerShard) {
         self.heard.remove(&peer.node);
     }
 
-    /// What came of a search.
+    /// Records the result of a lookup.
     pub(super) fn found(&mut self, node: NodeId, found: Found) {
         if let Some(sought) = self.sought.get_mut(&node) {
             sought.found = Some(found);
         }
     }
 
-    /// The directory of the node that waits at an address. `seek`: nothing is known of it now.
+    /// Returns the directory of the node that waits at an address. Calls `seek` to start a lookup if there is no recent
+    /// one.
     fn at(&mut self, now: Monotonic, node: NodeId, address: &Address, seek: impl FnOnce()) -> Found {
         let told = self.sought.get(&node).filter(|sought| sought.address == *address);
         let known = told.and_then(|sought| {
@@ -106,14 +107,14 @@ impl Newcomers {
         let looking =
             || NotFound { again: true, why: format!("node {node} is being looked for at {address}") };
         match (known.flatten(), last) {
-            // A final reason is told once: the operator may put it right, and ask again.
+            // A final error is reported only once, because the operator may fix its cause and ask again.
             (Some(Err(not_found)), _) if !not_found.again => {
                 self.sought.remove(&node);
                 Err(not_found)
             }
             (Some(found), _) => found,
-            // While it is looked for again, the last reason is the better one, unless it was final: the operator may have
-            // put that right.
+            // During a repeated lookup, report the previous error, unless it was final and the operator may have fixed
+            // it.
             (None, Some(Err(not_found))) if not_found.again => Err(not_found),
             (None, _) => Err(looking()),
         }
@@ -132,7 +133,7 @@ impl Shard {
         let core = PartitionId::CORE;
         let is_member = self.replica(core).is_some_and(|core| core.member_of(node).is_some());
         let leads = self.replica(core).is_some_and(Replica::is_leader);
-        // This node, at its own address, need not be looked for.
+        // This node needs no lookup at its own address.
         let own = self.addresses.stated(node).filter(|_| leads && node == self.options.node);
         let stated = match own.filter(|own| own.statement.address == address) {
             Some(own) => own.clone(),
@@ -214,7 +215,7 @@ impl Shard {
             && connected.is_none()
             && self.addresses.admits(node, found)
         {
-            // It was admitted and has yet to connect, or it was emptied since: it is looked for again.
+            // The node was admitted and has yet to connect, or it was emptied since, so look it up again.
             self.newcomers.sought.remove(&node);
             let why = format!("node {node} was admitted, and is not connected to the leader yet");
             return Err(refused(NotFound { again: true, why }));
@@ -224,7 +225,7 @@ impl Shard {
                 let why = format!(
                     "node {node} runs already, on another data directory than the node that waits at {address}. Give the new node another id. If it is to take the place of the other one, stop that one first"
                 );
-                // The connection to one that has lost its power lasts a little longer than that.
+                // Allow a retry, because the connection to a node that lost power stays open for a while.
                 return Err(refused(NotFound { again: true, why }));
             }
             (Some(incarnation), _) | (None, Some(incarnation)) => incarnation,
@@ -256,11 +257,11 @@ impl Shard {
         Ok(Stated { node, incarnation, joined: true, statement })
     }
 
-    /// An operator raises the feature level to what this program speaks.
+    /// Handles an operator's request to raise the feature level to the one that this program supports.
     ///
     /// # Errors
-    /// If a member of some partition here is not connected, or speaks less; or if the level that was raised
-    /// before could not be made durable.
+    /// If a member of some partition here is not connected or supports only a lower level, or if the previous raise
+    /// could not be made durable.
     pub(super) fn raise(&mut self) -> Result<u32, RequestError> {
         let (own, level) = (self.options.node, self.options.feature_level);
         if let Some(why) = self.not_raised.take() {
@@ -287,7 +288,7 @@ impl Shard {
         }
     }
 
-    /// The directory with which a node took part in the formation.
+    /// The directory with which a node took part in the bootstrap.
     pub(super) fn founder(&self, node: NodeId) -> Option<Incarnation> {
         self.node.formed.as_ref()?.member(node).map(|member| member.incarnation)
     }
@@ -300,9 +301,9 @@ impl Shard {
             .is_some_and(|heard| self.founder(node) != Some(heard) && !self.addresses.admits(node, heard))
     }
 
-    /// A node says that another data directory has taken the place of this one. If a second one says so, or
-    /// there is only one other node, this directory takes no part any more, also after a restart: anybody who
-    /// listens at the address of one node can speak in its name.
+    /// Handles a node's report that another data directory has replaced this one. If a second node reports it, or there
+    /// is only one other node, this directory is excluded, even after a restart. One report is not enough, because
+    /// anybody who listens at a node's address can impersonate it.
     pub(super) fn note_replaced(&mut self, by: NodeId) {
         self.newcomers.replaced_by.insert(by);
         let others = self.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
@@ -313,17 +314,16 @@ impl Shard {
         }
     }
 
-    /// A channel to a peer is up, so it has accepted the present opening of this node's log.
+    /// Records that a peer has accepted the current opening of this node's WAL, since its channel is up.
     pub(super) fn note_accepted(&mut self, by: NodeId) {
         if let Some(life) = &self.life {
             self.newcomers.accepted_by.insert(by, life.wal.epoch());
         }
     }
 
-    /// A node remembers a newer state of this data directory: it takes no part any more, also after
-    /// a restart. One voice is enough, because the others may not have heard what this directory
-    /// has lost. But a node that has accepted the present opening cannot know better later:
-    /// somebody else speaks in its name.
+    /// Handles a node's report that it remembers a newer state of this data directory. The directory is excluded, even
+    /// after a restart. One report is enough, because the other nodes may not have seen what this directory has lost. A
+    /// report from a node that has accepted the current opening is ignored, since it must come from an impostor.
     pub(super) fn note_older(&mut self, by: NodeId) {
         let Some(life) = &mut self.life else { return };
         if self.newcomers.accepted_by.get(&by) == Some(&life.wal.epoch()) {
@@ -333,13 +333,13 @@ impl Shard {
         life.shared.barred.get_or_insert(Barred::Older { by });
     }
 
-    /// Follows the node's address book, if that is another one.
+    /// Applies the node's address book, if it has changed.
     pub(crate) fn meet(&mut self, io: &mut dyn Io) {
         if Arc::ptr_eq(&self.addresses, &self.node.book) {
             return;
         }
         let before = std::mem::replace(&mut self.addresses, Arc::clone(&self.node.book));
-        // A search from before an admission may have found the directory that it replaced.
+        // A lookup from before an admission may have found the directory that the admission replaced.
         self.newcomers.sought.retain(|node, _| before.newcomer(*node) == self.addresses.newcomer(*node));
         self.transport.follow(io, &self.addresses);
     }
@@ -359,7 +359,7 @@ impl Shard {
 mod tests {
     use super::*;
 
-    /// An operator put right what a search had found, and was told the same once more.
+    /// Regression: an operator fixed the error that a lookup had found, and got the same error again.
     #[test]
     fn a_final_answer_is_forgotten_when_a_node_is_looked_for_again() {
         let (node, address) = (NodeId(3), "db3:7301".parse::<Address>().unwrap());

@@ -29,7 +29,7 @@ pub(crate) fn load(io: &mut dyn Io, options: &Options) -> Result<PeerOpenings, E
     }))
 }
 
-/// The book of the configuration's nodes, with the statements of the file `addresses` if that is whole.
+/// Returns the book of the configured nodes, with the statements of the file `addresses` if that is intact.
 ///
 /// # Errors
 /// If the directory cannot be used.

@@ -1,5 +1,5 @@
-//! Other nodes, as far as a shard deals with them itself: the node that a client is referred to, peers that
-//! sent impossible messages, and the end of this node's own part in the cluster.
+//! The shard's own dealings with other nodes: redirects of clients, peers that violate the protocol, and the exclusion
+//! of this node.
 
 use super::turn::Life;
 use super::{DISK_FULL, Shard};
@@ -18,12 +18,11 @@ pub(super) fn reaches(connected: &BTreeSet<PeerShard>, node: NodeId, partition: 
 }
 
 impl Shard {
-    /// A node that has a replica of a partition which has none here. One that is not connected is not named:
-    /// it may be down for good, and no election here would ever correct that.
+    /// Returns the redirect for a partition that has no replica here. It names only a connected node, because any other
+    /// may be down for good, and no election here would ever correct the hint.
     ///
-    /// A node whose replica has left names voters that were there then, and one that never had a replica
-    /// those of formation: so each of them names a node that was a member later than itself, and a
-    /// client is not sent in a circle.
+    /// A node whose replica has left names the voters of that time, and one that never had a replica names the initial
+    /// voters. So each node names one that was a member later than itself, and a client is not sent in a circle.
     pub(super) fn elsewhere(&self, life: &Life, partition: PartitionId) -> RequestError {
         if life.founding.replicas(partition).is_none() {
             return RequestError::NoSuchPartition(partition);
@@ -37,7 +36,7 @@ impl Shard {
     pub(super) fn holder(&self, life: &Life, partition: PartitionId) -> Option<NodeId> {
         let formed = life.founding.replicas(partition)?;
         let former = life.replicas.former.get(&partition).and_then(|former| former.last.as_ref());
-        // The map knows where the partition went since.
+        // The map has the partition's later moves.
         let held = self.node.map.as_ref().and_then(|map| map.held(partition)).filter(|held| held.reported);
         let mapped = held.map(|held| &held.members.voters[..]).filter(|on| !on.contains(&self.options.node));
         let replicas = mapped.unwrap_or_else(|| former.map_or(formed, Configuration::voters));
@@ -57,7 +56,7 @@ impl Shard {
         }
     }
 
-    /// What this turn's messages have shown about peers, and about this node.
+    /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
     pub(super) fn heed_trouble(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
         news.extend(self.raises.take().map(News::Raise));
         let Some(life) = &mut self.life else { return };
@@ -67,8 +66,8 @@ impl Shard {
             self.transport.accuse(io, peer, partition, why);
         }
         let (Some(barred), Some(life)) = (barred, &mut self.life) else { return };
-        // Before anything else leaves: what was queued in this turn goes with the channels.
-        // The node makes it durable.
+        // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
+        // exclusion durable.
         self.transport.barred(io);
         life.replicas.partitions.iter_mut().for_each(LocalReplica::bar);
         life.replicas.touch_all();

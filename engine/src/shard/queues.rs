@@ -10,7 +10,7 @@ use crate::transport::Queue;
 use tidelog_types::filled;
 
 impl Shard {
-    /// The queues whose bounds do not depend on the configuration. Of queues that each partition has, the longest.
+    /// The queues whose bounds do not depend on the configuration. For per-partition queues, the longest is reported.
     pub fn queues(&self) -> impl Iterator<Item = Queue> {
         self.life.iter().flat_map(|life| {
             let lengths = [
@@ -65,7 +65,7 @@ impl Shard {
     }
 }
 
-/// Adds the bounds of another shard to those of the node: the fullest shard stands for all.
+/// Merges the bounds of another shard into those of the node. The fullest shard represents all.
 pub(super) fn add_bounds(all: &mut Vec<BoundStatus>, part: Vec<BoundStatus>) {
     for bound in part {
         match all.iter_mut().find(|known| known.name == bound.name) {

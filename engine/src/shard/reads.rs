@@ -14,25 +14,25 @@ use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Index, Monotonic, NodeId, PartitionId};
 use tidelog_wal::ReadId;
 
-/// Most disk reads in flight.
+/// The maximum number of disk reads in flight.
 pub(super) const READS_MAX: usize = 64;
-/// Of these, most for clients: peers and state machines always find room.
+/// The maximum number of disk reads for clients, which leaves room for peers and state machines.
 const CLIENT_READS_MAX: usize = 32;
-/// Most bytes that clients' disk reads in flight may bring, a single one aside.
+/// The maximum bytes of clients' disk reads in flight. A single read may exceed it.
 const CLIENT_READ_BYTES_MAX: usize = 8 << 20;
-/// Most bytes that clients' reads are served in one turn, or begin to read, the last one aside.
+/// The maximum bytes that one turn serves or starts to read for clients. The last read may exceed it.
 pub(crate) const TURN_BYTES_MAX: usize = 1 << 20;
-/// Most clients' reads that are looked at in one turn.
+/// The maximum number of clients' reads that one turn handles.
 pub(crate) const TURN_READS_MAX: usize = 1024;
-/// Most clients' reads in line.
+/// The maximum number of queued reads of clients.
 pub(super) const WAITING_MAX: usize = 16 << 10;
 
-/// Of these, most for peers whose log is damaged.
+/// The maximum number of disk reads for peers whose log is damaged.
 const REPAIR_READS_MAX: usize = 2;
-/// Most requests of this shard's that ask peers for what is damaged here.
+/// The maximum number of this shard's outstanding requests to peers for damaged entries.
 const FETCHES_MAX: usize = 4;
 
-/// What a read is for.
+/// The purpose of a disk read.
 #[derive(Debug)]
 pub(crate) enum ReadFor {
     /// A client's read.
@@ -46,7 +46,7 @@ pub(crate) enum ReadFor {
 }
 
 impl ReadFor {
-    /// What it may bring, if a client asked for it.
+    /// The maximum bytes of a client's read. 0 for other reads.
     fn client_bytes(&self) -> usize {
         match self {
             ReadFor::Client { wanted, .. } => wanted.bytes_max.clamp(1, APPEND_BYTES_MAX),
@@ -66,15 +66,15 @@ impl ReadFor {
 
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// The rate of those for peers that are behind.
+    /// The rate limit of reads for lagging peers.
     pub(crate) catch_up: CatchUp,
-    /// Their order.
+    /// The order of reads for lagging peers.
     pub(crate) sweeps: Sweeps,
     next: u64,
     clients: usize,
-    /// Bytes that those may bring.
+    /// The maximum bytes of the clients' reads in flight.
     client_bytes: usize,
-    /// Clients' reads in line.
+    /// The queued reads of clients.
     waiting: VecDeque<(PartitionId, Wanted)>,
     repairs: usize,
     fetches: usize,
@@ -83,12 +83,12 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    /// `catch_up_rate`: bytes in a second for each peer that is behind.
+    /// `catch_up_rate` is in bytes per second for each lagging peer.
     pub(crate) fn new(catch_up_rate: u64) -> Reads {
         Reads { catch_up: CatchUp::new(catch_up_rate), ..Reads::default() }
     }
 
-    /// Peers for which partitions wait and none reads, and when the next ones may.
+    /// Returns the peers with waiting partitions and no read in flight, each with the time at which a read may start.
     fn sweeps_at(&self, load: &LogLoad, now: Monotonic) -> impl Iterator<Item = (NodeId, Monotonic)> {
         let is_for =
             |node: NodeId| move |read: &ReadFor| matches!(read, ReadFor::Peer { peer, .. } if *peer == node);
@@ -102,7 +102,7 @@ impl Reads {
             .map(move |peer| (peer, if paced { self.catch_up.next_at(peer) } else { now }))
     }
 
-    /// When [`Self::sweep`] has something to do, unless a read ends before.
+    /// The time at which [`Self::sweep`] has work, unless a read ends earlier.
     pub(super) fn sweep_at(&self, load: &LogLoad, now: Monotonic) -> Option<Monotonic> {
         self.sweeps_at(load, now).map(|(_, at)| at).min()
     }
@@ -114,7 +114,7 @@ impl Reads {
         self.sweeps.advance(&due)
     }
 
-    /// Registers a read; none if there are too many.
+    /// Registers a read. Returns `None` if there are too many.
     pub(crate) fn start(&mut self, what: ReadFor) -> Option<ReadId> {
         let for_client = matches!(what, ReadFor::Client { .. });
         let bytes = what.client_bytes();
@@ -137,7 +137,7 @@ impl Reads {
         Some(ReadId(self.next))
     }
 
-    /// A client's read gets in line; it comes back if the line is full.
+    /// Queues a client's read, or returns it if the queue is full.
     #[allow(clippy::result_large_err)] // the read itself, given back
     pub(crate) fn wait(&mut self, partition: PartitionId, wanted: Wanted) -> Result<(), Wanted> {
         if self.waiting.len() >= WAITING_MAX {
@@ -147,39 +147,39 @@ impl Reads {
         Ok(())
     }
 
-    /// The first in line.
+    /// Takes the first queued read.
     pub(crate) fn next_waiting(&mut self) -> Option<(PartitionId, Wanted)> {
         self.waiting.pop_front()
     }
 
-    /// It stays the first in line.
+    /// Puts a read back at the front of the queue.
     pub(crate) fn wait_first(&mut self, partition: PartitionId, wanted: Wanted) {
         self.waiting.push_front((partition, wanted));
     }
 
-    /// Reads from disk.
+    /// The number of disk reads in flight.
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
 
-    /// Clients' reads in line.
+    /// The number of queued reads of clients.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Those in line that nobody waits for any more leave it.
+    /// Removes the queued reads that nobody waits for any more.
     pub(crate) fn forget(&mut self, gone: impl Fn(&Origin) -> bool) {
         self.waiting.retain_mut(|(_, wanted)| wanted.forget(&gone));
     }
 
-    /// One more request for damaged entries goes out; false if there are too many.
+    /// Counts a new request for damaged entries. Returns `false` if there are too many.
     pub(crate) fn begin_fetch(&mut self) -> bool {
         let room = self.fetches < FETCHES_MAX;
         self.fetches += usize::from(room);
         room
     }
 
-    /// It was answered, or given up.
+    /// Counts a request for damaged entries as answered or abandoned.
     pub(crate) fn end_fetch(&mut self) {
         self.fetches -= 1;
     }
@@ -198,7 +198,7 @@ impl Reads {
         reads.min()
     }
 
-    /// The read is over.
+    /// Unregisters a completed read and returns its purpose.
     pub(crate) fn finish(&mut self, read: ReadId) -> Option<ReadFor> {
         let what = self.in_flight.remove(&read)?;
         self.clients -= usize::from(matches!(what, ReadFor::Client { .. }));
@@ -207,7 +207,7 @@ impl Reads {
         Some(what)
     }
 
-    /// Forgets everything in flight (the log is being reopened) and hands out the clients' reads.
+    /// Forgets all reads, because the WAL is being reopened, and returns those of clients.
     pub(crate) fn abandon(&mut self) -> Vec<Wanted> {
         (self.clients, self.client_bytes, self.repairs) = (0, 0, 0);
         let in_flight = std::mem::take(&mut self.in_flight).into_values().filter_map(|what| match what {

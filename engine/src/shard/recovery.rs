@@ -1,5 +1,5 @@
-//! The connection between log, placement and consensus core when a log is opened: the settings of each, and
-//! the state of each partition, gathered from the replayed records.
+//! The glue between the WAL, the placement and the consensus core when a WAL is opened: the settings of each, and the
+//! state of each partition, gathered from the replayed records.
 
 use crate::node::formation::Formed;
 use crate::node::identity::Identity;
@@ -15,7 +15,7 @@ use tidelog_wal::{Lost, RecoveryReport, Replay};
 pub(crate) struct Recovering {
     node: NodeId,
     partitions: BTreeMap<PartitionId, Restored>,
-    /// Replicas whose saved state is no replica's.
+    /// Partitions whose saved state could not be loaded.
     faults: BTreeMap<PartitionId, LoadError>,
 }
 
@@ -28,7 +28,7 @@ impl Recovering {
         }
     }
 
-    /// The partitions that the log holds something of, or that were formed with a replica here.
+    /// The partitions that have data in the WAL or an initial replica here.
     pub(crate) fn partitions(&self) -> Vec<PartitionId> {
         self.partitions.keys().copied().collect()
     }
@@ -36,7 +36,7 @@ impl Recovering {
     /// A partition's state.
     ///
     /// # Errors
-    /// If a checkpoint has it and it cannot be read.
+    /// If the partition's state in the checkpoint cannot be decoded.
     pub(crate) fn take(&mut self, partition: PartitionId) -> Result<Restored, LoadError> {
         match self.faults.remove(&partition) {
             Some(fault) => Err(fault),
@@ -48,7 +48,8 @@ impl Recovering {
         self.partitions.entry(partition).or_default()
     }
 
-    /// The same unless the replica was removed. The log still tends the entries of such a replica, and nobody needs to know.
+    /// Returns a partition's state, unless its replica was removed. The WAL still maintains the entries of a removed
+    /// replica, and those records are ignored here.
     fn member(&mut self, partition: PartitionId) -> Option<&mut Restored> {
         Some(self.of(partition)).filter(|restored| !restored.is_removed())
     }
@@ -89,7 +90,7 @@ impl Replay for Recovering {
     }
     fn checkpoint(&mut self, partition: PartitionId, state: &[u8]) {
         if state.is_empty() {
-            return; // there was no replica of it
+            return; // the partition had no replica here
         }
         match Restored::load(state) {
             Ok(restored) => _ = self.partitions.insert(partition, restored),
@@ -101,7 +102,7 @@ impl Replay for Recovering {
     }
     fn left(&mut self, partition: PartitionId, added: Position) {
         let restored = self.of(partition);
-        // An opening may have dropped the record that gave the replica this number.
+        // An opening may have dropped the record that added this replica.
         if added > restored.added() {
             restored.begin(added);
         }
@@ -121,7 +122,7 @@ impl Replay for Recovering {
     }
 }
 
-/// The nodes that each partition was formed with. Every founder computes the same from the members.
+/// The initial replicas of each partition. Every initial member computes the same from the member list.
 #[derive(Debug)]
 pub(crate) struct Founding {
     founders: Vec<NodeId>,
@@ -144,12 +145,12 @@ impl Founding {
         Ok(Founding { founders, placement, core })
     }
 
-    /// The nodes of the cluster at its formation.
+    /// The initial members of the cluster.
     pub(crate) fn founders(&self) -> &[NodeId] {
         &self.founders
     }
 
-    /// The nodes that a partition was formed with, the preferred leader first; none if there is no such partition.
+    /// Returns a partition's initial replicas, the preferred leader first, or `None` if there is no such partition.
     pub(crate) fn replicas(&self, partition: PartitionId) -> Option<&[NodeId]> {
         match partition {
             PartitionId::CORE => Some(&self.core),
@@ -157,14 +158,14 @@ impl Founding {
         }
     }
 
-    /// The same in ascending order.
+    /// Returns a partition's initial replicas in ascending order.
     pub(crate) fn voters(&self, partition: PartitionId) -> Option<Vec<NodeId>> {
         let mut voters = self.replicas(partition)?.to_vec();
         voters.sort_unstable();
         Some(voters)
     }
 
-    /// The partitions that were formed with a replica on this node.
+    /// The partitions with an initial replica on `node`.
     pub(crate) fn held_by(&self, node: NodeId) -> impl Iterator<Item = PartitionId> {
         self.placement.held_by(node).chain(self.core.contains(&node).then_some(PartitionId::CORE))
     }
@@ -231,14 +232,14 @@ pub(crate) fn is_suspect(report: &RecoveryReport, partition: PartitionId, index:
     spans.any(|span| span.partition == partition && (span.a..=span.last()).contains(&index))
 }
 
-/// Where an opening found damage to a partition, in words.
+/// Returns a description of where an opening found damage to a partition.
 pub(crate) fn place(report: &RecoveryReport, partition: PartitionId) -> String {
     let of = |finding: &&tidelog_wal::Finding| finding.spans.iter().any(|s| s.partition == partition);
     let found: Vec<String> = report.findings.iter().filter(of).take(3).map(ToString::to_string).collect();
     found.join("; ")
 }
 
-/// What an opening found, in one line.
+/// Returns a one-line summary of a recovery report.
 pub(crate) fn describe(report: &RecoveryReport) -> String {
     let mut out = format!(
         "epoch {}: {} batches, {} records, {} bytes in {} segments read in {} ms, {} rewritten",
@@ -266,7 +267,7 @@ pub(crate) fn describe(report: &RecoveryReport) -> String {
 mod tests {
     use super::*;
 
-    /// With an older number, a late message to the replica that has left would begin it again, with an empty log.
+    /// With an older `added`, a late message to the replica that has left would create it again, with an empty log.
     #[test]
     fn a_replica_that_left_keeps_its_number_without_the_record_of_its_beginning() {
         let (partition, added) = (PartitionId(3), Position::new(Index(378), Generation(8)));

@@ -1,4 +1,4 @@
-//! Requests of clients and of this process, on their way to the replica that they are for.
+//! The routing of requests from clients and from this process to their replicas.
 
 use super::schedule::AHEAD;
 use super::turn::split;
@@ -10,7 +10,7 @@ use crate::transport::Transport;
 use tidelog_io::Io;
 use tidelog_types::PartitionId;
 
-/// Most commands taken from the inbox in one turn.
+/// The maximum number of commands taken from the inbox in one turn.
 const COMMANDS_PER_TURN: usize = 4096;
 impl Shard {
     pub(super) fn take_commands(&mut self, io: &mut dyn Io) {
@@ -34,7 +34,7 @@ impl Shard {
         }
     }
 
-    /// The next command; where there are many partitions, from among a few that are looked at before.
+    /// Returns the next command. With many partitions, a few commands are taken ahead to prefetch their replicas.
     fn next_command(&mut self) -> Option<Command> {
         let Some(life) = self.life.as_ref().filter(|life| life.replicas.partitions.are_many()) else {
             return self.commands.pop_front().or_else(|| self.inbox.next());
@@ -176,7 +176,7 @@ impl Shard {
     }
 }
 
-/// Answers whoever asked.
+/// Sends a response to the origin of a request.
 pub(super) fn answer(transport: &mut dyn Transport, origin: Origin, response: crate::request::Response) {
     match origin {
         Origin::Client(client) => transport.respond(client, response),

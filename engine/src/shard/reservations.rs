@@ -1,8 +1,8 @@
 //! Room that callers have reserved for their appends, and callers who wait for some.
 //!
-//! The shard grants room at the end of a turn, when it knows what the batch and the partitions have taken in;
-//! to each partition's callers in the order in which they came. Other appends to the partition do not get
-//! what is granted. Nothing here costs a turn anything while nobody reserves.
+//! The shard grants room at the end of a turn, when it knows what the batch and the partitions have taken in. The
+//! callers of a partition are served in order of arrival. Other appends to the partition cannot use granted room. A
+//! turn pays nothing for this while nobody reserves.
 
 use super::Shard;
 use super::turn::Life;
@@ -16,30 +16,30 @@ use tidelog_io::Io;
 use tidelog_types::PartitionId;
 use tidelog_types::record::record_bytes;
 
-/// Most bytes that are granted and not appended yet, over all partitions: as much as a batch takes at once.
+/// The maximum bytes granted and not yet appended, over all partitions. It is as much as a batch takes at once.
 const HELD_BYTES_MAX: u64 = 4 << 20;
 
-/// Permits that are out, and their bytes with the records' headers.
+/// The outstanding permits, and their bytes including record headers.
 #[derive(Clone, Copy, Debug, Default)]
 struct Held {
     permits: u64,
     bytes: u64,
 }
 
-/// See the module.
+/// The granted permits of a shard, and the callers that wait for one.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     waiting: VecDeque<Ask>,
-    /// By partition; none without permits.
+    /// Only partitions with outstanding permits have an entry.
     held: BTreeMap<PartitionId, Held>,
     held_bytes: u64,
-    /// Appends with permits that are next.
+    /// Queued appends that have permits.
     appends: VecDeque<(usize, Command)>,
-    /// The request at hand has had its room reserved.
+    /// Whether the current request has a permit.
     lets_in: bool,
 }
 
-/// Bytes that a payload takes in the log.
+/// Bytes that a payload takes in the WAL.
 fn cost(bytes: usize) -> u64 {
     record_bytes(bytes, true) as u64
 }
@@ -50,7 +50,7 @@ impl Reservations {
         !self.appends.is_empty()
     }
 
-    /// Whether a request has to leave its partition's room to others, who have reserved it.
+    /// Whether a request must be refused because the partition's room is reserved for others.
     pub(super) fn keep_out(&self, partition: PartitionId, request: &Request, replica: &Replica) -> bool {
         let Request::Append { payload, .. } = request else { return false };
         !self.held.is_empty()
@@ -60,7 +60,7 @@ impl Reservations {
             })
     }
 
-    /// Callers who wait for room.
+    /// The number of callers that wait for room.
     pub(super) fn waiting(&self) -> usize {
         self.waiting.len()
     }
@@ -82,8 +82,8 @@ impl Reservations {
         }
     }
 
-    /// Whether there is room for a caller. One whose append would be refused for another reason is let
-    /// through: the append says it.
+    /// Whether there is room for a caller. A caller whose append would be refused for another reason gets its permit,
+    /// so that the append reports the error.
     fn has_room(&self, life: &Life, partition: PartitionId, bytes: usize) -> bool {
         let Some(replica) = life.replicas.partitions.get(partition).map(|p| p.replica()) else { return true };
         if !replica.is_leader() {
@@ -100,7 +100,7 @@ impl Reservations {
 impl Shard {
     /// Takes the appends that come with permits, as far as the growing batch has room.
     pub(super) fn take_reserved(&mut self, io: &mut dyn Io) {
-        // Looking costs less than trying to take: mostly there is nothing.
+        // Checking for emptiness is cheaper than a failed receive, and the lane is usually empty.
         while !self.inbox.lane.arrived.is_empty() {
             let Ok(reserved) = self.inbox.lane.arrived.try_recv() else { break };
             match reserved {
@@ -123,7 +123,7 @@ impl Shard {
         }
     }
 
-    /// Gives callers who wait for room what there is.
+    /// Grants the available room to the waiting callers.
     pub(super) fn grant_room(&mut self) {
         if self.reservations.waiting.is_empty() {
             return;

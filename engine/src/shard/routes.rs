@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
-/// An answer is given again for this long. After a fail-over all clients ask, and a new answer looks at every replica.
+/// The time for which an answer is cached. After a fail-over all clients ask, and a new answer visits every replica.
 const KEPT_FOR: Duration = Duration::from_millis(50);
 
-/// The last answers by their first partitions, and when they were made.
+/// The cached answers by their first partition, with the time at which each was made.
 #[derive(Debug, Default)]
 pub(super) struct Recent(BTreeMap<u64, (Monotonic, Arc<Routes>)>);
 

@@ -19,7 +19,7 @@ use tidelog_wal::Wal;
 #[derive(Default)]
 pub(crate) struct Partitions {
     slots: Vec<Option<Box<LocalReplica>>>,
-    /// The values that they share.
+    /// The values that the replicas share.
     common: Common,
     keep: Option<Arc<Keep>>,
 }
@@ -48,7 +48,7 @@ impl Partitions {
         self.slots.get_mut(slot(id)?)?.as_deref_mut()
     }
 
-    /// Whether they are more than stay in the processor's nearest caches.
+    /// Whether there are more replicas than fit into the processor's nearest caches.
     pub(crate) fn are_many(&self) -> bool {
         self.slots.len() >= MANY
     }
@@ -66,14 +66,13 @@ impl Partitions {
         wal.into_iter().for_each(|wal| wal.prefetch(id, depth));
     }
 
-    /// All of them, in the order of their numbers.
+    /// Iterates over all replicas, in the order of their numbers.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PartitionId, &LocalReplica)> {
         let data = (0..).map(PartitionId).zip(self.slots.iter().skip(1));
         let core = self.slots.first().map(|slot| (PartitionId::CORE, slot));
         data.chain(core).filter_map(|(id, slot)| Some((id, slot.as_deref()?)))
     }
 
-    /// All of them, to be changed.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut LocalReplica> {
         self.slots.iter_mut().filter_map(Option::as_deref_mut)
     }
@@ -84,25 +83,25 @@ impl Partitions {
     }
 }
 
-/// As many replicas are read ahead of their visits: enough for their misses to overlap, few enough to stay in
-/// the nearest caches until then.
+/// The number of replicas that are prefetched ahead of their visits. It is enough for their cache misses to overlap,
+/// and small enough for them to stay in the nearest caches until then.
 pub(crate) const AHEAD: usize = 16;
 
-/// A replica and its parts are prefetched in so many steps, each of which follows pointers of the one before.
+/// The number of steps in which a replica is prefetched. Each step follows the pointers of the one before.
 const DEPTHS: usize = 4;
 
-/// So many replicas stay in a core's own caches (some 3 KiB each).
+/// The number of replicas that fit into a core's own caches (some 3 KiB each).
 const MANY: usize = 256;
 
-/// The place of a partition in the dense tables: 0 for the consistent core, and p + 1 for partition p. None: no cluster
-/// has such a partition, and no number asks for memory.
+/// Returns a partition's index in the dense tables: 0 for the consistent core, and p + 1 for partition p. Returns
+/// `None` for a number that no cluster can have, so that it causes no allocation.
 fn slot(id: PartitionId) -> Option<usize> {
     const _: () = assert!(PartitionId::CORE.0.wrapping_add(1) == 0);
     let at = id.0.wrapping_add(1);
     (at <= PARTITIONS_MAX).then_some(at as usize)
 }
 
-/// The place of `id` in a list by number, which is made long enough.
+/// Returns the index of `id` in a dense table, which is grown as needed.
 fn place<T: Clone>(list: &mut Vec<T>, id: PartitionId, none: &T) -> Option<usize> {
     let at = slot(id)?;
     if list.len() <= at {
@@ -111,16 +110,16 @@ fn place<T: Clone>(list: &mut Vec<T>, id: PartitionId, none: &T) -> Option<usize
     Some(at)
 }
 
-/// Visits to come, one replica after the other, so that what they touch is read ahead of them.
+/// The upcoming visits to replicas, in order, so that their memory can be prefetched.
 #[derive(Debug, Default)]
 pub(crate) struct Visits {
-    /// Nothing where replicas are few.
+    /// Empty if there are few replicas.
     ids: Vec<PartitionId>,
     visited: usize,
 }
 
 impl Visits {
-    /// To these, in this order.
+    /// Starts a sequence of visits to `ids`, in this order.
     pub(crate) fn begin(&mut self, partitions: &Partitions, ids: impl Iterator<Item = PartitionId>) {
         self.visited = 0;
         self.ids.clear();
@@ -129,7 +128,7 @@ impl Visits {
         }
     }
 
-    /// The next of them follows. `wal`: its visit touches its log, too.
+    /// Prefetches before the next visit. `wal` is given if the visits also touch the WAL.
     pub(crate) fn next(&mut self, partitions: &Partitions, wal: Option<&Wal>) {
         // Each replica passes through the depths during the visits before its own.
         for depth in (0..DEPTHS).filter(|_| !self.ids.is_empty()) {
@@ -149,7 +148,7 @@ impl Visits {
 #[derive(Debug, Default)]
 pub(crate) struct Touched {
     list: Vec<PartitionId>,
-    /// By partition: whether it is in the list.
+    /// Indexed by partition: whether it is in the list.
     marked: Vec<bool>,
 }
 
@@ -163,7 +162,7 @@ impl Touched {
         }
     }
 
-    /// Hands out the list, in `emptied`'s place; what is put in from here on is visited the next time.
+    /// Takes the list and reuses `emptied` as the new one. Later insertions are visited the next time.
     pub(crate) fn take(&mut self, mut emptied: Vec<PartitionId>) -> Vec<PartitionId> {
         emptied.clear();
         core::mem::swap(&mut self.list, &mut emptied);
@@ -188,10 +187,11 @@ pub(crate) struct Idle {
 impl Idle {
     /// A replica is idle when it was not visited for a whole period.
     const PERIOD: Duration = Duration::from_secs(1);
-    /// Most replicas that one turn looks at.
+    /// The maximum number of replicas that one turn checks.
     const LOOKS_MAX: usize = 256;
 
-    /// A turn has visited these replicas. Calls `idle` for some that have become idle. True if a period has ended.
+    /// Records a turn's visits, and calls `idle` for some replicas that have become idle. Returns whether a period has
+    /// ended.
     pub(crate) fn turn(
         &mut self,
         now: Monotonic,
@@ -215,11 +215,11 @@ impl Idle {
     }
 }
 
-/// When each replica wants its tick.
+/// The queue of the replicas' tick deadlines.
 #[derive(Debug, Default)]
 pub(crate) struct Ticks {
     queue: BTreeSet<(Monotonic, PartitionId)>,
-    /// By partition: when it is queued for, at or before it wants it.
+    /// Indexed by partition: the time for which it is queued, at or before its real deadline.
     at: Vec<Monotonic>,
 }
 
@@ -227,8 +227,7 @@ pub(crate) struct Ticks {
 const NEVER: Monotonic = Monotonic(u64::MAX);
 
 impl Ticks {
-    /// The replica wants its tick at `at`. That it wants it later than it did before is
-    /// seen when that time has come.
+    /// Schedules a replica's tick for `at`. A deadline later than the queued one is noticed only when that one expires.
     pub(crate) fn want(&mut self, id: PartitionId, at: Monotonic) {
         if let Some(index) = place(&mut self.at, id, &NEVER)
             && let Some(queued) = self.at.get_mut(index)
@@ -242,12 +241,12 @@ impl Ticks {
         }
     }
 
-    /// When the first may be wanted.
+    /// The earliest queued time.
     pub(crate) fn next(&self) -> Option<Monotonic> {
         self.queue.first().map(|(at, _)| *at)
     }
 
-    /// A replica whose time may have come: its own deadline says whether it has, and when to queue it again.
+    /// Takes a replica whose queued time has come. Its own deadline says whether it is due, and when to queue it again.
     pub(crate) fn pop(&mut self, now: Monotonic) -> Option<PartitionId> {
         let (_, id) = self.queue.first().copied().filter(|(at, _)| *at <= now)?;
         self.queue.pop_first();

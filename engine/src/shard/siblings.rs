@@ -1,10 +1,10 @@
 //! Requests that other shards of the node answer, as a whole or in part.
 //!
-//! A client may ask any shard. A request for another shard's partition goes to that shard's inbox, whose bound
-//! holds for it as well, and its answer comes back through a queue. A client that appends is first told the
-//! address of the right shard, so that it goes there from then on. If it comes again, its appends are handed
-//! over: it may not be able to reach that address. Reads that may wait take a part of the places at most; further ones
-//! are told the address as well. A request that concerns the whole node is answered by shard 0, which asks all others.
+//! A client may ask any shard. A request for another shard's partition is forwarded to that shard's inbox, subject to
+//! its bound, and the answer comes back through a queue. A client that appends is first redirected to the right shard,
+//! so that it goes there from then on. If it comes back, its appends are forwarded, because it may not be able to reach
+//! that address. Reads that may wait can take only a part of the slots; further ones are redirected too. A request that
+//! concerns the whole node is answered by shard 0, which asks all others.
 
 use super::{Shard, answer};
 use crate::handle::answer::{Answers, queue};
@@ -20,20 +20,20 @@ use std::time::Duration;
 use tidelog_io::Io;
 use tidelog_types::{Address, Monotonic, PartitionId, ShardId};
 
-/// Most requests of a shard that other shards have not answered.
+/// The maximum number of a shard's forwarded requests that are unanswered.
 const ASKED_MAX: usize = 4096;
-/// Most reads among them that may wait there, for up to a minute.
+/// The maximum number of forwarded reads that may wait at the other shard, for up to a minute.
 const PATIENT_MAX: usize = ASKED_MAX / 2;
-/// What a caller is told to wait when there are as many.
+/// The retry delay for a caller when `ASKED_MAX` is reached.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
-/// The status of a node does not wait longer for a shard that is opening its log.
+/// The longest time that the node's status waits for a shard that is opening its WAL.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// For so long, all appends of a client to a partition are sent to the right shard: none overtakes another.
+/// The time for which all appends of a client to a partition are redirected, so that none overtakes another.
 const TELLS_FOR: Duration = Duration::from_millis(200);
-/// Time after which a client is told again.
+/// Time after which a client is redirected again.
 const TELLS_AGAIN: Duration = Duration::from_secs(60);
-/// Most clients and partitions for which this is remembered.
+/// The maximum number of (client, partition) pairs whose redirect is remembered.
 const TOLD_MAX: usize = 1 << 16;
 
 /// Wakes the shard when an answer comes.
@@ -45,21 +45,21 @@ impl Wake for Bell {
     }
 }
 
-/// See the module.
+/// The requests that a shard has forwarded to the other shards of its node.
 pub(super) struct Siblings {
     board: Arc<Board>,
     answers: Answers,
     bell: Waker,
-    /// Who waits for each answer.
+    /// The receiver of each outstanding answer, by tag.
     asked: BTreeMap<u64, Asked>,
-    /// Reads among them that may wait.
+    /// The number of forwarded reads that may wait.
     patient: usize,
     last: u64,
-    /// Requests to all shards, by the number of the first question.
+    /// Requests to all shards, by the tag of their first part.
     gathering: BTreeMap<u64, Gathering>,
-    /// Shards that have requests and were not woken for them.
+    /// Shards that have queued requests and were not woken yet.
     unrung: BTreeSet<ShardId>,
-    /// When a client's connection was first told where a partition is.
+    /// The time at which each client connection was first redirected for a partition.
     told: BTreeMap<(u64, PartitionId), Monotonic>,
 }
 
@@ -97,12 +97,12 @@ impl Siblings {
         }
     }
 
-    /// Hands a request over. A full inbox answers that it is busy.
+    /// Forwards a request to a shard. A full inbox answers *busy*.
     fn ask(&mut self, shard: ShardId, request: Request, asked: Asked) -> u64 {
         self.last += 1;
         self.asked.insert(self.last, asked);
         let asker = self.answers.asker(self.last);
-        // Dropping the asker answers that nothing is known.
+        // Dropping the `Asker` answers *unknown*.
         if let Some(inbox) = self.board.inbox(shard)
             && inbox.hand_over(request, asker)
         {
@@ -111,7 +111,7 @@ impl Siblings {
         self.last
     }
 
-    /// Whether a client is told the address of a partition's shard, instead of being served.
+    /// Whether a client is redirected to a partition's shard, instead of being served.
     fn tells(&mut self, now: Monotonic, connection: u64, partition: PartitionId) -> bool {
         if self.told.len() >= TOLD_MAX {
             self.told.clear();
@@ -123,7 +123,7 @@ impl Siblings {
         now.since(*first) < TELLS_FOR
     }
 
-    /// A client's connection has ended.
+    /// Forgets the redirects of a client connection that has ended.
     pub(super) fn forget(&mut self, connection: u64) {
         let of = (connection, PartitionId(0))..=(connection, PartitionId(u64::MAX));
         self.told.extract_if(of, |_, _| true).for_each(drop);
@@ -133,32 +133,32 @@ impl Siblings {
         self.asked.len() + more > ASKED_MAX
     }
 
-    /// Answers that are there.
+    /// The number of answers that have arrived.
     pub(super) fn answers(&self) -> usize {
         self.answers.len()
     }
 
-    /// When a request to all shards is answered without those that are late.
+    /// The earliest time at which a request to all shards is answered without the late ones.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         self.gathering.values().map(|gathering| gathering.until).min()
     }
 }
 
 impl Shard {
-    /// Requests and answers that wait for it. Where no thread wakes it, its holder gives it a turn when there
-    /// are more than after its last one.
+    /// The number of requests and answers that wait for this shard. A caller that drives the shard without a thread
+    /// must give it a turn when this has grown since its last turn.
     pub fn mail(&self) -> usize {
         self.inbox.len() + self.siblings.as_ref().map_or(0, Siblings::answers)
     }
 
-    /// Gives a request back that this shard is to answer, and passes all others on.
+    /// Returns a request that this shard must answer itself, and forwards all others.
     pub(super) fn pass_on(&mut self, origin: Origin, request: Request) -> Option<(Origin, Request)> {
         let own = self.options.shard;
         let Some(siblings) = &mut self.siblings else { return Some((origin, request)) };
         let to = match (request.partition(), &origin) {
             (Some(partition), _) if self.options.is_here(partition) => return Some((origin, request)),
             (Some(partition), _) => router::owner(partition, self.options.shards),
-            // A part of what shard 0 was asked.
+            // This is one part of a request that shard 0 sent to all shards.
             (None, Origin::Local(_)) if own != ShardId(0) => return Some((origin, request)),
             (None, _) => ShardId(0),
         };
@@ -197,7 +197,7 @@ impl Shard {
         None
     }
 
-    /// Where a shard of this node listens; none before all of them do, and without a network.
+    /// The address of a shard of this node. `None` before all shards listen, and without a network.
     fn own_address(&self, shard: ShardId) -> Option<Address> {
         let port = self.node.ports.get(usize::try_from(shard.get()).ok()?)?;
         self.addresses.get(&self.options.node).map(|base| base.with_port(*port))
@@ -238,7 +238,7 @@ impl Shard {
         }
     }
 
-    /// The answer of the whole node, from those of the other shards and this one's own.
+    /// Combines the answers of the other shards and this one into the answer of the whole node.
     fn put_together(&mut self, request: &Request, parts: Vec<Response>, missing: usize) -> Response {
         if let Request::Status { first, partitions_max } = request {
             let mut status = self.status_of(*first, *partitions_max);
@@ -270,7 +270,7 @@ impl Shard {
     }
 }
 
-/// Adds what another shard says to the status of the node.
+/// Adds another shard's status to that of the node.
 fn add_status(all: &mut NodeStatus, part: NodeStatus) {
     all.partitions.extend(part.partitions);
     all.next_partition = all.next_partition.into_iter().chain(part.next_partition).min();
@@ -290,7 +290,7 @@ fn add_status(all: &mut NodeStatus, part: NodeStatus) {
     }
     super::queues::add_bounds(&mut all.bounds, part.bounds);
     for wait in part.waits {
-        // Each shard has a steady clock, and the node's time waits once.
+        // Each shard has a steady clock, but the node reports a wait for the time only once.
         if wait.kind != "time" || all.waits.iter().all(|known| known.kind != wait.kind) {
             all.waits.push(wait);
         }
@@ -299,7 +299,7 @@ fn add_status(all: &mut NodeStatus, part: NodeStatus) {
     all.scrub.sort_by_key(|scrub| scrub.shard);
 }
 
-/// Leaves the first partitions. Those that a shard did not name come with the next request.
+/// Keeps at most the first `most` partitions. Those that a shard did not list come with the next request.
 fn cut_status(all: &mut NodeStatus, most: usize) {
     all.partitions.sort_by_key(|partition| partition.partition);
     if let Some(next) = all.next_partition {
@@ -317,7 +317,7 @@ mod tests {
     use crate::request::PartitionStatus;
     use tidelog_types::filled;
 
-    /// The answer of one shard of so many, which holds every so-many-th of 20 partitions.
+    /// Returns the status of one of `shards` shards, which holds its share of 20 partitions.
     fn part(shard: u64, shards: u64, first: u64, most: usize) -> NodeStatus {
         let mut held = (shard..20).step_by(shards as usize).filter(|partition| *partition >= first);
         let partitions: Vec<PartitionStatus> =

@@ -1,4 +1,4 @@
-//! A small file of a shard beside its log, such as `peers` and `time`.
+//! A small file of a shard beside its WAL, such as `peers` and `time`.
 //!
 //! The file is replaced as a whole, one operation after the other, and no turn waits for it: the node goes on
 //! while its disk is slow. A failure is reported, and the file is written again later.
@@ -23,7 +23,8 @@ pub(super) fn name(stem: &str, shard: ShardId) -> String {
     }
 }
 
-/// Reads a shard's file, while no other operation is under way. None: there is no such file. An unreadable one is empty.
+/// Reads a shard's file, while no other operation is in flight. Returns `None` if there is no such file, and empty
+/// content if it cannot be read.
 ///
 /// # Errors
 /// If the directory cannot be used.
@@ -51,7 +52,7 @@ pub(super) fn read(io: &mut dyn Io, options: &Options, stem: &str) -> Result<Opt
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
     Idle,
-    /// A process that was killed may have left its unfinished file.
+    /// Removes the temporary file, which a killed process may have left.
     Clear,
     Create,
     Write,
@@ -65,11 +66,11 @@ enum Step {
 pub(super) struct SmallFile {
     data_dir: PathBuf,
     name: String,
-    /// The token of its operations. One is under way at a time.
+    /// The I/O token of the file's operations. Only one is in flight at a time.
     token: Token,
     /// The content that is to be written, or is being written.
     content: Vec<u8>,
-    /// It changed since the file was begun.
+    /// Whether the content has changed since the current write began.
     changed: bool,
     step: Step,
     file: Option<FileId>,
@@ -92,7 +93,7 @@ impl SmallFile {
         }
     }
 
-    /// Begins to write this content, or writes it when the one before is written.
+    /// Starts to write this content, at once or after the current write.
     pub(super) fn store(&mut self, io: &mut dyn Io, content: Vec<u8>) {
         (self.content, self.changed) = (content, true);
         if self.step == Step::Idle {
@@ -100,7 +101,7 @@ impl SmallFile {
         }
     }
 
-    /// When a file that could not be written is written again.
+    /// The time of the retry after a failed write.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         self.again_at
     }
@@ -135,7 +136,7 @@ impl SmallFile {
         io.submit(self.token, op);
     }
 
-    /// An operation has ended.
+    /// Handles a completed operation.
     pub(super) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         let next = match (self.step, result) {
             (Step::Clear, Err(error)) if error.kind != IoErrorKind::NotFound => return self.fail(io, &error),

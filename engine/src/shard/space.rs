@@ -1,10 +1,10 @@
 //! Lack of disk space: asking the file system for its free space, and waiting for it.
 //!
-//! If a log cannot be opened because there is no space for its next segment, the node stays up without
-//! replicas. It refuses writers as on a full disk, and tries again when there is space.
+//! If a WAL cannot be opened because there is no space for its next segment, the node stays up without replicas. It
+//! refuses writers as on a full disk, and tries again when there is space.
 //!
-//! A batch that finds no space leaves bytes in doubt, so the log is opened again. It then takes no entries
-//! for a while, which doubles each time. This happens on file systems that write elsewhere, and with quotas.
+//! A batch that finds no space leaves bytes in doubt, so the WAL is opened again. It then takes no entries for a while,
+//! which doubles each time. This happens on file systems that do not overwrite in place, and with quotas.
 
 use super::Shard;
 use crate::node::space::Need;
@@ -13,70 +13,70 @@ use tidelog_io::{Completion, Io, IoErrorKind, Op, Output, Space, Token};
 use tidelog_types::Monotonic;
 use tidelog_wal::OpenError;
 
-/// Time between two questions.
+/// The interval between two queries for free space.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// The same while space is what is waited for.
+/// The interval between two queries while the shard waits for space.
 const ASK_SOON: Duration = Duration::from_millis(500);
-/// A question that was not answered for so long is given up.
+/// The timeout of a query.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
-/// An opening is tried again after so long, though the file system tells of no space.
+/// The time after which an opening is retried even if the file system reports no space.
 const TRY_ANYWAY: Duration = Duration::from_secs(30);
-/// For how long no entry is taken after a batch found no space: at first, and at most.
+/// The initial and the maximum time for which no entry is taken after a batch found no space.
 const DOUBT_MIN: Duration = Duration::from_secs(1);
 const DOUBT_MAX: Duration = Duration::from_secs(30);
-/// The number of the question among the engine's own operations.
+/// The number of the query among the engine's own I/O operations.
 const QUESTION: u64 = 1 << 55;
 
-/// What the shard knows of its space.
+/// The shard's knowledge of its disk space.
 #[derive(Default)]
 pub(super) struct Room {
-    /// A question is under way since then.
+    /// The start time of the query in flight.
     asked: Option<Monotonic>,
     ask_at: Monotonic,
     told: Option<Space>,
-    /// Programs were told that space is low.
+    /// Whether `SpaceLow` was published and still applies.
     low: bool,
     pub(super) waiting: Option<Waiting>,
-    /// Since when the open log has been full, as seen with each answer.
+    /// The time since which the open WAL has been full, updated with each answer.
     full: Option<Monotonic>,
-    /// The last doubt: until when, and how long it was.
+    /// The end and the length of the last back-off after a batch found no space.
     doubt: Option<(Monotonic, Duration)>,
 }
 
-/// A log that is not open for want of space.
+/// A WAL that is not open for lack of space.
 pub(super) struct Waiting {
     why: String,
     since: Monotonic,
-    /// When it is tried again whatever the file system says.
+    /// The time of the next attempt, whatever the file system reports.
     anyway: Monotonic,
-    /// The file system told of enough since the last try.
+    /// Whether the file system has reported enough space since the last attempt.
     enough: bool,
 }
 
 impl Room {
-    /// What the file system told last.
+    /// The last report of the file system.
     pub(super) fn told(&self) -> Option<Space> {
         self.told
     }
 
-    /// Why the log is not open, if space is the reason.
+    /// The reason why the WAL is not open, if that is a lack of space.
     pub(super) fn lacking(&self) -> Option<&str> {
         self.waiting.as_ref().map(|waiting| waiting.why.as_str())
     }
 
-    /// For how long the log has taken no records for lack of space.
+    /// The time for which the WAL has taken no records for lack of space.
     pub(super) fn full_for(&self, now: Monotonic) -> Option<Duration> {
         self.waiting.as_ref().map(|waiting| waiting.since).or(self.full).map(|since| now.since(since))
     }
 
-    /// When there is something to do.
+    /// The time of the next query or attempt to open.
     pub(super) fn deadline(&self) -> Monotonic {
         let tried = self.waiting.as_ref().map(|waiting| waiting.anyway);
         let ask = if self.asked.is_some() { None } else { Some(self.ask_at) };
         [tried, ask].into_iter().flatten().fold(Monotonic(u64::MAX), Monotonic::min)
     }
 
-    /// A batch found no space: until when no entries are taken. Longer if it was so just before.
+    /// Starts a back-off after a batch found no space, and returns its end. It doubles if the last one was recent.
     pub(super) fn doubt(&mut self, now: Monotonic) -> Monotonic {
         let long = match self.doubt {
             Some((until, long)) if now.since(until) < DOUBT_MAX => (long * 2).min(DOUBT_MAX),
@@ -87,7 +87,7 @@ impl Room {
         until
     }
 
-    /// The doubt that still holds.
+    /// The end of the current back-off, if there is one.
     pub(super) fn doubted(&self, now: Monotonic) -> Option<Monotonic> {
         self.doubt.map(|(until, _)| until).filter(|until| *until > now)
     }
@@ -103,7 +103,7 @@ pub(super) fn is_of_space(error: &OpenError) -> bool {
 }
 
 impl Shard {
-    /// The log is not open, and is tried again when there is space.
+    /// Leaves the WAL closed until there is space.
     pub(super) fn wait_for_space(&mut self, why: String) {
         self.reopening = true;
         let (now, before) = (self.clock.now, self.room.waiting.take());
@@ -119,7 +119,7 @@ impl Shard {
         });
     }
 
-    /// Asks for space. A log that has waited for it is to be opened when there is some.
+    /// Queries the free space. Requests the opening of a waiting WAL once there is some.
     pub(super) fn look_after_space(&mut self, io: &mut dyn Io) {
         let now = self.clock.now;
         if self.room.asked.is_some_and(|asked| now.since(asked) >= ANSWER_MAX) {
@@ -136,7 +136,7 @@ impl Shard {
         self.wants_log |= self.room.waiting.as_ref().is_some_and(|w| w.enough || now >= w.anyway);
     }
 
-    /// Tells programs that space is low, while appends are still taken, and that there is enough again.
+    /// Publishes an event when space becomes low, while appends are still taken, and when there is enough again.
     fn heed_low_space(&mut self) {
         let Some(wal) = self.life.as_ref().map(|life| &life.wal) else { return };
         let (Some(free_bytes), needed_bytes) = (wal.free_bytes(), wal.needed_bytes()) else { return };
@@ -145,7 +145,7 @@ impl Shard {
             self.room.low = true;
             tracing::warn!(free_bytes, needed_bytes, "disk space is low");
             events.publish(crate::Event::SpaceLow { free_bytes, needed_bytes });
-        // A segment more: making one and giving one back in turns is no news.
+        // The extra segment is hysteresis, so that creating and freeing segments in turn causes no events.
         } else if self.room.low && free_bytes >= needed_bytes.saturating_add(self.options.segment_bytes) {
             self.room.low = false;
             tracing::info!(free_bytes, "there is enough disk space again");
@@ -153,7 +153,7 @@ impl Shard {
         }
     }
 
-    /// The log is open: if it has waited for space, there was some.
+    /// Ends the wait for space, if any, now that the WAL is open.
     pub(super) fn had_space(&mut self) {
         if let Some(waiting) = self.room.waiting.take() {
             let waited = self.clock.now.since(waiting.since);
@@ -161,7 +161,7 @@ impl Shard {
         }
     }
 
-    /// The answer, if this is one.
+    /// Handles the completion if it answers the space query, and returns whether it did.
     pub(super) fn told_of_space(&mut self, completion: &Completion) -> bool {
         if completion.token != Token::engine(QUESTION) {
             return false;
@@ -170,7 +170,7 @@ impl Shard {
         let Ok(Output::Space(space)) = &completion.result else { return true };
         let first = self.room.told.replace(*space).is_none();
         if let Some(waiting) = &mut self.room.waiting {
-            // One segment is what an opening needs.
+            // An opening needs one segment.
             waiting.enough |= space.free_bytes > self.options.segment_bytes;
         }
         if let Some(life) = &mut self.life {
@@ -188,12 +188,12 @@ impl Shard {
         true
     }
 
-    /// Bytes of the log's segments, and of those that are prepared.
+    /// Bytes of the WAL's segments, including the prepared ones.
     pub(super) fn log_bytes(&self) -> u64 {
         self.life.as_ref().map_or(0, |life| life.wal.disk_bytes())
     }
 
-    /// What is wrong with the space, in words.
+    /// Returns a description of the lack of space, if there is one.
     pub(crate) fn space_trouble(&self) -> Option<String> {
         if let Some(why) = self.room.lacking() {
             return Some(format!("the log is not open for lack of disk space: {why}"));

@@ -1,10 +1,10 @@
-//! The spread of leaderships over the nodes. A drained node hands over what it leads.
+//! The balancing of leaderships over the nodes, and the draining of a node.
 //!
-//! **Drained nodes.** An operator drains a node that is to lead nothing. Its replicas report a disk that is
-//! *behind*, so that others come first in elections and transfers, and the node hands over what it leads to
-//! voters that are steady. It leads on where there is none. A node whose disk is full does the same until there is room.
+//! **Drained nodes.** An operator drains a node that is to lead nothing. Its replicas report a disk that is *behind*,
+//! so that others come first in elections and transfers, and the node transfers its leaderships to voters that are
+//! steady. It remains the leader where there is none. A node whose disk is full does the same until there is room.
 //!
-//! **Spreading.** After a restart, the node that came first leads everything. When no leadership has changed
+//! **Balancing.** After a restart, the node that came first leads everything. When no leadership has changed
 //! for `replication.balance_after`, each node counts who leads the partitions that have the same voters. All
 //! of these voters hold all of these partitions, so they count the same and find the same moves ([`level`]).
 //! Each makes the moves of its own leaderships. Counts over partitions with different voters would differ
@@ -13,11 +13,11 @@
 //! all of them in one shard. The consistent core is not counted: it carries little load, and a node that leads only the
 //! core would be idle beside one that leads two partitions.
 //!
-//! **Moves.** A partition's replica that is to go to another node gets no leadership: it would only have to hand it over
+//! **Moves.** A replica that is to move to another node gets no leadership, because it would only have to transfer it
 //! again.
 //!
-//! **Failures.** A node that did not take a partition over is not asked again until all others were. Each
-//! look after a failure doubles the wait for the next one, because clients wait during a transfer that fails.
+//! **Failures.** A node that did not take a partition over is not asked again until all others were. Each check that
+//! finds a failure doubles the wait for the next one, because clients wait during a transfer that fails.
 
 use super::Shard;
 use super::turn::{Life, split};
@@ -28,18 +28,19 @@ use tidelog_io::Io;
 use tidelog_metadata::Map;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId};
 
-/// Most leaderships that move at once.
+/// The maximum number of leaderships that move at once.
 const AT_ONCE: usize = 64;
-/// Time between two looks of a drained node that leads something.
+/// The interval between two checks by a drained node that still leads something.
 const DRAIN_EVERY: Duration = Duration::from_millis(100);
-/// A disk is full for so long before the node hands over what it leads: mostly there is room again at once.
+/// The time for which a disk must be full before the node transfers its leaderships. Usually there is room again at
+/// once.
 const FULL_FOR: Duration = Duration::from_secs(1);
-/// A disk has room for so long before the node gets new replicas: a log that was just opened does not know yet that there
-/// is none.
+/// The time for which a disk must have room before the node gets new replicas. A WAL that was just opened does not know
+/// yet that there is none.
 const ROOM_FOR: Duration = Duration::from_secs(5);
-/// Most doublings of the wait after failures.
+/// The maximum number of doublings of the wait after failures.
 const DOUBLINGS_MAX: u32 = 6;
-/// Nothing is to be done until a leadership changes.
+/// The deadline when nothing is to be done until a leadership changes.
 const NEVER: Monotonic = Monotonic(u64::MAX);
 
 /// A partition, and the node that is to lead it.
@@ -48,19 +49,19 @@ type Move = (PartitionId, NodeId);
 /// The part of a shard that decides which leaderships move.
 #[derive(Debug, Default)]
 pub(super) struct Spread {
-    /// The node does not lead where others can.
+    /// Whether the node is drained, so that it does not lead where others can.
     drained: bool,
-    /// Whether the disk is full, and since when that is so.
+    /// Whether the disk is full, and since when it has been in that state.
     space: Option<(bool, Monotonic)>,
-    /// It has been full for so long that others are to lead.
+    /// Whether the disk has been full for so long that other nodes should lead.
     is_full: bool,
-    /// The time of the next look.
+    /// The time of the next check.
     look_at: Monotonic,
-    /// Transfers that the last look began.
+    /// Transfers that the last check began.
     begun: Vec<Move>,
-    /// Transfers that failed, of partitions that this node still led at the last look.
+    /// Failed transfers of partitions that this node still led at the last check.
     in_vain: BTreeSet<Move>,
-    /// How many looks in a row found a failed transfer.
+    /// The number of consecutive checks that found a failed transfer.
     failures: u32,
 }
 
@@ -75,7 +76,7 @@ impl Spread {
         self.drained || self.is_full
     }
 
-    /// Whether the disk has room. While it has none, others lead.
+    /// Records whether the disk is full. While it stays full, other nodes lead.
     pub(super) fn note_space(&mut self, now: Monotonic, is_full: bool) {
         self.space = self.space.filter(|(before, _)| *before == is_full).or(Some((is_full, now)));
         let full = self.lasting_space(now) == Some(true);
@@ -84,14 +85,14 @@ impl Spread {
         }
     }
 
-    /// Whether the disk is full; none if that has changed a moment ago.
+    /// Whether the disk is full, or `None` if that has changed only recently.
     pub(super) fn lasting_space(&self, now: Monotonic) -> Option<bool> {
         let lasts =
             |(full, since): &(bool, Monotonic)| now.since(*since) >= if *full { FULL_FOR } else { ROOM_FOR };
         self.space.filter(lasts).map(|(full, _)| full)
     }
 
-    /// A partition has another leader, or none.
+    /// Records that a partition's leader has changed.
     pub(super) fn note_change(&mut self, now: Monotonic, balance_after: Duration) {
         if !self.stands_back() {
             self.look_at = now.after(self.wait(balance_after));
@@ -100,7 +101,7 @@ impl Spread {
         }
     }
 
-    /// The time of the next look; none if the node neither is drained nor spreads its leaderships.
+    /// The time of the next check, or `None` if the node neither yields nor balances its leaderships.
     pub(super) fn deadline(&self, balance_after: Duration) -> Option<Monotonic> {
         (self.stands_back() || !balance_after.is_zero()).then_some(self.look_at)
     }
@@ -110,8 +111,8 @@ impl Spread {
         wait.saturating_mul(1 << self.failures.min(DOUBLINGS_MAX))
     }
 
-    /// Finds out which of the transfers that were begun have failed. `leads`: whether this node leads a
-    /// partition; `transfers`: whether a transfer is under way.
+    /// Finds out which of the started transfers have failed. `leads` says whether this node leads a partition, and
+    /// `transfers` whether a transfer is in progress.
     fn judge(&mut self, leads: impl Fn(PartitionId) -> bool, transfers: impl Fn(PartitionId) -> bool) {
         self.in_vain.retain(|(id, _)| leads(*id));
         let (under_way, ended): (Vec<Move>, Vec<Move>) =
@@ -125,7 +126,7 @@ impl Spread {
         self.failures = if self.in_vain.len() > before { self.failures + 1 } else { 0 };
     }
 
-    /// Whether `to` could take a partition over now, keeps its replica, and did not fail to.
+    /// Whether `to` could take a partition over now, keeps its replica, and has not failed a transfer of it.
     fn is_open(&self, life: &Life, clock: Clock, map: Option<&Map>, (id, to): Move) -> bool {
         let replica = life.replicas.partitions.get(id).map(|p| p.replica());
         !self.in_vain.contains(&(id, to))
@@ -133,7 +134,7 @@ impl Spread {
             && replica.is_some_and(|replica| replica.heir(clock, &|node| node == to).is_some())
     }
 
-    /// A drained node hands over everything that another voter can lead.
+    /// Returns the moves of a drained node: every partition that another voter can lead.
     fn moves_of_drained(&mut self, life: &Life, clock: Clock, map: Option<&Map>) -> Vec<Move> {
         let mut moves = Vec::new();
         for (id, partition) in life.replicas.partitions.iter() {
@@ -145,15 +146,15 @@ impl Spread {
             let stays = replica.heir(clock, &|node| open(node) && keeps_vote(map, (id, node)));
             match stays.or_else(|| replica.heir(clock, &open)) {
                 Some(to) => moves.push((id, to)),
-                // All have failed: at the next look, the first comes again.
+                // All voters have failed, so the next check starts over.
                 None => self.in_vain.retain(|(failed, _)| *failed != id),
             }
         }
         moves
     }
 
-    /// The moves of this node's leaderships that level the partitions of each set of voters. `step`: partitions whose
-    /// numbers differ by a multiple of it are in one shard on each of these nodes.
+    /// Returns the moves of this node's leaderships that balance the partitions of each set of voters. Partitions whose
+    /// numbers differ by a multiple of `step` share a shard on each of these nodes.
     fn moves_to_level(
         &mut self,
         life: &Life,
@@ -192,9 +193,9 @@ impl Spread {
                     moves.push((led.swap_remove(at), to));
                 }
             }
-            // Where few partitions have the same voters, it matters who leads one more than the others. The
-            // preferences of the placement are level over all nodes. Only the first node that leads one more
-            // gives it away: otherwise several could give to the same one.
+            // If few partitions have the same voters, it matters which node leads one more than the others. The
+            // placement's preferred leaders are balanced over all nodes. Only the first node with one more gives it
+            // away, because otherwise several could give to the same node.
             let most = leads.values().copied().max().unwrap_or(0);
             let first = leads.iter().find(|(_, leads)| **leads == most).map(|(node, _)| *node);
             if one_group || first != Some(own) {
@@ -207,7 +208,7 @@ impl Spread {
             }));
         }
         if moves.is_empty() {
-            self.in_vain.clear(); // at the next look, they may be asked again
+            self.in_vain.clear(); // the next check may try the failed nodes again
         }
         moves.truncate(AT_ONCE);
         moves
@@ -222,9 +223,9 @@ fn keeps_vote(map: Option<&Map>, (id, node): Move) -> bool {
 /// Partitions that have the same voters.
 #[derive(Default)]
 struct Group {
-    /// How many of them each node leads.
+    /// The number of these partitions that each node leads.
     leads: BTreeMap<NodeId, usize>,
-    /// Those that this node leads.
+    /// The partitions that this node leads.
     led: Vec<PartitionId>,
 }
 
@@ -246,7 +247,7 @@ fn level(leads: &mut BTreeMap<NodeId, usize>, able: &[NodeId]) -> Vec<(NodeId, N
 }
 
 impl Shard {
-    /// Drains this node, or ends that. Returns how many partitions it leads now.
+    /// Drains or undrains this node. Returns how many partitions it leads now.
     pub(super) fn set_drained(&mut self, drained: bool) -> u64 {
         if self.spread.drained != drained {
             tracing::info!(drained, "an operator decided whether this node may lead partitions");
@@ -261,7 +262,7 @@ impl Shard {
         partitions.filter(|(_, p)| p.replica().is_leader()).count() as u64
     }
 
-    /// Hands over leaderships that other nodes should have.
+    /// Transfers the leaderships that other nodes should have.
     pub(super) fn spread(&mut self, io: &mut dyn Io) {
         let (clock, spread) = (self.clock, &mut self.spread);
         let due = spread.deadline(self.options.balance_after).is_some_and(|at| clock.now >= at);
@@ -370,7 +371,7 @@ mod tests {
     }
 
     proptest! {
-        /// As many moves as necessary, and none where counts are level: leaderships come to rest.
+        /// There are only as many moves as necessary, and none if the counts are level, so leaderships come to rest.
         #[test]
         fn leaderships_are_level_after_the_moves(counts in prop::collection::vec(0usize..40, 1..8)) {
             let before = nodes(&counts);

@@ -10,7 +10,7 @@ use tidelog_types::{NodeId, PartitionId, ShardId, filled};
 use tidelog_wal::ScrubStats;
 
 impl Shard {
-    /// Nodes of which any shard is connected.
+    /// The nodes with at least one connected shard.
     fn connected_nodes(&self) -> Vec<u64> {
         let mut nodes: Vec<u64> = self.connected.iter().map(|peer| peer.node.get()).collect();
         nodes.dedup();
@@ -166,7 +166,7 @@ impl Shard {
     }
 }
 
-/// How far the other replicas are behind; empty unless this one leads.
+/// Returns the lag of the other replicas. Empty unless this one leads.
 fn followers(replica: &Replica) -> Vec<FollowerStatus> {
     let marks = replica.marks();
     let follower = |peer: Peer| {

@@ -24,23 +24,23 @@ const FILE: &str = "time";
 const MAGIC: &[u8; 8] = b"TIDELOGT";
 const VERSION: u32 = 1;
 
-/// Least time between two comparisons with the wall clock.
+/// The minimum time between two comparisons with the wall clock.
 const COMPARE_EVERY: Duration = Duration::from_millis(200);
-/// Longest time between two writes of the file. A start takes this much of the time before it for downtime.
+/// The longest time between two writes of the file. A start may count this much uptime before it as downtime.
 const SAVE_EVERY: Duration = Duration::from_secs(3600);
-/// The two clocks are read in whole milliseconds. A difference of so many is rounding.
+/// The two clocks are read in whole milliseconds, so a difference up to this is rounding.
 const ROUNDING_MS: u64 = 2;
 
-/// See the module.
+/// The time of day for a shard's replicas, which follows the wall clock by a bounded slew.
 #[derive(Debug)]
 pub(super) struct SteadyClock {
     step_max: Duration,
-    /// Its time less the monotonic clock's, in milliseconds.
+    /// This clock's time minus the monotonic clock's, in milliseconds.
     offset_ms: i64,
     /// The host's clocks at the last reading.
     host: Clock,
     compared: Monotonic,
-    /// Since when the wall clock differs by more than `step_max`.
+    /// The time since which the wall clock differs by more than `step_max`.
     ignores_since: Option<Monotonic>,
     /// The time in the file, until the start.
     saved: Option<WallMs>,
@@ -78,8 +78,8 @@ impl SteadyClock {
         Ok(())
     }
 
-    /// Compares the wall clock with the last time that the shard knew. `newest`, the newest timestamp in its log, stands
-    /// in for a missing file.
+    /// Compares the wall clock with the last time that the shard knew. `newest`, the newest timestamp in its log, is
+    /// used if the file is missing.
     pub(super) fn start(&mut self, host: Clock, newest: ReplicatedMs) {
         (self.host, self.compared) = (host, host.now);
         let known = self.saved.take().map_or(newest.0, WallMs::get);
@@ -88,7 +88,7 @@ impl SteadyClock {
         self.note_step();
     }
 
-    /// The clocks for replicas, at this reading of the host's.
+    /// Returns the clocks for the replicas, given a reading of the host's clocks.
     pub(super) fn read(&mut self, host: Clock) -> Clock {
         self.host = host;
         let time = self.time();
@@ -132,7 +132,7 @@ impl SteadyClock {
         self.note_step();
     }
 
-    /// Takes the wall clock as it is. Returns the step.
+    /// Sets this clock to the wall clock. Returns the step.
     pub(super) fn accept(&mut self) -> i64 {
         let step_ms = self.step_ms();
         if step_ms != 0 {
@@ -143,7 +143,7 @@ impl SteadyClock {
         step_ms
     }
 
-    /// An operation on the file has ended.
+    /// Handles a completed operation on the file.
     pub(super) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         self.file.complete(io, result);
     }
@@ -202,7 +202,7 @@ fn encode(time: WallMs) -> Vec<u8> {
     file
 }
 
-/// None if the file is damaged, or of another version.
+/// Returns `None` if the file is damaged, or of another version.
 fn decode(file: &[u8]) -> Option<WallMs> {
     let time = WallMs(u64::from_le_bytes(*file.get(16..)?.first_chunk()?));
     (encode(time) == file).then_some(time)

@@ -1,20 +1,20 @@
-//! The order in which partitions read from the disk for a peer that is behind: that of the log.
+//! The order in which partitions read from the disk for a lagging peer, which is the order of the WAL.
 //!
-//! The entries of many partitions lie side by side, and the log keeps only a few blocks in memory. Partitions that read
-//! whenever they could would drift apart, and each would read every block for itself. So those that are furthest back go
-//! first, and the others wait until the sweep reaches them (the elevator algorithm).
+//! The entries of many partitions lie side by side, and the WAL keeps only a few blocks in memory. Partitions that read
+//! whenever they could would drift apart, and each would read every block for itself. So those that are furthest back
+//! go first, and the others wait until the sweep reaches them (the elevator algorithm).
 //!
-//! A partition that is let in has the rest of the shard's turn to begin its read. One that needs none any more just
-//! leaves the line that way.
+//! An admitted partition has the rest of the shard's turn to begin its read. If it no longer needs one, it simply
+//! leaves the queue that way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{Lsn, NodeId, PartitionId};
 use tidelog_wal::Sweep;
 
-/// So many partitions are let in together wherever they read, and so many if they are near each other.
+/// The number of partitions admitted together: `TOGETHER_MIN` at any distance, up to `TOGETHER_MAX` if they are close.
 const TOGETHER_MIN: usize = 3;
 const TOGETHER_MAX: usize = 32;
-/// More neighbours are not counted.
+/// The maximum number of neighbours that are counted.
 const NEAR_MAX: usize = 128;
 
 /// The partitions that wait to read for one peer, each once.
@@ -24,17 +24,17 @@ struct Line {
     members: BTreeSet<PartitionId>,
 }
 
-/// See the module.
+/// The queues of partitions that wait to read for lagging peers.
 #[derive(Debug, Default)]
 pub(crate) struct Sweeps {
-    /// None of them is empty.
+    /// No queue is empty.
     lines: BTreeMap<NodeId, Line>,
-    /// Those that may read in this turn, and how many others are near each.
+    /// The partitions that may read in this turn, each with the number of its neighbours.
     let_in: BTreeMap<(NodeId, PartitionId), usize>,
 }
 
 impl Sweeps {
-    /// A partition gets in line at a position of the log, unless it is there already.
+    /// Queues a partition at a position of the WAL, unless it is already queued.
     pub(crate) fn wait(&mut self, peer: NodeId, id: PartitionId, position: impl FnOnce() -> Lsn) {
         let line = self.lines.entry(peer).or_default();
         if line.members.insert(id) {
@@ -42,7 +42,7 @@ impl Sweeps {
         }
     }
 
-    /// If a partition may read now: how many others are near it.
+    /// Returns the number of a partition's neighbours if it may read now, and uses up its turn.
     pub(crate) fn take_turn(&mut self, peer: NodeId, id: PartitionId) -> Option<usize> {
         self.let_in.remove(&(peer, id))
     }
@@ -52,7 +52,7 @@ impl Sweeps {
         self.lines.keys().copied()
     }
 
-    /// Lets in the first partitions of these peers, in place of those before.
+    /// Admits the first partitions of these peers, replacing those admitted before.
     pub(super) fn advance(&mut self, peers: &[NodeId]) -> impl Iterator<Item = PartitionId> + use<'_> {
         self.let_in.clear();
         for (peer, line) in self.lines.iter_mut().filter(|(peer, _)| peers.contains(peer)) {
@@ -75,7 +75,8 @@ mod tests {
 
     const PEER: NodeId = NodeId(3);
 
-    /// A node came back to 256 partitions. The first ones ran ahead, and 100 bytes were read for each one that it got.
+    /// Regression: a node with 256 partitions came back. The first ones ran ahead, and 100 bytes were read for each
+    /// byte that the node got.
     #[test]
     fn partitions_that_are_ahead_wait_for_the_others() {
         let mut sweeps = Sweeps::default();

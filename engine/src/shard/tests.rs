@@ -15,7 +15,7 @@ use tidelog_types::Index;
 
 const MIB: usize = 1 << 20;
 
-/// A hundred clients that read 3 MiB each once cost a leader its leadership: one turn served them all.
+/// Regression: a hundred clients that read 3 MiB each cost a leader its leadership, because one turn served them all.
 #[test]
 fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     let world = World::new(1);
@@ -66,7 +66,7 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     assert!(append.is_none(), "the append was served between the reads");
 }
 
-/// Each start of a node once reported a pause as long as the host had been up.
+/// Regression: each start of a node reported a pause as long as the host had been up.
 #[test]
 fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
     let world = World::new(1);
@@ -95,7 +95,7 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
     }
 }
 
-/// A node wrote more than twice its payload: freed segments were deleted, and new ones filled with zeros.
+/// Regression: a node wrote more than twice its payload, because freed segments were deleted and new ones zero-filled.
 #[test]
 fn a_node_in_steady_state_writes_little_more_than_its_payload() {
     const PAYLOAD: usize = 1024;
@@ -140,6 +140,6 @@ fn a_node_in_steady_state_writes_little_more_than_its_payload() {
     append(&mut life, 100 << 10);
     let written = world.disk_written(1) - before;
     let payload = (100 << 10) * PAYLOAD as u64;
-    // Heads of records take 6 %; the rest is the ends of batches, marks and checkpoints.
+    // Record headers take 6 %; the rest is the ends of batches, marks and checkpoints.
     assert!(written * 100 <= payload * 113, "{written} bytes written for {payload}");
 }

@@ -1,6 +1,6 @@
-//! One life of a shard's log, from an opening to the next, and the parts of a turn that work on it.
+//! A shard's open WAL, from one opening to the next, and the parts of a turn that work on it.
 //!
-//! [`Life`] holds the log and the replicas on it. They are dropped and opened again together.
+//! [`Life`] holds the WAL and the replicas on it. They are dropped and opened again together.
 
 use super::Shard;
 use super::arrivals::Arrivals;
@@ -26,7 +26,7 @@ use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId};
 use tidelog_wal::Wal;
 
-/// The open log and what lives on it: dropped and opened again as one.
+/// The open WAL and everything that depends on it. They are dropped and reopened together.
 pub(super) struct Life {
     pub(super) cluster: u32,
     pub(super) founding: Founding,
@@ -36,9 +36,9 @@ pub(super) struct Life {
     pub(super) shared: Shared,
     pub(super) replicas: Replicas,
     pub(super) snapshots: Snapshots,
-    /// How the disk is doing, as of this turn.
+    /// The health of the disk, as of this turn.
     pub(super) disk: Disk,
-    /// Since when steps wait, and the log has nothing under way that would make room for them.
+    /// The time since which steps have waited for room while the WAL has no write in flight that would make any.
     pub(super) blocked_since: Option<Monotonic>,
 }
 
@@ -48,16 +48,16 @@ pub(super) struct Replicas {
     pub(super) partitions: Partitions,
     /// When each replica wants its tick.
     pub(super) ticks: Ticks,
-    /// Leaders that something happened to since the last beat: their marks may have moved.
+    /// Leaders that were touched since the last shard heartbeat, so their marks may have moved.
     pub(super) marked: Touched,
-    /// Those that ask for votes.
+    /// Replicas that are campaigning.
     pub(super) candidates: BTreeSet<PartitionId>,
     /// Touched in this turn: marks to publish, ticks to reschedule, peers to feed.
     pub(super) touched: Touched,
-    /// An emptied list of those.
+    /// A spare list that is reused for `touched`.
     pub(super) visited: Vec<PartitionId>,
     pub(super) idle: Idle,
-    /// Entries wait for the log's next batch before they can be sent.
+    /// Partitions whose entries wait for the WAL's next batch before they can be sent.
     pub(super) unsent: Vec<PartitionId>,
     /// Peer messages of this turn.
     pub(super) messages: VecDeque<(NodeId, PeerMessage)>,
@@ -66,27 +66,26 @@ pub(super) struct Replicas {
     pub(super) requests: VecDeque<(Origin, PartitionId, Request)>,
     /// Snapshots that are due.
     pub(super) due: BTreeSet<PartitionId>,
-    /// Replicas that only a peer's snapshot brings on.
+    /// Replicas that need a snapshot to catch up.
     pub(super) lacking: BTreeSet<PartitionId>,
     /// The disk has no space for another segment.
     pub(super) full: bool,
     /// Replicas that have left their partitions.
     pub(super) former: FormerReplicas,
-    /// The logs of some of them.
+    /// The retained logs of removed replicas.
     pub(super) kept_logs: KeptLogs,
     /// This node's data directory as messages name it: [`crate::transport::Ends::directory`].
     pub(super) directory: Incarnation,
 }
 
-/// A growing batch of so many bytes takes no more from the inbox: with two halves, one is
-/// encoded while the other is being written, and a batch that took all there is would leave its
-/// writers nothing to do meanwhile.
+/// The size at which the growing batch takes no more from the inbox. With two halves, one is encoded while the other is
+/// being written. A batch that took everything would leave its writers idle meanwhile.
 const BATCH_BYTES_ENOUGH: usize = 2 << 20;
 
-/// Most replicas of a shard that ask for votes at once. Thousands of elections together would take longer than
-/// their time-outs, and begin again.
+/// The maximum number of a shard's replicas that campaign at once. Thousands of elections together would take longer
+/// than their time-outs, and restart.
 const CAMPAIGNS_MAX: usize = 512;
-/// So many follow after this time.
+/// The delay between two groups of `CAMPAIGNS_MAX` campaigns.
 const CAMPAIGNS_EVERY: Duration = Duration::from_millis(20);
 
 impl Life {
@@ -95,8 +94,8 @@ impl Life {
         !self.replicas.requests.is_empty() || self.wal.growing_bytes() >= BATCH_BYTES_ENOUGH
     }
 
-    /// Whether a request of this process has to stay in the inbox for that: one that the log has
-    /// nothing to do with does not.
+    /// Whether a request of this process must stay in the inbox because the batch is full. Requests that write nothing
+    /// need not.
     pub(super) fn has_enough_for(&self, request: &Request) -> bool {
         self.has_enough() && self.replicas.writes(request)
     }
@@ -112,7 +111,7 @@ impl Replicas {
         self.partitions.iter_mut().filter(move |p| peer.holds(p.id()))
     }
 
-    /// A peer's message. What there is no room for comes back.
+    /// Passes a peer's message to its replica. Returns the part for which there is no room.
     fn give_message(
         &mut self,
         cx: &mut Context<'_>,
@@ -128,7 +127,7 @@ impl Replicas {
         partition.message(cx, from, message)
     }
 
-    /// Whether steps of replicas wait for room in the log.
+    /// Whether steps of replicas wait for room in the WAL.
     pub(super) fn waits_for_room(&self) -> bool {
         !self.full && (!self.arrivals.is_empty() || !self.requests.is_empty())
     }
@@ -139,7 +138,7 @@ impl Replicas {
         partition.is_some_and(|partition| partition.writes(request))
     }
 
-    /// A request in its turn: behind those that wait for room already, if it may need some.
+    /// Passes a request to its replica, or queues it behind those that wait for room if it may need some too.
     pub(super) fn give(
         &mut self,
         cx: &mut Context<'_>,
@@ -154,7 +153,7 @@ impl Replicas {
         }
     }
 
-    /// Another node leads some partition now: requests to its log that wait for room here are told so.
+    /// After a change of leadership, refuses the queued requests for partitions that this node no longer leads.
     fn turn_away(&mut self, cx: &mut Context<'_>) {
         for (origin, partition, request) in std::mem::take(&mut self.requests) {
             if self.writes(&request) {
@@ -167,7 +166,8 @@ impl Replicas {
         }
     }
 
-    /// The first request in line. False, and it stays first, if there is no room for it.
+    /// Passes the first queued request to its replica. Returns `false`, and leaves it first, if there is no room for
+    /// it.
     pub(super) fn give_front(
         &mut self,
         cx: &mut Context<'_>,
@@ -187,7 +187,7 @@ impl Replicas {
     }
 }
 
-/// The replicas of a life, and what a call into one of them needs beside it.
+/// Splits an open WAL's state into the replicas and the context for a call into one of them.
 pub(super) fn split<'a>(
     life: &'a mut Option<Life>,
     io: &'a mut dyn Io,
@@ -240,8 +240,8 @@ impl Shard {
                 }
             }
         }
-        // Entries that find no room wait in their order; what carries none (heartbeats, votes)
-        // does not wait behind them.
+        // Entries that find no room wait in order. Messages without entries (heartbeats, votes) do not wait behind
+        // them.
         let pool = cx.io.buffers();
         let mut messages = std::mem::take(&mut replicas.messages);
         self.visits.begin(&replicas.partitions, messages.iter().map(|(_, message)| message.partition));
@@ -261,7 +261,7 @@ impl Shard {
         }
     }
 
-    /// Serves clients' reads: so many bytes in a turn, in the order in which they came.
+    /// Serves clients' reads in order of arrival, up to the byte limit of a turn.
     pub(super) fn serve_reads(&mut self, io: &mut dyn Io) {
         self.reading_on = false;
         let Some((replicas, mut cx)) =
@@ -272,7 +272,7 @@ impl Shard {
         let mut served = 0;
         for _ in 0..TURN_READS_MAX {
             let Some((id, wanted)) = cx.reads.next_waiting() else { return };
-            // Whoever asked has given up.
+            // The reader has given up.
             if !wanted.is_awaited() {
                 continue;
             }
@@ -283,11 +283,11 @@ impl Shard {
             };
             let served_now = p.serve_now(&mut cx, wanted);
             if p.parked() > 0 {
-                replicas.touched.insert(id); // its deadline may be another one
+                replicas.touched.insert(id); // its deadline may have changed
             }
             match served_now {
                 Ok(bytes) => served += bytes,
-                // Goes on when one of those under way comes back from the disk.
+                // The queue resumes when one of the disk reads in flight completes.
                 Err(wanted) => return cx.reads.wait_first(id, wanted),
             }
             if served >= TURN_BYTES_MAX {
@@ -297,7 +297,7 @@ impl Shard {
         self.reading_on = cx.reads.waiting() > 0;
     }
 
-    /// A turn begins: state machines that had no share left in the last one are given their next entries.
+    /// At the start of a turn, resumes the state machines that had no share left in the last one.
     pub(super) fn go_on_applying(&mut self, io: &mut dyn Io) {
         let now = self.clock.now;
         let Some((replicas, mut cx)) =
@@ -388,15 +388,16 @@ impl Shard {
                     false => replicas.touched.insert(id),
                 }
             }
-            // Writers that were just answered may be let into the batch that is about to leave.
+            // The batch may wait for writers that were just answered.
             if cx.wal.is_ready() && self.stopping.is_none() {
                 self.sealing = cx.returning.wait(self.clock.now, cx.wal.growing_bytes());
             }
             if self.sealing.is_some() {
-                // It leaves in a later turn.
+                // The batch is submitted in a later turn.
             } else if cx.shared.unwritten.is_empty() && cx.shared.damaged.is_empty() {
-                // What is damaged is found again by reading the log, which a checkpoint would spare: none is
-                // begun meanwhile. Every replica's steps are in the log: it may be saved.
+                // No checkpoint begins while there is damage, which is found again only by reading the WAL that a
+                // checkpoint would skip. Here there is none, and every replica's steps are in the WAL, so their state
+                // may be saved.
                 let (partitions, former) = (&replicas.partitions, &replicas.former);
                 cx.wal.flush_saving(cx.io, &mut |id, out| {
                     if (id.0 as usize).is_multiple_of(AHEAD) {

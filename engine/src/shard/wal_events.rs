@@ -1,4 +1,4 @@
-//! The events of the log, passed to the replicas that they concern: durable tickets, finished reads, damage,
+//! The events of the WAL, passed to the replicas that they concern: durable tickets, finished reads, damage,
 //! lack of space, failure.
 
 use super::turn::split;
@@ -62,7 +62,7 @@ impl Shard {
                     match what {
                         Some(ReadFor::Client { partition, wanted }) => {
                             match (run, replicas.partitions.get(partition)) {
-                                // It was read from the log of an earlier replica.
+                                // The run was read from the log of an earlier replica.
                                 (Ok(run), Some(p)) if run.last > p.marks().high_water => {
                                     let error = RequestError::busy(cx.retry_after);
                                     cx.respond_reader(wanted, Err(error));
@@ -101,8 +101,8 @@ impl Shard {
                         None => {}
                     }
                 }
-                // The log reports nothing durable from here on. It is closed and opened again when it has
-                // been given the rest of this turn's completions.
+                // The WAL reports nothing durable from here on. It is closed and reopened after it has been given the
+                // rest of this turn's completions.
                 WalEvent::Fenced { error } => self.fenced = Some(error),
                 WalEvent::Full => {
                     tracing::warn!(
@@ -115,7 +115,7 @@ impl Shard {
                     }
                 }
                 WalEvent::Damaged { partition, first, last, generation, error } => {
-                    // No replica repairs it, and its segment could never be used again.
+                    // No replica repairs a kept log, so its segment could otherwise never be reused.
                     replicas.kept_logs.give_up(partition);
                     replicas.touched.insert(partition);
                     if let Some(p) = replicas.partitions.get_mut(partition) {
@@ -125,7 +125,7 @@ impl Shard {
                 }
                 WalEvent::SnapshotWanted { partition } => {
                     tracing::debug!(%partition, "the log is larger than its limit: this partition still needs the oldest segment");
-                    // A plain log has none to take: its entries are moved instead.
+                    // A plain log has no snapshot to take, so its entries are moved instead.
                     replicas.due.insert(partition);
                 }
                 WalEvent::SpaceBack => {

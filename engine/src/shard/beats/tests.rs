@@ -4,7 +4,7 @@ use tidelog_types::WallMs;
 const PEER: PeerShard = PeerShard { node: NodeId(2), shard: ShardId(0), shards: 1 };
 const TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Keeps the beats that are sent.
+/// Records the heartbeats that are sent.
 #[derive(Default)]
 struct Wire(Vec<Beat>);
 
@@ -96,7 +96,7 @@ fn a_beat_that_is_nearly_due_leaves_with_an_answer() {
     assert_eq!((send(&mut beats, 25).len(), send(&mut beats, 26).len()), (0, 1), "a new interval has begun");
 }
 
-/// Reads on a slow network: hundreds of beats leave before the first answer comes.
+/// With reads on a slow network, hundreds of heartbeats are sent before the first answer arrives.
 #[test]
 fn an_answer_counts_however_many_beats_left_since() {
     let mut beats = pair();
@@ -115,7 +115,7 @@ fn an_answer_counts_however_many_beats_left_since() {
     assert_eq!(beats.answered(PEER.node, PartitionId(0)).map(|beat| beat.number), Some(number + 1));
 }
 
-/// Clocks may run wrong by one part in a hundred: the peer's may gain as much as this one loses.
+/// Clocks may drift by one part in a hundred, so the peer's may gain as much as this one loses.
 #[test]
 fn a_pledge_counts_from_the_sending_of_the_beat_and_less_the_drift() {
     let mut beats = Beats::new(Some(Leases::new(TIMEOUT, 10_000)));
@@ -125,7 +125,7 @@ fn a_pledge_counts_from_the_sending_of_the_beat_and_less_the_drift() {
     beats.hear(clock(30), PEER, &Beat { pledge, ..beat(3, 7, 1) });
     let answered = *beats.answered(PEER.node, PartitionId(0)).expect("an answer");
     assert_eq!(answered.pledged, clock(10 + 49).now);
-    // The own answer pledges from now on, for an election time-out.
+    // This shard's answer gives a lease promise from now on, for an election time-out.
     assert_eq!(beats.pledged(PEER.node), None);
     let sent = send(&mut beats, 30);
     assert_eq!((sent[0].answers, sent[0].pledge), (7, TIMEOUT));
@@ -143,7 +143,7 @@ fn a_shard_without_lease_reads_pledges_nothing_and_counts_nothing() {
     assert_eq!((send(&mut beats, 11)[0].pledge, beats.pledged(PEER.node)), (Duration::ZERO, None));
 }
 
-/// With a heartbeat interval of 10 ms, reads wait for 1.25 ms at most before their beat leaves.
+/// With a heartbeat interval of 10 ms, reads wait at most 1.25 ms before their heartbeat is sent.
 #[test]
 fn reads_share_the_beat_that_follows_the_answer() {
     let mut beats = pair();

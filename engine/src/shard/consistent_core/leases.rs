@@ -1,10 +1,11 @@
 //! The part of the core's leader in leases and tasks.
 //!
-//! Only the leader of the core reads a clock for leases. It ends one that was not kept for its whole time, and says in the
-//! command how often it was kept until then: if its holder was heard once more meanwhile, the command changes nothing.
+//! Only the leader of the core reads a clock for leases. It expires a lease that was not renewed for its whole
+//! duration. The command carries the lease's renewal count, so it changes nothing if the holder has renewed meanwhile.
 //!
-//! After an election, and when the leader itself stood still, it cannot know when holders were heard, and measures anew. So it
-//! also counts each second of its work in the core's log. These seconds add up over all leaders, and end a lease as well.
+//! After an election, or after a pause of its own, the leader cannot know when holders last renewed, and restarts its
+//! timers. So it also appends a tick to the core's log for each second of its work. These ticks add up over all
+//! leaders, and can also expire a lease.
 
 use super::Shard;
 use crate::replica::LocalReplica;
@@ -14,12 +15,12 @@ use tidelog_io::Io;
 use tidelog_metadata::{Command, Core, Granted, ITEMS_MAX};
 use tidelog_types::{Generation, Monotonic, PartitionId};
 
-/// A leader that did not look for so long stood still: what holders have sent may still wait for it.
+/// A gap this long between two checks means that the leader was paused. Renewals may still be queued for it.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Least time between two ticks.
+/// The minimum time between two ticks.
 const TICK: Duration = Duration::from_secs(1);
 
-/// How often each lease was kept, and when that was seen first.
+/// The renewal count of each lease, and the time at which that count was first seen.
 #[derive(Debug, Default)]
 pub(super) struct Times {
     /// In the order of the leases' ids.
@@ -27,12 +28,12 @@ pub(super) struct Times {
     looked: Monotonic,
     /// The time of the last tick, or at which the leader began to measure.
     ticked: Monotonic,
-    /// Of the leadership.
+    /// The generation of the leadership.
     generation: Generation,
 }
 
 impl Times {
-    /// Looks at all leases. Returns those whose time is over, with the number of times that they were kept.
+    /// Checks all leases. Returns the expired ones, each with its renewal count.
     fn look(
         &mut self,
         now: Monotonic,
@@ -60,7 +61,7 @@ impl Times {
         over
     }
 
-    /// Whether a tick is to be appended after this look.
+    /// Whether a tick is to be appended after this check.
     fn ticks(&mut self) -> bool {
         let is_due = !self.known.is_empty() && self.looked.since(self.ticked) >= TICK;
         if is_due {
@@ -71,26 +72,26 @@ impl Times {
 }
 
 impl Shard {
-    /// The tokens that the consistent core has granted.
+    /// The fencing tokens that the consistent core has granted.
     pub(in crate::shard) fn granted(&self) -> Option<Arc<Granted>> {
         Some(Arc::clone(&self.node.granted))
     }
 
-    /// The node has heard of granted tokens.
+    /// Passes the granted tokens from the node's view to the replicas.
     pub(in crate::shard) fn note_granted(&mut self) {
         let granted = self.granted();
         self.life.iter_mut().for_each(|life| life.shared.granted.clone_from(&granted));
     }
 
-    /// The state of the core and the generation of the leadership, if this node leads the core. The state may lack the last
-    /// commands. Whatever is decided from it names what was seen, and changes nothing if that is not so any more.
+    /// Returns the generation and the state of the core, if this node leads it. The state may lack the last commands.
+    /// So each decision names the state that it saw, and changes nothing if that is outdated.
     fn led_core(&self, core: PartitionId) -> Option<(Generation, &Core)> {
         let replica: &LocalReplica = self.life.as_ref()?.replicas.partitions.get(core)?;
         let leads = replica.replica().is_leader();
         replica.core().filter(|_| leads).map(|state| (replica.replica().generation(), state))
     }
 
-    /// Ends leases whose time is over, and spreads tasks, if this node leads the core.
+    /// Expires leases and assigns tasks, if this node leads the core.
     pub(super) fn tend_leases(&mut self, io: &mut dyn Io, core: PartitionId) {
         let mut times = std::mem::take(&mut self.core.leases);
         let mut commands = Vec::new();

@@ -12,8 +12,8 @@ use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, Po
 
 /// A log of more bytes is large, and so is one that needs a snapshot.
 const LARGE_BYTES: u64 = 1 << 20;
-/// Most large partitions that a shard copies to one node at a time. They share `replication.catch_up_rate`, and each must
-/// gain on its writers.
+/// The maximum number of large partitions that a shard copies to one node at a time. They share
+/// `replication.catch_up_rate`, and each copy must outpace its writers.
 const COPIES_PER_NODE: usize = 2;
 /// The status lists a step that has waited for this long.
 const LISTED_AFTER: Duration = Duration::from_secs(2);
@@ -23,9 +23,9 @@ const LISTED_AFTER: Duration = Duration::from_secs(2);
 pub(super) enum Obstacle {
     /// This node's copy of the map lacks the last report, or the core's consent.
     Core,
-    /// The node is not connected, on the data directory that it is to have.
+    /// The node is not connected with the data directory that the order names.
     Unconnected(NodeId),
-    /// The node does not have nearly all of the log.
+    /// The node has not nearly caught up with the log.
     Behind(NodeId),
     /// The replica has refused the change, for this reason.
     Refused(String),
@@ -39,7 +39,7 @@ pub(super) struct Step {
     pub(super) next: Members,
 }
 
-/// The results of a look.
+/// The work that a check found to be due.
 #[derive(Debug, Default)]
 pub(super) struct Due {
     pub(super) steps: Vec<Step>,
@@ -55,14 +55,14 @@ struct Progress {
     /// The number of the order, and the configuration that the step begins with.
     step: (u64, Position),
     since: Monotonic,
-    /// The core is not asked for its consent before then.
+    /// The earliest time at which the core is asked for its consent.
     ask_at: Monotonic,
     obstacle: Option<Obstacle>,
-    /// The leadership that has tried to hand over before this step.
+    /// The generation that has already tried to transfer the leadership before this step.
     handed_over: Option<Generation>,
 }
 
-/// See the module.
+/// The progress of the orders for the partitions that this shard leads.
 #[derive(Debug, Default)]
 pub(super) struct Moves(BTreeMap<PartitionId, Progress>);
 
@@ -72,8 +72,8 @@ impl Moves {
         self.0.keys().any(|partition| *partition != PartitionId::CORE)
     }
 
-    /// Looks at all orders. `led`: the replica of a partition, if it leads here. `runs_on`: the tag of the data directory of a
-    /// node that is connected.
+    /// Checks all orders. `led` returns a partition's replica if it leads here. `runs_on` returns the tag of a
+    /// connected node's data directory.
     pub(super) fn look<'a>(
         &mut self,
         clock: Clock,
@@ -152,7 +152,8 @@ impl Moves {
         progress
     }
 
-    /// The core, which has no orders, is to leave this configuration; none: its members are right.
+    /// Records that the core, which has no orders, must leave this configuration. `None` means that its members are
+    /// right.
     pub(super) fn note_core(&mut self, now: Monotonic, leaves: Option<Position>) {
         match leaves {
             Some(at) => _ = self.progress(now, PartitionId::CORE, (0, at)),
@@ -160,12 +161,12 @@ impl Moves {
         }
     }
 
-    /// A replica has refused its step.
+    /// Records that a replica has refused its step.
     pub(super) fn note_refusal(&mut self, partition: PartitionId, obstacle: Obstacle) {
         self.0.entry(partition).and_modify(|progress| progress.obstacle = Some(obstacle));
     }
 
-    /// Whether this leadership is to hand over before its step. It tries that once.
+    /// Whether this leader should transfer its leadership before the step. Each generation tries that once.
     pub(super) fn hands_over(&mut self, partition: PartitionId, generation: Generation) -> bool {
         let progress = self.0.get_mut(&partition);
         progress.is_some_and(|progress| progress.handed_over.replace(generation) != Some(generation))

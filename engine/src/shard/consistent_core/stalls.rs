@@ -9,17 +9,17 @@ use tidelog_types::{Monotonic, NodeId, PartitionId, Position, filled};
 /// The status lists orders that have made no step for this long. The leaders of their partitions say why, if there are any.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// The stalled changes and idle orders, as the core's leader sees them.
 #[derive(Debug, Default)]
 pub(super) struct Stalls {
-    /// Each with its beginning, its first partition, and the number of its partitions.
+    /// For each stall, its start time, its first partition, and the number of its partitions.
     stalls: BTreeMap<Stall, (Monotonic, PartitionId, usize)>,
     /// The beginning of each order's present step, by partition, number of the order, and configuration.
     steps: BTreeMap<(PartitionId, u64, Position), Monotonic>,
 }
 
 impl Stalls {
-    /// Looks at a new map, or at other nodes.
+    /// Updates the stalls after a change of the map or of the nodes.
     pub(super) fn note(&mut self, now: Monotonic, map: &Map, sites: &BTreeMap<NodeId, Site>) {
         let since = |stall| self.stalls.get(&stall).map_or(now, |(since, ..)| *since);
         let found = stalls(map, sites).into_iter();
@@ -28,7 +28,7 @@ impl Stalls {
         self.steps = steps.map(|step| (step, self.steps.get(&step).copied().unwrap_or(now))).collect();
     }
 
-    /// The same for the status.
+    /// Returns the stalls and idle orders as lines of the status.
     pub(super) fn waits(&self, now: Monotonic, map: &Map) -> Vec<WaitStatus> {
         let wait =
             |kind: &str, (since, first, count): (Monotonic, PartitionId, usize), waits_for, command| {
