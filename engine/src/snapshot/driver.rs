@@ -1,8 +1,8 @@
 //! The snapshots of a shard: those that are wanted, the one in progress, and its share of the disk.
 //!
-//! There is one snapshot at a time, with one disk operation at a time and a pause behind it ([`Pace`]), so that
-//! it does not slow down the appends of all partitions. A failed snapshot is tried again after a while, and its
-//! requester is told the reason.
+//! There is one snapshot at a time, with one disk operation at a time and a pause after it ([`Pace`]), so that it does
+//! not slow down the appends of all partitions. A failed snapshot is tried again after a while, and its requester is
+//! told the reason.
 
 use super::format::Header;
 use super::give::Giving;
@@ -19,33 +19,33 @@ use std::time::Duration;
 use tidelog_io::{Completion, Io, Op, Token};
 use tidelog_types::{Monotonic, PartitionId, Position};
 
-/// Most requests that wait for a snapshot of one partition.
+/// The maximum number of requests that wait for a snapshot of one partition.
 const ASKERS_MAX: usize = 64;
 /// Time in a turn for reading from the state machine's view. One call of the view may take
 /// longer: it is not interrupted.
 const VIEW_TIME_MAX: Duration = Duration::from_millis(2);
-/// Shortest and longest wait behind a piece for which the view needed many turns.
+/// The shortest and longest pause after a turn in which the view used up its time.
 const VIEW_PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
-/// When a snapshot could not be made: the wait before the next attempt.
+/// The retry delay after a failed snapshot.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// When it cannot begin right now: the same.
+/// The retry delay for a snapshot that cannot begin right now.
 const LATER: Duration = Duration::from_millis(50);
 
-/// What a partition says when it is asked to begin.
+/// A partition's answer to a request to begin a snapshot.
 pub(crate) enum Beginning {
-    /// From this.
+    /// The snapshot has begun, from this input.
     From(Begun),
-    /// Nothing was applied since the snapshot that covers this.
+    /// Nothing was applied since the snapshot that covers this position.
     Same(Position),
-    /// Not right now.
+    /// The snapshot cannot begin right now.
     Later,
-    /// Never: it has no state machine.
+    /// The partition has no state machine.
     Never,
-    /// The state machine says no.
+    /// The state machine returned an error.
     Failed(String),
 }
 
-/// The numbers of the operations for snapshots.
+/// The counter for the I/O tokens of snapshot operations.
 #[derive(Debug, Default)]
 pub(super) struct Tokens(u64);
 
@@ -62,9 +62,9 @@ pub(crate) struct Snapshots {
     wanted: BTreeMap<PartitionId, Vec<Origin>>,
     not_before: BTreeMap<PartitionId, Monotonic>,
     job: Option<Job>,
-    /// The operation under way and when it began.
+    /// The token and start time of the operation in flight.
     in_flight: Option<(u64, Monotonic)>,
-    /// How long the last piece took, until its pause is known.
+    /// The duration of the last piece, kept until its pause is computed.
     took: Option<Duration>,
     pace: Pace,
     tokens: Tokens,
@@ -90,42 +90,42 @@ impl Snapshots {
         }
     }
 
-    /// A snapshot is due.
+    /// Records that a snapshot is due.
     pub(crate) fn want(&mut self, partition: PartitionId) {
         self.wanted.entry(partition).or_default();
     }
 
-    /// Only a peer's snapshot brings this partition on.
+    /// Records that this partition needs a peer's snapshot to catch up.
     pub(crate) fn lacks(&mut self, partition: PartitionId) {
         self.taking.want(partition);
     }
 
-    /// Whether a peer's snapshot is wanted for this partition, or on its way.
+    /// Whether a peer's snapshot is wanted for this partition, or is being received.
     pub(crate) fn is_fetching(&self, partition: PartitionId) -> bool {
         self.taking.has(partition)
     }
 
-    /// Pieces of snapshots that peers wait for.
+    /// The number of snapshot pieces that peers wait for.
     pub(crate) fn asked_pieces(&self) -> usize {
         self.giving.waiting()
     }
 
-    /// How much of a peer's snapshot has come.
+    /// The progress of a snapshot that is being received.
     pub(crate) fn fetched(&self, partition: PartitionId) -> Option<Progress> {
         self.taking.progress(partition)
     }
 
-    /// Whether one of this partition is under way or wanted.
+    /// Whether a snapshot of this partition is in progress or wanted.
     pub(crate) fn has(&self, partition: PartitionId) -> bool {
         self.wanted.contains_key(&partition) || self.is_taking(partition)
     }
 
-    /// Whether one of this partition is under way.
+    /// Whether a snapshot of this partition is in progress.
     pub(crate) fn is_taking(&self, partition: PartitionId) -> bool {
         self.job.as_ref().is_some_and(|job| job.partition == partition)
     }
 
-    /// Somebody asks for one; it covers what is applied when it begins.
+    /// Handles a request for a snapshot, which covers what is applied when it begins.
     pub(crate) fn ask(&mut self, cx: &mut Context<'_>, partition: PartitionId, origin: Origin) {
         let askers = self.wanted.entry(partition).or_default();
         if askers.len() >= ASKERS_MAX {
@@ -138,7 +138,7 @@ impl Snapshots {
         self.not_before.remove(&partition);
     }
 
-    /// An operation of ours is done.
+    /// Handles a completed snapshot operation.
     pub(crate) fn complete(&mut self, completion: Completion, now: Monotonic) {
         let (token, result) = (completion.token.value, completion.result);
         let Err(result) = self.giving.complete(token, result) else { return };
@@ -150,7 +150,7 @@ impl Snapshots {
         }
     }
 
-    /// When it wants to go on by itself.
+    /// The time of the next step that needs no completion.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         let own = match &self.job {
             _ if self.in_flight.is_some() => None,
@@ -164,7 +164,7 @@ impl Snapshots {
         [own, self.giving.deadline(), self.taking.deadline()].into_iter().flatten().min()
     }
 
-    /// What peers said about snapshots since the last turn.
+    /// Handles the peers' snapshot messages since the last turn.
     fn hear(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) {
         for Heard { partition: id, from, message, bytes } in std::mem::take(&mut cx.shared.heard) {
             let Some(partition) = partitions.get_mut(id) else { continue };
@@ -177,7 +177,7 @@ impl Snapshots {
                     self.giving.ask(cx.clock.now, id, from, own, if own == covered { at } else { 0 });
                 }
                 None => {
-                    // A new one may do.
+                    // A new snapshot may be usable.
                     if partition.applied().is_some() {
                         self.want(id);
                     }
@@ -187,7 +187,7 @@ impl Snapshots {
         }
     }
 
-    /// Takes the next steps. Partitions whose state changed come back.
+    /// Takes the next steps. Calls `touched` for each partition whose state changed.
     pub(crate) fn run(
         &mut self,
         cx: &mut Context<'_>,
@@ -209,7 +209,7 @@ impl Snapshots {
                 continue;
             };
             let Some(partition) = partitions.get_mut(job.partition) else {
-                // Its replica has left.
+                // The replica has left its partition.
                 let askers = self.job.take().map_or_else(Vec::new, |job| job.askers);
                 for asker in askers {
                     let why = "the partition has no replica on this node any more";
@@ -224,7 +224,7 @@ impl Snapshots {
             let enough = || io.moment().since(began) >= VIEW_TIME_MAX;
             match job.wants(&io.buffers(), self.pace.chunks(), &enough) {
                 Wants::Pause => {
-                    // The shard has as much time for everyone else as the view took.
+                    // Give the shard as much time for other work as the view took.
                     let now = cx.io.moment();
                     self.resume = now.after(now.since(began).clamp(VIEW_PAUSE.0, VIEW_PAUSE.1));
                     return;
@@ -256,7 +256,7 @@ impl Snapshots {
         }
     }
 
-    /// Begins the next one. False if none can.
+    /// Begins the next snapshot. Returns `false` if none is due.
     fn begin(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) -> bool {
         let now = cx.clock.now;
         let due = |p: &PartitionId| self.not_before.get(p).is_none_or(|at| *at <= now);
@@ -319,19 +319,19 @@ impl Snapshots {
         self.want(partition);
     }
 
-    /// Whoever waits, for the end of this life of the log.
+    /// Takes all waiting requests, because the WAL is closing.
     pub(crate) fn abandon(&mut self) -> Vec<Origin> {
         let mut askers: Vec<Origin> = std::mem::take(&mut self.wanted).into_values().flatten().collect();
         askers.extend(self.job.iter_mut().flat_map(|job| std::mem::take(&mut job.askers)));
         askers
     }
 
-    /// A completion that came while the log was closed.
+    /// Handles a completion that came while the WAL was closed.
     pub(crate) fn drained(&mut self, completion: Completion) {
         self.complete(completion, Monotonic(0));
     }
 
-    /// Whether no operation is under way: a next life must not find one still working.
+    /// Whether no operation is in flight. None may still be running when the WAL is reopened.
     pub(crate) fn is_drained(&self) -> bool {
         self.in_flight.is_none() && self.giving.is_idle() && self.taking.is_idle()
     }

@@ -1,9 +1,9 @@
-//! The places of snapshot files, and their check when the log is opened.
+//! The paths of snapshot files, and their check when the WAL is opened.
 //!
-//! A snapshot is `snap/<partition>/<index>-<generation>.snap`, with `.tmp` behind the name while it is
-//! written, or `.recv.<node>` while it comes from a peer. Only the marked file counts. Opening the log
-//! deletes the unmarked ones, verifies the marked one from the first byte to the last, and restores the state
-//! machine from it if needed. A later one that was coming from a peer stays: it is continued.
+//! A snapshot is `snap/<partition>/<index>-<generation>.snap`, with the suffix `.tmp` while it is written, or
+//! `.recv.<node>` while it is received from a peer. Only the marked file counts. Opening the WAL deletes the unmarked
+//! ones, verifies the marked one from the first byte to the last, and restores the state machine from it if needed. A
+//! later snapshot that was being received stays, and its transfer is resumed.
 
 use super::format::{CHUNK_BYTES, FormatError, Header, Part, Piece, Walk};
 use crate::state_machine::StateMachine;
@@ -13,10 +13,10 @@ use tidelog_consensus::SnapshotMeta;
 use tidelog_io::{FileId, Foreground, IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
-/// Most bytes of the protocol's part that are believed.
+/// The maximum accepted size of the protocol's part of a snapshot.
 pub(super) const BASE_BYTES_MAX: usize = 256 << 20;
 
-/// Why the snapshot that the log names cannot be used.
+/// The reason why the snapshot that the WAL's mark names cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotFault {
     #[error("it is missing")]
@@ -37,33 +37,33 @@ pub(crate) enum SnapshotFault {
     Stopping,
 }
 
-/// All partitions' snapshots.
+/// The directory of all partitions' snapshots.
 pub(crate) fn root(data_dir: &Path) -> PathBuf {
     data_dir.join("snap")
 }
 
-/// One partition's.
+/// The directory of one partition's snapshots.
 pub(crate) fn dir(data_dir: &Path, partition: PartitionId) -> PathBuf {
     root(data_dir).join(partition.get().to_string())
 }
 
-/// The file's name.
+/// The file name of the snapshot that covers `covered`.
 pub(crate) fn name(covered: Position) -> String {
     format!("{}-{}.snap", covered.index, covered.generation)
 }
 
-/// The name while it comes from a peer.
+/// The file name of a snapshot while it is received from a peer.
 pub(crate) fn received_name(covered: Position, from: NodeId) -> String {
     format!("{}.recv.{from}", name(covered))
 }
 
-/// What such a name says.
+/// Parses the name of a snapshot that is being received.
 pub(crate) fn received(name: &str) -> Option<(Position, NodeId)> {
     let (_, from) = name.split_once(".snap.recv.")?;
     Some((position_of(name)?, NodeId(from.parse().ok()?)))
 }
 
-/// What a name says; none if it is no snapshot's, finished or not.
+/// Parses the name of a finished or unfinished snapshot. Returns `None` for any other name.
 pub(crate) fn position_of(name: &str) -> Option<Position> {
     let unfinished = |rest: &str| matches!(rest, "" | ".tmp") || rest.starts_with(".recv");
     let stem = name.split_once(".snap").filter(|(_, rest)| unfinished(rest))?.0;
@@ -71,8 +71,8 @@ pub(crate) fn position_of(name: &str) -> Option<Position> {
     Some(Position::new(Index(index.parse().ok()?), Generation(generation.parse().ok()?)))
 }
 
-/// Looks at a partition's directory: deletes what is not marked, verifies what is. What the protocol knows of
-/// the log up to there; none without a mark.
+/// Deletes the unmarked snapshots in a partition's directory, and verifies the marked one. Returns its protocol
+/// metadata, or `None` if there is no mark.
 pub(crate) fn open(
     fg: &mut Foreground<'_>,
     dir: &Path,
@@ -107,8 +107,7 @@ pub(crate) fn open(
     Ok(Some(base))
 }
 
-/// Gives a verified snapshot to a state machine, until `stops` says that the node does
-/// not wait for it any more.
+/// Restores a state machine from a verified snapshot. Aborts when `stops` returns true.
 pub(crate) fn restore(
     fg: &mut Foreground<'_>,
     dir: &Path,
@@ -127,7 +126,7 @@ pub(crate) fn restore(
     }
 }
 
-/// A file, read in pieces; as [`Read`], the state machine's bytes of it.
+/// Reads a snapshot file in pieces. As [`Read`], it yields the state machine's bytes.
 struct Reader<'f, 'io> {
     fg: &'f mut Foreground<'io>,
     file: FileId,
@@ -164,7 +163,7 @@ impl<'f, 'io> Reader<'f, 'io> {
         }
     }
 
-    /// The next piece, given to `f`.
+    /// Reads the next piece and passes it to `f`.
     fn next<T>(&mut self, f: impl FnOnce(Piece<'_>) -> T) -> Result<T, SnapshotFault> {
         let at = self.walk.at();
         let (buffer, bytes) = if at < self.bytes {
@@ -183,7 +182,7 @@ impl<'f, 'io> Reader<'f, 'io> {
         Ok(f(piece))
     }
 
-    /// Walks the whole file. The base's bytes.
+    /// Verifies the whole file, and returns the bytes of the base.
     fn verify(&mut self, expected: Header) -> Result<Vec<u8>, SnapshotFault> {
         let mut base = Vec::new();
         loop {

@@ -11,21 +11,21 @@ use tidelog_types::{Generation, Index, PartitionId, Position, u32_at, u64_at};
 
 /// The version written now.
 pub const VERSION: u32 = 1;
-/// A full chunk, header included. No chunk is larger.
+/// The size of a full chunk, header included. No chunk is larger.
 pub const CHUNK_BYTES: usize = 64 << 10;
-/// A chunk's header.
+/// The size of a chunk's header.
 pub const CHUNK_HEAD_BYTES: usize = 40;
-/// What a full chunk holds.
+/// The payload size of a full chunk.
 pub const CHUNK_PAYLOAD_MAX: usize = CHUNK_BYTES - CHUNK_HEAD_BYTES;
 
 const HEADER_MAGIC: [u8; 4] = *b"TDSH";
 const CHUNK_MAGIC: [u8; 4] = *b"TDSC";
 const TRAILER_MAGIC: [u8; 4] = *b"TDSE";
 
-/// What a snapshot is of.
+/// The identity of a snapshot, stored in its header page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// Whose log.
+    /// The partition.
     pub partition: PartitionId,
     /// The last entry covered.
     pub covered: Position,
@@ -33,10 +33,10 @@ pub struct Header {
     pub cluster: u32,
 }
 
-/// What a chunk holds.
+/// The kind of a chunk's content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
-    /// What the protocol knows of the log up to there ([`tidelog_consensus::SnapshotMeta`]).
+    /// The protocol's state of the log up to the covered entry ([`tidelog_consensus::SnapshotMeta`]).
     Base,
     /// The state machine's own bytes.
     State,
@@ -45,7 +45,7 @@ pub enum Part {
 /// Totals, at the end of the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Totals {
-    /// Chunks.
+    /// The number of chunks.
     pub chunks: u64,
     /// Bytes in chunks of the base.
     pub base_bytes: u64,
@@ -58,53 +58,53 @@ pub struct Totals {
 /// Why bytes are not a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FormatError {
-    /// Fewer bytes than there must be.
+    /// The file is too short.
     #[error("the file ends at byte {at} within a part of it")]
     Short {
-        /// Where.
+        /// The byte offset.
         at: u64,
     },
-    /// Neither a chunk nor a trailer, or not at the start.
+    /// The magic number of a header, chunk or trailer is wrong.
     #[error("there is no {what} at byte {at}")]
     Magic {
-        /// Where.
+        /// The byte offset.
         at: u64,
-        /// What should be there.
+        /// The part that should be there.
         what: &'static str,
     },
     /// A checksum does not match.
     #[error("the checksum of the {what} at byte {at} does not match")]
     Checksum {
-        /// Where.
+        /// The byte offset.
         at: u64,
-        /// Of what.
+        /// The damaged part.
         what: &'static str,
     },
-    /// A newer program wrote it.
+    /// A newer program wrote the file.
     #[error("version {0} of a snapshot is not known to this version")]
     Version(u32),
-    /// It is of something else.
+    /// The file is another snapshot than the expected one.
     #[error("it is a snapshot of {found:?}, not of {expected:?}")]
     Other {
-        /// By its header.
+        /// The header in the file.
         found: Header,
-        /// Wanted.
+        /// The expected header.
         expected: Header,
     },
     /// The checksum is right, but the parts do not fit each other.
     #[error("the {what} at byte {at} contradicts what is before it")]
     Contradiction {
-        /// Where.
+        /// The byte offset.
         at: u64,
-        /// What.
+        /// The inconsistent part.
         what: &'static str,
     },
     /// Bytes follow the trailer.
     #[error("the file has {bytes} bytes, its trailer says {said}")]
     Length {
-        /// It has.
+        /// The actual length.
         bytes: u64,
-        /// It should have.
+        /// The length according to the trailer.
         said: u64,
     },
 }
@@ -130,7 +130,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Of a snapshot of this.
+    /// Creates a writer for the snapshot with this header.
     pub fn new(header: Header) -> Writer {
         Writer { header, header_crc: 0, totals: Totals::default(), at: 0 }
     }
@@ -154,10 +154,10 @@ impl Writer {
         buffers.take(CHUNK_BYTES)
     }
 
-    /// The chunk of the first `len` bytes of its payload.
+    /// Completes a chunk whose payload is the first `len` bytes in `buffer`.
     ///
     /// # Panics
-    /// If there are none, or more than fit.
+    /// If `len` is 0 or more than a chunk holds.
     pub fn chunk(&mut self, mut buffer: AlignedBuf, part: Part, len: usize) -> Bytes {
         assert!((1..=CHUNK_PAYLOAD_MAX).contains(&len), "a chunk holds 1..={CHUNK_PAYLOAD_MAX} bytes: {len}");
         let end = CHUNK_HEAD_BYTES + len;
@@ -193,12 +193,12 @@ impl Writer {
         page.freeze()
     }
 
-    /// Where the next piece goes.
+    /// The offset of the next piece.
     pub fn at(&self) -> u64 {
         self.at
     }
 
-    /// What was written.
+    /// The totals of the chunks written so far.
     pub fn totals(&self) -> Totals {
         self.totals
     }
@@ -215,19 +215,19 @@ impl Totals {
     }
 }
 
-/// Where a chunk's payload goes.
+/// Returns the payload area of a chunk's buffer.
 pub fn payload_of(buffer: &mut AlignedBuf) -> &mut [u8] {
     &mut buffer[CHUNK_HEAD_BYTES..]
 }
 
-/// What [`Walk::take`] found.
+/// A piece that [`Walk::take`] has verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Piece<'a> {
     /// The header page.
     Header(Header),
     /// A chunk's payload.
     Chunk(Part, &'a [u8]),
-    /// The trailer: all is well.
+    /// The trailer. The whole file is valid.
     End(Totals),
 }
 
@@ -240,16 +240,16 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// Where the next piece begins.
+    /// The offset of the next piece.
     pub fn at(&self) -> u64 {
         self.at
     }
 
-    /// The next piece: `bytes` are those from [`Self::at`] on, at most a chunk's,
-    /// fewer only at the file's end.
+    /// Verifies the next piece. `bytes` are those from [`Self::at`] on: a full chunk's length, or fewer at the end of
+    /// the file.
     ///
     /// # Errors
-    /// In which way they are not the next piece of a snapshot.
+    /// The reason why the bytes are not the next piece of a snapshot.
     pub fn take<'a>(&mut self, bytes: &'a [u8]) -> Result<Piece<'a>, FormatError> {
         let at = self.at;
         let Some(header_crc) = self.header_crc else {

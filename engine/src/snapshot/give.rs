@@ -1,8 +1,8 @@
-//! This node's snapshots on their way to peers.
+//! Sending this node's snapshots to peers.
 //!
-//! A peer asks for one piece after the other, so it sets the pace. Nothing is remembered of it but the file
-//! that was read last: after a broken channel or a restart of either node, the peer asks on from where it
-//! was. One piece is read at a time, and none leaves while more urgent data fills the channel.
+//! A peer asks for one piece after the other, so it sets the pace. The sender keeps no state except the file that it
+//! read last. After a broken channel or a restart of either node, the peer resumes from where it was. One piece is read
+//! at a time, and none is sent while more urgent data fills the channel.
 
 use super::driver::Tokens;
 use super::files;
@@ -17,15 +17,15 @@ use tidelog_consensus::Member;
 use tidelog_io::{FileId, IoError, Op, OpenMode, Output};
 use tidelog_types::{Monotonic, PartitionId, Position};
 
-/// Most bytes of a piece while the log is busy. It holds at least one chunk, wherever it begins.
+/// The maximum bytes of a piece while the WAL is busy. It holds at least one chunk, wherever it begins.
 const PIECE_BYTES: usize = 2 * CHUNK_BYTES;
-/// While the log is idle, a piece is up to so many times as long.
+/// The factor by which a piece may be longer while the WAL is idle.
 const IDLE_PIECES: usize = 8;
-/// Most requests that wait. Further ones are dropped: the peers repeat them.
+/// The maximum number of waiting requests. Further ones are dropped, and the peers repeat them.
 pub(crate) const WAITING_MAX: usize = 64;
 /// A file that nobody asked for in this time is closed.
 const CLOSE_AFTER: Duration = Duration::from_secs(2);
-/// Time between two looks at a channel that is full of other data.
+/// The interval between two checks of a channel that is full of other data.
 const LATER: Duration = Duration::from_millis(10);
 
 /// A piece that a peer wants.
@@ -53,15 +53,15 @@ enum Doing {
     Close,
 }
 
-/// See the module.
+/// The sender of this shard's snapshots to peers.
 pub(super) struct Giving {
     data_dir: PathBuf,
     waiting: VecDeque<Wanted>,
     open: Option<Open>,
-    /// The operation under way, by its token.
+    /// The operation in flight, with its token.
     doing: Option<(u64, Doing)>,
     done: Option<Result<Output, IoError>>,
-    /// When a peer asked last.
+    /// The time of the last request from a peer.
     asked: Monotonic,
     resume: Monotonic,
 }
@@ -79,12 +79,12 @@ impl Giving {
         }
     }
 
-    /// Pieces that peers wait for.
+    /// The number of pieces that peers wait for.
     pub(super) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// A peer asks for the bytes from `at` on of the snapshot that covers `covered`, which this node has.
+    /// Queues a peer's request for the bytes from `at` on of this node's snapshot that covers `covered`.
     pub(super) fn ask(
         &mut self,
         now: Monotonic,
@@ -100,7 +100,7 @@ impl Giving {
         }
     }
 
-    /// Whether the operation with this token is one of these; then it is done.
+    /// Stores the result if `token` belongs to the sender's operation. Otherwise returns the result as `Err`.
     pub(super) fn complete(
         &mut self,
         token: u64,
@@ -119,7 +119,7 @@ impl Giving {
         self.doing.is_none() || self.done.is_some()
     }
 
-    /// When it wants to go on by itself.
+    /// The time of the next step that needs no completion.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         if !self.is_idle() {
             return None;

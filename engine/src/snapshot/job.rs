@@ -5,7 +5,7 @@
 //! 2. write the `.tmp` file (header, chunks, trailer), and sync it;
 //! 3. read it back from the first byte to the last, and verify it;
 //! 4. rename it, and sync the directory;
-//! 5. write the mark to the shard's log;
+//! 5. write the mark to the shard's WAL;
 //! 6. remove older files.
 //!
 //! A failure before the mark is ordered ends the job. Its files are removed, and nothing depends on them. A
@@ -21,11 +21,11 @@ use std::path::{Path, PathBuf};
 use tidelog_io::{AlignedBuf, BufferPool, FileId, IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::{Monotonic, PartitionId, Position};
 
-/// What a snapshot is made from.
+/// The input of a snapshot.
 pub(crate) struct Begun {
     /// The last entry covered.
     pub(crate) covered: Position,
-    /// What the protocol knows of the log up to there.
+    /// The protocol's state of the log up to `covered`.
     pub(crate) base: Vec<u8>,
     /// The state machine's view.
     pub(crate) view: SnapshotView,
@@ -57,15 +57,15 @@ enum Step {
     GiveUp(VecDeque<Op>, String),
 }
 
-/// What a job wants.
+/// The next action that a job needs.
 pub(super) enum Wants {
-    /// This operation; its result goes to [`Job::done`].
+    /// Submit this operation, and pass its result to [`Job::done`].
     Op(Op),
-    /// To go on in a later turn: the state machine's view has had its time in this one.
+    /// Continue in a later turn, because the state machine's view has used up its time in this one.
     Pause,
-    /// Its mark ordered, and a word when that is durable: [`Job::marked`].
+    /// Write the snapshot mark, and call [`Job::marked`] when it is durable.
     Mark,
-    /// Nothing: it is over.
+    /// The job has ended with this outcome.
     Nothing(Result<Totals, String>),
 }
 
@@ -73,10 +73,10 @@ pub(super) enum Wants {
 pub(super) struct Job {
     pub(super) partition: PartitionId,
     pub(super) covered: Position,
-    /// Who waits for it.
+    /// The requests that wait for this snapshot.
     pub(super) askers: Vec<Origin>,
     pub(super) began: Monotonic,
-    /// Its mark is in the log's hands.
+    /// Whether the mark was submitted to the WAL.
     pub(super) ordered: bool,
     data_dir: PathBuf,
     dir: PathBuf,
@@ -84,7 +84,7 @@ pub(super) struct Job {
     tmp: PathBuf,
     base: Vec<u8>,
     view: SnapshotView,
-    /// A chunk of the state that the view has not filled yet, and how much of it is there.
+    /// A partly filled chunk of the state, and its length so far.
     filling: Option<(AlignedBuf, usize)>,
     writer: Writer,
     written: u64,
@@ -126,7 +126,7 @@ impl Job {
         }
     }
 
-    /// Whether its next operation moves bulk data and may be held back for others' sake.
+    /// Whether the next operation moves bulk data, and so may be delayed in favour of other I/O.
     pub(super) fn is_bulk(&self) -> bool {
         matches!(self.step, Step::Base { .. } | Step::State | Step::ReadBack)
     }
@@ -136,7 +136,7 @@ impl Job {
         self.written + self.walk.at()
     }
 
-    /// What is to be done next, for at most so many chunks of the state. `enough` says whether the view has had
+    /// Returns the next action, for at most `chunks` chunks of the state. `enough` says whether the view has used up
     /// its time in this turn.
     pub(super) fn wants(&mut self, buffers: &BufferPool, chunks: usize, enough: &dyn Fn() -> bool) -> Wants {
         loop {
@@ -243,7 +243,7 @@ impl Job {
         Wants::Op(Op::Write { file, offset, data: vec![piece] })
     }
 
-    /// The operation's result.
+    /// Handles the result of the job's operation.
     pub(super) fn done(&mut self, result: Result<Output, IoError>) {
         if let Err(why) = self.advance(result) {
             self.give_up(why);
@@ -301,7 +301,7 @@ impl Job {
             Step::List => {
                 let Output::Names(names) = result else { return Err("listing gave no names".into()) };
                 let own = files::name(self.covered);
-                // A later one came from a peer meanwhile, or is coming.
+                // Keep a later snapshot, which came or is coming from a peer.
                 let is_older = |name: &str| files::position_of(name).is_some_and(|at| at <= self.covered);
                 let older = names.iter().filter(|name| **name != own && is_older(name));
                 Step::Remove(older.map(|n| self.dir.join(n)).collect())
@@ -319,7 +319,7 @@ impl Job {
     fn verify(&mut self, result: Output) -> Result<Step, String> {
         let Output::Read { buffer, bytes } = result else { return Err("reading gave no bytes".into()) };
         let mut rest = buffer.get(..bytes).unwrap_or_default();
-        // A chunk of which the end is missing is read again, at the beginning of the next piece.
+        // A chunk that the read cut off is read again, at the beginning of the next piece.
         let cut = |rest: &[u8]| rest.len() < CHUNK_BYTES && bytes == buffer.len();
         loop {
             let before = self.walk.at();
@@ -340,7 +340,7 @@ impl Job {
         }
     }
 
-    /// The mark is durable: older snapshots are not needed any more.
+    /// Continues after the mark is durable, by removing the older snapshots.
     pub(super) fn marked(&mut self) {
         self.step = Step::List;
     }
@@ -365,8 +365,8 @@ fn opened(output: Output) -> Result<(FileId, u64), String> {
     }
 }
 
-/// Reads behind the first `len` bytes of `out`, until it is full or the view has ended. False: it is to go on
-/// later, because the view has had enough time. At least one read is made.
+/// Reads into `out` after its first `len` bytes, until it is full or the view has ended. Returns `false` if the view
+/// has used up its time and must continue later. At least one read is made.
 fn fill(
     view: &mut (dyn Read + Send),
     out: &mut [u8],
@@ -403,7 +403,7 @@ mod tests {
         }
     }
 
-    /// A view that gave a byte in 20 ms used to hold the shard until it had given a whole chunk.
+    /// Regression: a view that gave one byte every 20 ms blocked the shard until it had given a whole chunk.
     #[test]
     fn a_view_that_gives_little_is_read_over_many_turns() {
         let (mut view, mut out, mut len, mut turns) = (Dripping(0..100), [0; 64], 0, 1);

@@ -1,35 +1,35 @@
-//! The speed at which a node takes a snapshot: the size of its pieces, and its pause after each, for the sake of
-//! the log.
+//! The speed at which a node takes a snapshot: the size of its pieces, and the pause after each, which leaves the disk
+//! to the WAL.
 //!
-//! - While the log is idle, pieces are large and there is no pause.
-//! - While the log writes, pieces are small, and the pause is ten times as long as the piece took. So few appends
+//! - While the WAL is idle, pieces are large and there is no pause.
+//! - While the WAL writes, pieces are small, and the pause is ten times as long as the piece took. So few appends
 //!   meet a piece on the disk.
-//! - If the log has written more than the snapshot since that began, the pause is only as long as the piece took. A
-//!   busy log would otherwise grow without a bound behind a large snapshot.
+//! - If the WAL has written more than the snapshot since that began, the pause is only as long as the piece took. A
+//!   busy WAL would otherwise grow without bound during a large snapshot.
 
 use crate::shard::log_load::LogLoad;
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
-/// A piece's time, times this, is the pause behind it.
+/// The pause after a piece, as a multiple of the piece's duration.
 const FACTOR: u32 = 10;
-/// Shortest pause of that kind.
+/// The minimum of a pause that is computed with `FACTOR`.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// Longest pause, whatever a stalled disk did.
+/// The longest pause, even after a stall of the disk.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Chunks in a large piece.
 const CHUNKS: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// Bytes that the log had written when the snapshot began.
+    /// Bytes that the WAL had written when the snapshot began.
     began_at: u64,
-    /// Pieces are large.
+    /// Whether the WAL is idle, so that pieces are large.
     idle: bool,
 }
 
 impl Pace {
-    /// A snapshot begins.
+    /// Resets the pace for a new snapshot.
     pub(super) fn begin(&mut self, load: &LogLoad) {
         (self.began_at, self.idle) = (load.bytes(), false);
     }
@@ -39,8 +39,8 @@ impl Pace {
         if self.idle { CHUNKS } else { 1 }
     }
 
-    /// The pause after a piece that took so long. `moved`: the bytes of the snapshot that were written or read
-    /// back.
+    /// Returns the pause after a piece whose duration was `took`. `moved` is the number of the snapshot's bytes that
+    /// were written or read back.
     pub(super) fn pause(&mut self, now: Monotonic, load: &LogLoad, moved: u64, took: Duration) -> Duration {
         self.idle = load.is_idle(now);
         match load.bytes().saturating_sub(self.began_at) > moved {

@@ -1,9 +1,9 @@
 //! Restoring state machines from snapshots while the node runs.
 //!
-//! Reading a large snapshot back can take minutes, in which the shard must go on. So one more thread does
-//! it, with I/O of its own, for one state machine after the other. The thread starts with the first of them
-//! and ends with the shard. A node that its holder turns has no other threads: there it is done at once, in
-//! the turn that asks for it.
+//! Reading a large snapshot back can take minutes, during which the shard must keep running. So a separate thread does
+//! it, with I/O of its own, for one state machine after the other. The thread starts with the first restore and ends
+//! with the shard. A node that its caller drives has no other threads, so it restores at once, in the turn that asks
+//! for it.
 //!
 //! The file does not change meanwhile: only a newer snapshot replaces it, and without its state
 //! machine a partition takes none.
@@ -25,7 +25,7 @@ use tidelog_types::{Index, PartitionId, Position};
 /// hold it for ever.
 const END_MAX: Duration = Duration::from_secs(5);
 
-/// A state machine, and the snapshot that it is to have.
+/// A state machine, and the snapshot to restore it from.
 pub(crate) struct Restore {
     pub(crate) partition: PartitionId,
     pub(crate) covered: Position,
@@ -39,30 +39,30 @@ impl Restore {
     }
 }
 
-/// What came of it.
+/// The result of a restore.
 pub(crate) struct Restored {
     pub(crate) partition: PartitionId,
     /// The last entry that the snapshot covers.
     pub(crate) covered: Index,
-    /// None: it panicked.
+    /// `None` if the state machine panicked.
     pub(crate) machine: Option<Box<dyn StateMachine>>,
     pub(crate) outcome: Result<(), String>,
 }
 
-/// See the module.
+/// Runs a shard's restores, on a separate thread if it may have one.
 pub(crate) struct Restores {
     data_dir: PathBuf,
-    /// Wakes the shard. None: there are no other threads.
+    /// Wakes the shard. `None` if there are no other threads.
     waker: Option<Waker>,
     thread: Option<Thread>,
     done: (Sender<Restored>, Receiver<Restored>),
 }
 
 struct Thread {
-    /// Bounded by the number of partitions: each has at most one.
+    /// Bounded by the number of partitions, because each has at most one restore.
     jobs: Sender<Restore>,
     stops: Arc<AtomicBool>,
-    /// Closed when it has ended.
+    /// Closed when the thread has ended.
     ended: Receiver<()>,
 }
 
@@ -71,7 +71,7 @@ impl Restores {
         Restores { data_dir, waker, thread: None, done: unbounded() }
     }
 
-    /// Begins to restore one. Completions that arrived meanwhile, and belong to others, come back.
+    /// Begins a restore. Returns the unrelated completions that arrived meanwhile.
     pub(crate) fn begin(&mut self, io: &mut dyn Io, job: Restore) -> Vec<Completion> {
         let Some(waker) = &self.waker else {
             let mut fg = Foreground::new(io);
@@ -94,15 +94,15 @@ impl Restores {
         Vec::new()
     }
 
-    /// The next one that is done.
+    /// Takes the next finished restore.
     pub(crate) fn next(&self) -> Option<Restored> {
         self.done.1.try_recv().ok()
     }
 }
 
 impl Drop for Restores {
-    /// Waits for the thread: a node that has ended has given up its state machines. They get no more bytes. A
-    /// thread that does not end is left alone; it only reads.
+    /// Stops the restores and waits for the thread, so that a node that has ended holds no state machines. A thread
+    /// that does not end is left running, since it only reads.
     fn drop(&mut self) {
         if let Some(Thread { jobs, stops, ended }) = self.thread.take() {
             stops.store(true, Ordering::Release);
@@ -136,7 +136,7 @@ impl Thread {
     }
 }
 
-/// Restores one on this thread, with I/O of its own.
+/// Runs a restore on the calling thread, with I/O of its own.
 fn beside(data_dir: &Path, job: Restore, stops: &dyn Fn() -> bool) -> Restored {
     let (partition, covered) = (job.partition, job.covered.index);
     let mut io = match open_back_end(BackEnd::Blocking, &IoOptions::default()) {

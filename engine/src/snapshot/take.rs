@@ -1,15 +1,15 @@
-//! A peer's snapshot on its way to this node.
+//! Receiving a peer's snapshot.
 //!
-//! It comes from one peer, piece by piece, each asked for when the one before is written. Its file has
-//! `.recv` and the peer's number behind the name, and grows only by parts whose checksums are right. So it
-//! can be continued after a broken channel, a silent peer, and a restart of either node. When it is complete
-//! it is synced, read back, verified from the first byte to the last, and renamed. It counts when the log
-//! begins behind it ([`LocalReplica::install`]), which is one durable step; until then an opening removes it.
+//! The snapshot comes from one peer, piece by piece. Each piece is requested when the one before is written. The file
+//! has the suffix `.recv` and the peer's number, and grows only by parts whose checksums are right. So the transfer can
+//! resume after a broken channel, a silent peer, or a restart of either node. The complete file is synced, read back,
+//! verified from the first byte to the last, and renamed. It counts once the log begins after it
+//! ([`LocalReplica::install`]), which is one durable step; until then an opening removes it.
 //!
-//! - **No answer is waited for for ever.** A peer that is silent is asked again, and then another one.
-//! - **Nothing good is thrown away**: a late or repeated piece is ignored, and a file is given up only for a
-//!   later snapshot, or if it is not whole.
-//! - **Not known here.** Which replica needs a snapshot, and whether it is of use: the replica says that.
+//! - **Every request has a timeout.** A peer that is silent is asked again, and then another one.
+//! - **Valid data is kept.** A late or repeated piece is ignored, and a file is given up only for a later snapshot, or
+//!   if it is damaged.
+//! - **Not known here.** Which replica needs a snapshot, and whether it is of use. The replica decides that.
 
 use super::driver::Tokens;
 use super::files::{self, BASE_BYTES_MAX};
@@ -25,22 +25,22 @@ use tidelog_consensus::{Member, SnapshotMeta};
 use tidelog_io::{FileId, IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
-/// How long an answer may take.
+/// The timeout of a request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// So often a peer that has given a part of the file is asked in vain before another one is.
+/// The number of unsuccessful requests to a peer that has sent a part of the file, before another peer is asked.
 const PATIENCE: u32 = 10;
-/// After so many requests in vain another partition has its turn.
+/// The number of unsuccessful requests after which another partition has its turn.
 const GIVEN_UP: u32 = 2 * PATIENCE;
-/// Between two requests if nobody has a snapshot, or the disk failed.
+/// The delay between two requests if no peer has a snapshot, or the disk failed.
 const PAUSE: Duration = Duration::from_millis(200);
-/// When the disk did not take one: the wait before the next attempt.
+/// The retry delay after a snapshot could not be stored.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Longest wait behind an operation of the disk: as long as the operation took.
+/// The upper limit on the pause after a disk operation, which otherwise lasts as long as the operation took.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 enum Step {
-    /// Operations in this order, and then the next step. What is not there need not be removed.
+    /// Runs these operations in order, and then the next step. A missing file is not an error.
     Chores(VecDeque<Op>, Box<Step>),
     List,
     OpenOld,
@@ -59,7 +59,7 @@ enum Step {
     Over,
 }
 
-/// A piece that came, verified as far as it goes.
+/// A received piece, verified up to its last complete part.
 #[derive(Debug)]
 struct Came {
     data: Bytes,
@@ -72,24 +72,24 @@ struct Job {
     partition: PartitionId,
     dir: PathBuf,
     cluster: u32,
-    /// The peer whose file it is, and the last entry that it covers; none before the first piece.
+    /// The sending peer and the last entry that its snapshot covers. `None` before the first piece.
     source: Option<(NodeId, Position)>,
     file: Option<FileId>,
-    /// Behind the last part that is whole.
+    /// Positioned after the last verified part.
     walk: Walk,
     file_bytes: u64,
     base: Vec<u8>,
     came: Option<Came>,
     step: Step,
-    /// Until when the answer of a peer is waited for.
+    /// The deadline for the peer's answer.
     asked: Option<Monotonic>,
-    /// Requests in vain since the last piece.
+    /// The number of unsuccessful requests since the last piece.
     in_vain: u32,
     began: Monotonic,
     failed: bool,
 }
 
-/// A snapshot on its way, for people.
+/// The progress of a snapshot that is being received, for the status.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Progress {
     pub(crate) from: NodeId,
@@ -98,13 +98,13 @@ pub(crate) struct Progress {
     pub(crate) began: Monotonic,
 }
 
-/// See the module.
+/// The receiver of peers' snapshots for a shard.
 pub(super) struct Taking {
     data_dir: PathBuf,
-    /// Replicas that need one, and when each may be looked at.
+    /// The replicas that need a snapshot, each with the earliest time of its next attempt.
     wanted: BTreeMap<PartitionId, Monotonic>,
     job: Option<Job>,
-    /// The operation under way, and when it began.
+    /// The token and start time of the operation in flight.
     doing: Option<(u64, Monotonic)>,
     done: Option<Result<Output, IoError>>,
     resume: Monotonic,
@@ -115,7 +115,7 @@ impl Taking {
         Taking { data_dir, wanted: BTreeMap::new(), job: None, doing: None, done: None, resume: Monotonic(0) }
     }
 
-    /// A replica needs one.
+    /// Records that a replica needs a snapshot.
     pub(super) fn want(&mut self, partition: PartitionId) {
         self.wanted.entry(partition).or_insert(Monotonic(0));
     }
@@ -134,7 +134,7 @@ impl Taking {
         Some(Progress { from, bytes: job.walk.at(), file_bytes: job.file_bytes, began: job.began })
     }
 
-    /// Whether the operation with this token is one of these; then it is done.
+    /// Stores the result if `token` belongs to the receiver's operation. Otherwise returns the result as `Err`.
     pub(super) fn complete(
         &mut self,
         token: u64,
@@ -151,7 +151,7 @@ impl Taking {
         self.doing.is_none()
     }
 
-    /// When it wants to go on by itself.
+    /// The time of the next step that needs no completion.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         if self.doing.is_some() {
             return None;
@@ -162,7 +162,7 @@ impl Taking {
         }
     }
 
-    /// A peer answered.
+    /// Handles a peer's answer.
     pub(super) fn hear(
         &mut self,
         cx: &Context<'_>,
@@ -184,14 +184,14 @@ impl Taking {
                 job.asked = None;
                 self.resume = cx.clock.now.after(PAUSE);
                 if own {
-                    job.in_vain = job.in_vain.max(PATIENCE); // it has a later one, or will have
+                    job.in_vain = job.in_vain.max(PATIENCE); // the peer has a later snapshot, or soon will
                 }
             }
             SnapshotMessage::Lacking | SnapshotMessage::Fetch { .. } => {}
         }
     }
 
-    /// Takes the next steps. Partitions whose state changed come back.
+    /// Takes the next steps. Calls `touched` for each partition whose state changed.
     pub(super) fn run(
         &mut self,
         cx: &mut Context<'_>,
@@ -217,7 +217,7 @@ impl Taking {
             }
             let replica = partitions.get_mut(job.partition);
             let Some(replica) = replica.filter(|replica| replica.lacks_snapshot().is_some()) else {
-                // What has come stays, in case it is needed after all.
+                // The partial file stays, in case it is needed after all.
                 let Some(file) = job.file.take() else {
                     self.job = None;
                     continue;
@@ -228,7 +228,7 @@ impl Taking {
             };
             match &job.step {
                 Step::Ask if job.asked.is_some_and(|until| now < until) => return,
-                // Others may find one.
+                // Let other partitions try, which may find a snapshot.
                 Step::Ask if job.in_vain >= GIVEN_UP && !self.wanted.is_empty() => {
                     let chores = job.file.take().map(|file| Op::CloseFile { file }).into_iter().collect();
                     job.step = Step::Chores(chores, Box::new(Step::Over));
@@ -255,7 +255,7 @@ impl Taking {
         }
     }
 
-    /// Begins with the next replica that needs one. False if none does now.
+    /// Begins the transfer for the next replica that needs a snapshot. Returns `false` if none is due.
     fn begin(&mut self, cx: &Context<'_>, partitions: &Partitions) -> bool {
         let now = cx.clock.now;
         let lacks = |id: &PartitionId| partitions.get(*id).is_some_and(|p| p.lacks_snapshot().is_some());
@@ -303,7 +303,7 @@ impl Job {
         Header { partition: self.partition, covered, cluster: self.cluster }
     }
 
-    /// Asks the peer whose file this is, or the next one.
+    /// Requests the next piece from the peer that sent this file, or from the next peer.
     fn ask(&mut self, cx: &mut Context<'_>, replica: &LocalReplica) {
         let sources = replica.snapshot_sources();
         let own = |member: &&Member| self.source.is_some_and(|(node, _)| node == member.node);
@@ -319,8 +319,8 @@ impl Job {
         }
     }
 
-    /// A piece came. It is taken if it goes on where the file ends, or begins the file of a later snapshot,
-    /// or of another peer if this one's is silent.
+    /// Handles a received piece. It is accepted if it continues the file, or begins the file of a later snapshot, or
+    /// begins that of another peer while the current one is silent.
     fn take_piece(
         &mut self,
         cx: &Context<'_>,
@@ -362,7 +362,7 @@ impl Job {
         Ok(())
     }
 
-    /// The next operation; none if there is none for this step.
+    /// Returns the next operation, or `None` if this step has none.
     fn next(&mut self, cx: &Context<'_>) -> Option<Op> {
         let file = self.file.unwrap_or(FileId(u64::MAX));
         Some(match &mut self.step {
@@ -398,7 +398,7 @@ impl Job {
         })
     }
 
-    /// The operation's result.
+    /// Handles the result of the job's operation.
     fn done(&mut self, result: Result<Output, IoError>) {
         if let Err(why) = self.advance(result) {
             tracing::warn!(partition = %self.partition, %why, "a peer's snapshot could not be stored; it is tried again");
@@ -438,7 +438,7 @@ impl Job {
                     }
                     Ok(Piece::End(_)) => Step::Sync,
                     Ok(_) if self.walk.at() < self.file_bytes => Step::Reread,
-                    // What is behind this was on its way when the node stopped.
+                    // The rest of the file was still being written when the node stopped.
                     Ok(_) | Err(_) => Step::Ask,
                 }
             }
@@ -488,7 +488,7 @@ impl Job {
         Ok(())
     }
 
-    /// Chooses what is left of an earlier attempt, if anything is. The rest is removed.
+    /// Chooses the newest partial file of an earlier attempt, if there is one, and removes the others.
     fn sort_out(&mut self, names: &[String]) -> Step {
         let mut found: Vec<_> = names.iter().filter_map(|name| files::received(name)).collect();
         found.sort_unstable();
@@ -499,7 +499,7 @@ impl Job {
         Step::Chores(chores, Box::new(if newest.is_some() { Step::OpenOld } else { Step::Ask }))
     }
 
-    /// The file is whole, and has its name.
+    /// Installs the complete, renamed file in the replica.
     fn install(&mut self, cx: &mut Context<'_>, replica: &mut LocalReplica) {
         let (partition, base) = (self.partition, std::mem::take(&mut self.base));
         let Some((from, covered)) = self.source else { return self.step = Step::Over };
@@ -519,8 +519,8 @@ impl Job {
     }
 }
 
-/// Verifies `bytes`, which follow what `walk` has verified. How many of them are whole parts of the file, and
-/// whether it ends with them.
+/// Verifies `bytes`, which follow what `walk` has verified. Returns how many of them are complete parts of the file,
+/// and whether the file ends with them.
 fn whole_parts(walk: &mut Walk, bytes: &[u8], expected: Header) -> Result<(usize, bool), FormatError> {
     let from = walk.at();
     loop {

@@ -31,7 +31,7 @@ use tidelog_types::{Index, PartitionId, Sequence, SessionId, SessionKey, Session
 pub(crate) const P: PartitionId = PartitionId(0);
 const DIR: &str = "/data/node";
 
-/// Everything applied, and how much of it in this life.
+/// All applied entries, and how many of them this process has applied.
 #[derive(Clone, Default)]
 struct Kept {
     entries: Vec<(u64, Vec<u8>)>,
@@ -76,7 +76,7 @@ impl StateMachine for Machine {
 }
 
 pub(crate) fn options(keep: Keep) -> Options {
-    // Without scrubbing: tests count the log's operations, and a fault at one of them is to be a write's.
+    // No scrubbing, because tests count the WAL's operations and expect a fault at one of them to hit a write.
     Options { segment_bytes: 8192 + (10 << 20), scrub_rate: 0, keep, ..Options::from(&Config::single(DIR)) }
 }
 
@@ -103,7 +103,7 @@ pub(crate) struct Life {
 }
 
 impl Life {
-    /// Opens, and waits until everything is applied. None if the machine lost power meanwhile.
+    /// Opens the node, and waits until everything is applied. Returns `None` if the machine lost power meanwhile.
     fn open(world: &World, keep: Keep, machines: bool) -> Option<Result<Life, Error>> {
         Life::open_with(world, options(keep), machines)
     }
@@ -128,7 +128,7 @@ impl Life {
         Some(Ok(life))
     }
 
-    /// None if the machine lost power.
+    /// Runs one turn. Returns `None` if the machine lost power.
     pub(crate) fn turn(&mut self) -> Option<()> {
         match self.node.turn(&mut self.io, self.wait) {
             _ if !self.io.is_alive() => return None,
@@ -140,7 +140,7 @@ impl Life {
         Some(())
     }
 
-    /// Invariant 10, and what readers are shown.
+    /// Checks invariant 10.
     fn check(&self) {
         let Some(replica) = self.node.shard().replica(P) else { return };
         let covered = replica.snapshot().index.next().max(replica.log_start());
@@ -245,7 +245,7 @@ fn refused(world: &World) -> String {
     }
 }
 
-/// What must hold after any end of a life: all that was acknowledged is there, once, in order.
+/// Checks what must hold after any restart: all acknowledged entries are there, once, in order.
 fn whole(life: &Life, acked: &[u64]) {
     let kept = life.machine.0.lock().unwrap();
     for (number, (at, entry)) in acked.iter().zip(&kept.entries).enumerate() {
@@ -301,7 +301,7 @@ fn a_restart_begins_from_the_snapshot() {
     });
     assert_eq!(refused.unwrap(), Err(RequestError::SequenceReused { index: first }));
 
-    // Another one takes the place of the first.
+    // A new snapshot replaces the first.
     let next = life.snapshot(&mut acked).unwrap();
     assert!(next > covered);
     life.run_for(Duration::from_millis(50)).unwrap();
@@ -311,7 +311,7 @@ fn a_restart_begins_from_the_snapshot() {
     assert!(matches!(same, Ok(Reply::Snapshot { .. })), "{same:?}");
 }
 
-/// The script of the crash test. What it learned is kept also if the power goes.
+/// The script of the crash test. Its observations are kept even if the power fails.
 #[derive(Default)]
 struct Script {
     acked: Vec<u64>,
@@ -360,13 +360,13 @@ fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
                 continue;
             }
             drop(life);
-            // Once more in the middle of the recovery, then for good.
+            // Crash once more during the recovery, then recover fully.
             world.crash_at(1, boundary % 7, moment);
             let again = Life::open(&world, keep(), true);
             if let Some(life) = again {
                 let mut life = life.expect("it opens");
                 while life.append(b"until the power goes").is_some() {}
-                continue; // what was appended besides is not this test's
+                continue; // these extra appends are outside this test's model
             }
             let mut life = opened(&world, keep());
             whole(&life, &script.acked);
@@ -380,7 +380,7 @@ fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
             } else {
                 old += 1
             }
-            // And it goes on from there.
+            // The node keeps working from there.
             let mut acked: Vec<u64> =
                 life.machine.0.lock().unwrap().entries.iter().map(|(at, _)| *at).collect();
             let covered = life.snapshot(&mut acked).expect("it has power");
@@ -406,7 +406,7 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
     let bytes = world.read_raw(1, &path).expect("the file").len();
     assert!(bytes > 40 * PAGE_BYTES);
     for page in 0..bytes / PAGE_BYTES {
-        // The first byte of each page is said by something: a magic, a payload, a trailer.
+        // The first byte of each page is significant: it belongs to a magic, a payload or a trailer.
         let at = (page * PAGE_BYTES) as u64;
         assert!(world.flip(1, &path, at));
         let why = refused(&world);
@@ -481,7 +481,7 @@ fn a_state_machine_keeps_what_no_snapshot_covers() {
     assert_eq!(life.low_water(), 1, "without a snapshot a restart needs all of it");
     let gone = life.read(1).unwrap().unwrap_err();
     assert!(matches!(gone, RequestError::Truncated { .. }), "readers see the log start all the same: {gone}");
-    // By its bytes it is asked for one, without anybody's command.
+    // The applied bytes trigger a snapshot, without any request.
     append_all(&mut life, &mut acked, 60).unwrap();
     life.run_for(Duration::from_secs(3)).unwrap();
     assert!(life.covered() > 20 && life.low_water() == life.covered() + 1, "{}", life.covered());

@@ -1,4 +1,4 @@
-//! Disks that fail and are full while a snapshot is made, a log that fails meanwhile, and snapshots by time.
+//! Disks that fail or are full while a snapshot is made, a WAL that fails meanwhile, and periodic snapshots.
 
 use super::*;
 use crate::request::BusyReason;
@@ -13,8 +13,8 @@ const FAULTS: [DiskFault; 5] = [
     DiskFault::NameError,
 ];
 
-/// Numbers of the operations from `from` on that change the disk, by whose they are: from the trace, which
-/// has them in the order of their numbers.
+/// Returns the numbers of the operations from `from` on that change the disk, each with its owner. They are taken from
+/// the trace, which has them in the order of their numbers.
 fn owners(world: &World, from: u64) -> Vec<(u64, TokenClass)> {
     let changing =
         ["write", "write durable", "sync", "rename", "remove", "create directory", "sync directory"];
@@ -43,7 +43,7 @@ fn owners(world: &World, from: u64) -> Vec<(u64, TokenClass)> {
     owners
 }
 
-/// A node with a snapshot, and entries behind it.
+/// A node with a snapshot, and entries after it.
 fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Life {
     let mut life = opened(world, keep());
     append_all(&mut life, acked, 40).unwrap();
@@ -53,9 +53,9 @@ fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Life {
     life
 }
 
-/// Every operation of a snapshot, and of the log meanwhile, fails in every way. The snapshot before it stays,
-/// and counts; what is not covered is not let go; the log goes on unless it was its own write; whoever asked
-/// is told; and the next attempt succeeds.
+/// Every operation of a snapshot, and of the WAL meanwhile, fails in every way. The previous snapshot stays valid, and
+/// entries that it does not cover are kept. The WAL continues unless its own write failed. The requester is told, and
+/// the next attempt succeeds.
 #[test]
 fn a_fault_at_every_operation_of_a_snapshot() {
     let world = World::new(8);
@@ -94,7 +94,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
                     assert_eq!((life.covered(), life.low_water()), (covered, low), "{what}");
                     assert!(snapshots(&world).contains(&before[0]), "{what}: the old one stays");
                     if number % 3 == 0 {
-                        // It is what the next process begins from.
+                        // The next process starts from the old snapshot.
                         world.crash(1);
                         drop(life);
                         life = opened(&world, keep());
@@ -106,13 +106,13 @@ fn a_fault_at_every_operation_of_a_snapshot() {
                 }
                 Err(other) => panic!("{what}: {other}"),
             }
-            // A log that found no space takes no entries for a moment.
+            // A WAL that found no space takes no entries for a moment.
             let is_full = logs_own && fault == DiskFault::NoSpace;
             life.run_for(Duration::from_millis(if is_full { 2000 } else { 200 })).unwrap();
             fenced += life.node.shard().failures();
             assert!(logs_own || life.node.shard().failures() == 0, "{what}: the log has not failed");
             append_all(&mut life, &mut acked, 5).unwrap();
-            // What failed is tried again by itself; after a fence, at the next request.
+            // A failed snapshot is retried automatically. After a failure of the shard, it takes a new request.
             if logs_own {
                 assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok());
             }
@@ -133,8 +133,8 @@ fn a_fault_at_every_operation_of_a_snapshot() {
     );
 }
 
-/// A disk without room for the file: nothing is let go, the log works on, and a snapshot is
-/// taken once there is room.
+/// On a disk without room for the file, no entry is removed, the WAL keeps working, and a snapshot is taken once there
+/// is room.
 #[test]
 fn a_disk_without_room_for_a_snapshot() {
     let world = World::new(9);
@@ -171,8 +171,8 @@ fn a_disk_without_room_for_a_snapshot() {
     whole(&opened(&world, keep()), &acked);
 }
 
-/// Appends until the snapshot that was asked for is answered, or the log fails. Whether it was taken.
-/// `counted`: so many failures of the disk there are then; a batch that finds no space is none.
+/// Appends until the requested snapshot is answered, or the WAL fails. Returns whether the snapshot was taken.
+/// `counted` is the expected number of disk failures; a batch that finds no space is not one.
 fn snapshot_beside_appends(life: &mut Life, acked: &mut Vec<u64>, counted: usize) -> bool {
     let mut answer = life.inbox.request(Request::Snapshot { partition: P });
     loop {
@@ -192,9 +192,8 @@ fn snapshot_beside_appends(life: &mut Life, acked: &mut Vec<u64>, counted: usize
             .unwrap()
         {
             Ok(Reply::Appended { position, .. }) => acked.push(position.index.0),
-            // In the log or not: with one of these at most, `whole` still knows what to expect. Not the
-            // leader: a single voter whose log was opened again, in the turn that took this one in, has not
-            // elected itself yet.
+            // The entry may or may not be in the log, and `whole` tolerates at most one such entry. `NotLeader` comes
+            // from a single voter whose WAL was reopened in this very turn, and that has not elected itself yet.
             Err(
                 RequestError::Unknown
                 | RequestError::Unavailable { .. }
@@ -214,8 +213,8 @@ fn snapshot_beside_appends(life: &mut Life, acked: &mut Vec<u64>, counted: usize
     }
 }
 
-/// The log fails while a snapshot is written, at each of its own writes: the job ends with it, its file does
-/// not count, the snapshot before it does, and the next one is taken.
+/// The WAL fails at each of its own writes while a snapshot is written. The job ends with it and its file does not
+/// count. The previous snapshot stays valid, and the next one is taken.
 #[test]
 fn the_log_fails_while_a_snapshot_is_under_way() {
     let world = World::new(10);
@@ -264,7 +263,7 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
                 }
             }
             if counted == 0 {
-                // The log takes no entries for a moment.
+                // The WAL takes no entries for a moment.
                 life.run_for(Duration::from_secs(2)).unwrap();
             }
             assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok(), "{what}");
@@ -283,8 +282,8 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
     assert!(given_up > 10, "{given_up} snapshots were given up");
 }
 
-/// By time: as soon as the last one is so old and there is anything new; never for an idle partition; again
-/// after a failure.
+/// A periodic snapshot is due once the last one is old enough and there is anything new. It is never due for an idle
+/// partition, and it is retried after a failure.
 #[test]
 fn a_snapshot_is_due_by_time() {
     let world = World::new(11);
@@ -299,17 +298,17 @@ fn a_snapshot_is_due_by_time() {
     assert_eq!((first, life.low_water()), (acked[9], acked[9] + 1), "all that was applied");
     assert_eq!(snapshots(&world).len(), 1);
 
-    // Nothing new: nothing is written, however long.
+    // Without new entries, nothing is written, however long it takes.
     let operations = world.disk_ops(1);
     life.run_for(Duration::from_secs(600)).unwrap();
     assert_eq!((life.covered(), world.disk_ops(1)), (first, operations));
 
-    // The last one is long ago: the next entry is reason enough.
+    // The last snapshot is old, so the next entry triggers one.
     append_all(&mut life, &mut acked, 1).unwrap();
     life.run_for(Duration::from_secs(1)).unwrap();
     assert_eq!(life.covered(), acked[10]);
 
-    // One that fails is tried again soon, not after another interval.
+    // A failed snapshot is tried again soon, not after another interval.
     append_all(&mut life, &mut acked, 1).unwrap();
     life.run_for(Duration::from_secs(50)).unwrap();
     assert_eq!(life.covered(), acked[10], "not due");
@@ -327,8 +326,8 @@ fn a_snapshot_is_due_by_time() {
     assert_eq!(life.covered(), acked[11]);
 }
 
-/// A log failed, and the disk does not say what became of its other write. The node waited for that in one
-/// turn, for as long as it took: it answered nobody, and could not be stopped.
+/// Regression: a WAL failed, and the disk did not complete its other write. The node waited for that in one turn
+/// without a limit, so it answered nobody and could not be stopped.
 #[test]
 fn a_failed_log_whose_disk_hangs_does_not_hold_up_the_node() {
     let mut held_up = 0;
@@ -364,7 +363,7 @@ fn a_failed_log_whose_disk_hangs_does_not_hold_up_the_node() {
             continue; // the other write had ended already
         }
         held_up += 1;
-        life.wait = Wait::No; // nothing wakes a simulated seam
+        life.wait = Wait::No; // nothing wakes a simulated back-end
         assert!(matches!(life.read(1), Some(Err(RequestError::Unavailable { .. }))));
         let took = tidelog_io::Io::clock(&life.io).now.since(before);
         assert!(took < Duration::from_secs(1), "a refusal took {took:?}");

@@ -1,10 +1,10 @@
-//! Answers to appends whose log fails between the commit of the entry and its application.
+//! Answers to appends whose WAL fails between the commit of the entry and its application.
 
 use super::*;
 use tidelog_sim::DiskFault;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
-/// A turn gives state machines 4 MiB. The log commits more in one turn, and fails in the same turn.
+/// A turn gives state machines 4 MiB. Here more is committed in one turn, and the WAL fails in the same turn.
 #[test]
 fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_result() {
     let mut between = 0;
@@ -26,7 +26,7 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
         };
         world.fail_at(1, world.disk_ops(1) + 3, DiskFault::WriteError);
         let appends: Vec<_> = (0..5).map(|_| append(&mut life)).collect();
-        // All of these writes end before the node looks again.
+        // All of these writes end before the node's next turn.
         let end = world.now() + 1_000_000_000;
         while world.step_until(end).is_some() {}
         life.wait = Wait::No;
