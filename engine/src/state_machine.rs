@@ -2,7 +2,7 @@
 //!
 //! A state machine gets the committed entries in order, and answers each with a result that reaches the
 //! program which appended the entry. From time to time it is asked for a snapshot, so that old entries can be
-//! removed. After a restart it gets the newest snapshot back, and then the entries behind it.
+//! removed. After a restart it gets the newest snapshot back, and then the entries after it.
 //!
 //! An implementation must be a function of the entries: no clocks, no randomness, no unstable iteration
 //! order. Each call must be short, because the appends of all partitions of the shard wait meanwhile.
@@ -16,21 +16,22 @@ use tidelog_types::{Generation, Index, ReplicatedMs, SessionRef};
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Applied<'a> {
-    /// Its index. Indexes rise by one or more from call to call (what is not a data record leaves a gap).
+    /// The index of the entry. Indexes rise by one or more from call to call, because other kinds of entries leave
+    /// gaps.
     pub index: Index,
-    /// Leadership it was written under.
+    /// The generation of the leader that created the entry.
     pub generation: Generation,
     /// Replicated time: the same on every replica, never backwards. The only clock that `apply` may use.
     pub timestamp: ReplicatedMs,
-    /// The session and sequence of an append that enters the log at most once; none: a plain append. A state
-    /// machine that keeps its latest results by session can return them again for an entry that asks for
-    /// them. The id is [`SessionId::in_log`](tidelog_types::SessionId::in_log) of the one that the client has.
+    /// The session and sequence of an append that enters the log at most once, or `None` for a plain append. A state
+    /// machine that keeps its latest results by session can return them again for an entry that asks for them. The id
+    /// is [`SessionId::in_log`](tidelog_types::SessionId::in_log) of the one that the client has.
     pub session: Option<SessionRef>,
     /// The record.
     pub payload: &'a [u8],
 }
 
-/// The reason why a state machine cannot go on: it ends the node with [`crate::Error::StateMachine`].
+/// The reason why a state machine cannot continue. It ends the node with [`crate::Error::StateMachine`].
 ///
 /// It is for failures of this node, such as a database that does not open or memory that is found to be
 /// corrupt. An entry that makes no sense to the state machine is no such failure: every replica would end at
@@ -49,14 +50,14 @@ pub struct Fatal {
 }
 
 impl Fatal {
-    /// `why` is for people, who read it in the node's last error.
+    /// Creates the error. `why` appears in the message of the node's final error.
     pub fn new(why: impl Into<String>) -> Fatal {
         Fatal { why: why.into() }
     }
 }
 
-/// A stable view of a state machine, read piece by piece between other work. It must not change by what is
-/// applied meanwhile, and end after a finite number of bytes.
+/// A stable view of a state machine, read piece by piece between other work. Entries that are applied meanwhile must
+/// not change it, and it must end after a finite number of bytes.
 pub type SnapshotView = Box<dyn Read + Send>;
 
 /// Deterministic state built from a partition's committed entries, in order. Runs on the shard's thread: each
@@ -97,13 +98,12 @@ pub type SnapshotView = Box<dyn Read + Send>;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait StateMachine: Any + Send {
-    /// Takes in one entry. Called once for each data entry in index order, first with the entry behind
-    /// [`Self::applied`], or behind the snapshot restored.
+    /// Applies one entry. Called once for each data entry in index order, starting with the entry after
+    /// [`Self::applied`], or after the restored snapshot.
     ///
-    /// `result` is empty. Its content after the call is the result of the entry, and is sent to
-    /// whoever appended the entry and still waits: [`crate::Appended::result`]. At most
-    /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes are sent; of a
-    /// longer result, nothing is.
+    /// `result` is empty. Its content after the call is the result of the entry, and is sent to the caller that
+    /// appended the entry, if it still waits: [`crate::Appended::result`]. A result longer than
+    /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes is not sent at all.
     ///
     /// # Errors
     /// [`Fatal`] if the state machine cannot go on. The entry does not count as applied, and the node ends.
@@ -117,7 +117,7 @@ pub trait StateMachine: Any + Send {
     /// One read is not interrupted, so each should be short.
     ///
     /// # Errors
-    /// If there can be none now: it is asked again later.
+    /// If no view can be made now. The call is repeated later.
     fn snapshot(&mut self) -> std::io::Result<SnapshotView>;
 
     /// Replaces the state by a snapshot's, which holds everything up to entry `covered`: at a start, or while
@@ -125,14 +125,13 @@ pub trait StateMachine: Any + Send {
     /// are those that a view gave, on this node or another, and have passed their checksums.
     ///
     /// # Errors
-    /// If they are not a snapshot of this state machine: the node does not open. It ends if the snapshot came
-    /// from another node while it ran.
+    /// If the bytes are not a snapshot of this state machine. The node then does not open. A running node ends if the
+    /// snapshot came from another node.
     fn restore(&mut self, covered: Index, snapshot: &mut dyn Read) -> std::io::Result<()>;
 
-    /// Answers a question of a program about the state as it is now: [`crate::Partition::query`], and the client's
-    /// `query`. `answer` is empty, and gets at most
-    /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes. False if the question makes no sense to
-    /// this state machine: whoever asked is told so. The default answers nothing.
+    /// Answers a query about the current state, from [`crate::Partition::query`] or the client's `query`. `answer` is
+    /// empty, and takes at most [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes. Returns `false` if
+    /// this state machine does not understand the query, which is reported to the caller. The default answers nothing.
     ///
     /// The call must be short, as [`Self::apply`].
     fn query(&self, query: &[u8], answer: &mut Vec<u8>) -> bool {
@@ -140,9 +139,9 @@ pub trait StateMachine: Any + Send {
         false
     }
 
-    /// The last entry that the state machine has made durable by itself: a restart does not apply it again. A
-    /// state machine that lives in memory keeps the default; it gets the newest snapshot and the entries
-    /// behind it.
+    /// Returns the last entry that the state machine has made durable by itself, so that a restart does not apply it
+    /// again. A state machine that lives in memory keeps the default; it gets the newest snapshot and the entries after
+    /// it.
     fn applied(&self) -> Index {
         Index::ZERO
     }

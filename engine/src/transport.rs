@@ -18,27 +18,27 @@ use tidelog_types::{
 
 use crate::request::{Request, Response};
 
-/// Most connections that a transport keeps open only so that a refusal arrives.
+/// The maximum number of connections that a transport keeps open only to deliver a refusal.
 pub const REFUSED_CONNECTIONS_MAX: usize = 256;
 /// Connections that a peer may take: its channel, what replaces it, and those that are being dialled.
 const PEER_CONNECTIONS_MAX: usize = 6;
 
-/// Most connections of a node: clients, those that have not said who they are, those being refused, and the
-/// peers', which have places of their own.
+/// Returns the maximum number of a node's connections: clients, unidentified connections, those being refused, and the
+/// peers', which have slots of their own.
 pub fn connections_max(config: &Config) -> usize {
     let limits = &config.limits;
     let peers = (config.cluster.nodes.len().saturating_sub(1) + NEWCOMERS_MAX) * PEER_CONNECTIONS_MAX;
     limits.client_connections + limits.unspoken_connections + REFUSED_CONNECTIONS_MAX + peers
 }
 
-/// How full a queue is.
+/// The fill level of a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Queue {
-    /// Its name in the status, which ends with the unit.
+    /// The queue's name in the status, which ends with the unit.
     pub name: &'static str,
-    /// How much it holds.
+    /// The amount that the queue holds.
     pub used: usize,
-    /// How much it takes; none if that follows from other bounds.
+    /// The capacity, or `None` if it follows from other bounds.
     pub limit: Option<usize>,
 }
 
@@ -65,10 +65,9 @@ pub enum PeerBody {
 /// A message about the file of a snapshot. The node that needs the file asks for one piece after the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotMessage {
-    /// The next piece, please; or the first one of another snapshot, if the receiver does
-    /// not have this one any more.
+    /// A request for the next piece, or for the first piece of another snapshot if the receiver no longer has this one.
     Fetch {
-        /// The last entry that the snapshot covers; [`Position::ZERO`]: any snapshot.
+        /// The last entry that the snapshot covers. [`Position::ZERO`] asks for any snapshot.
         covered: Position,
         /// Bytes of its file that the sender has already.
         at: u64,
@@ -88,17 +87,16 @@ pub enum SnapshotMessage {
     Lacking,
 }
 
-/// The two replicas of a message, each by the entry that added it to the partition: a node that
-/// left a partition and came again has another replica of it, which must not hear what was
-/// meant for the earlier one.
+/// The two replicas of a message, each identified by the entry that added it to the partition. A node that left a
+/// partition and came back has a new replica of it, which must not get messages for the earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Ends {
-    /// The sender's; [`Position::ZERO`]: the partition was formed with it.
+    /// The entry that added the sender, or [`Position::ZERO`] for an initial replica.
     pub from: Position,
-    /// The receiver's.
+    /// The entry that added the receiver.
     pub to: Position,
-    /// The receiver's data directory if it is a newcomer's; otherwise 0. A newcomer begins no replica that is
-    /// meant for an earlier directory of its node.
+    /// The receiver's data directory if it belongs to a joined node, otherwise 0. A joined node creates no replica that
+    /// is meant for an earlier directory of its node.
     pub directory: Incarnation,
 }
 
@@ -111,36 +109,35 @@ pub struct PeerMessage {
     pub ends: Ends,
     /// The message itself.
     pub message: PeerBody,
-    /// For an append, and for entries given back: the records back to back, in one or more pieces (received:
-    /// exactly one). For a piece of a snapshot: its bytes. Otherwise empty.
+    /// For an append or a repair, the records back to back, in one or more pieces (exactly one when received). For a
+    /// piece of a snapshot, its bytes. Otherwise empty.
     pub records: Vec<Bytes>,
 }
 
-/// Most leaderships that one beat ends.
+/// The maximum number of ended leaderships in one shard heartbeat.
 pub const ENDED_MAX: usize = 1000;
-/// Most high-water marks in one beat.
+/// The maximum number of high-water marks in one shard heartbeat.
 pub const MARKS_MAX: usize = 2000;
 
-/// A sign of life of a shard, the answer to one, or both.
+/// A shard heartbeat, the answer to one, or both.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Beat {
-    /// The epoch of the sender's log; 0: it is closed, and no replica there leads or follows.
+    /// The epoch of the sender's WAL. 0 means that the WAL is closed, and no replica there leads or follows.
     pub opening: u64,
-    /// Number of this beat; 0: none, this only answers.
+    /// The number of this heartbeat, or 0 if the message is only an answer.
     pub number: u64,
-    /// The receiver's beat that this answers; 0: none.
+    /// The number of the receiver's heartbeat that this answers, or 0.
     pub answers: u64,
     /// The sender's wall clock.
     pub wall: WallMs,
-    /// The disk under the sender's log.
+    /// The health of the disk under the sender's WAL.
     pub disk: Disk,
-    /// Leaderships in which the sender has stopped to lead the receiver, or to follow it. At most
-    /// [`ENDED_MAX`].
+    /// Leaderships in which the sender has stopped leading or following the receiver. At most [`ENDED_MAX`].
     pub ended: Vec<(PartitionId, Generation)>,
     /// High-water marks of partitions that the sender leads. At most [`MARKS_MAX`].
     pub marks: Vec<(PartitionId, Generation, Index)>,
-    /// Time from now on in which the sender's replicas that follow the receiver help to elect nobody else; in whole
-    /// microseconds, and only in answers.
+    /// The lease promise: the time from now on in which the sender's replicas that follow the receiver help to elect no
+    /// other leader. It is in whole microseconds, and only in answers.
     pub pledge: Duration,
 }
 
@@ -156,13 +153,13 @@ pub struct ClientRef {
 /// A node that was found at the address that it states.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Introduced {
-    /// Its data directory; none if the node belongs to a cluster already, and does not wait.
+    /// The data directory of a node that waits to be admitted, or `None` if the node already belongs to a cluster.
     pub waits: Option<Incarnation>,
-    /// Its statement.
+    /// The node's statement.
     pub statement: Statement,
 }
 
-/// News for the node's [`AddressBook`].
+/// New information for the node's [`AddressBook`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Learned {
     /// A connected node has made this statement, and was reached at that address.
@@ -176,28 +173,28 @@ pub enum Learned {
 /// Why no node was found that can be admitted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NotFound {
-    /// It may be there a little later.
+    /// Whether a later attempt may find the node.
     pub again: bool,
-    /// Why, for people.
+    /// The reason, as a message.
     pub why: String,
 }
 
-/// Why a data directory is to take no part any more.
+/// The reason why a peer says that a data directory must be excluded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Expelled {
-    /// Another one has taken its place.
+    /// Another directory has replaced it.
     Replaced,
-    /// It is an older state of itself.
+    /// The directory was rolled back to an older state.
     Older,
 }
 
 /// An event that a transport reports to its shard.
 #[derive(Debug)]
 pub enum Event {
-    /// A peer whose present life this is said hello, or said it again with something new.
-    /// `Shard` decides about formation.
+    /// The current process of a peer sent a hello, or sent it again with something new. `Shard` decides about the
+    /// bootstrap.
     Hello {
-        /// Its hello.
+        /// The peer's hello.
         hello: Hello,
         /// This node connected to the peer's configured address, and the hello came over this connection.
         dialled: bool,
@@ -208,109 +205,107 @@ pub enum Event {
     Sought {
         /// The node.
         node: NodeId,
-        /// Its introduction, or why it was not found.
+        /// The node's introduction, or the reason why it was not found.
         found: Result<Introduced, NotFound>,
     },
-    /// Something is new about the addresses of nodes.
+    /// The transport has learned about the addresses of nodes.
     Learned(Learned),
     /// The channel to a peer is established: identities agreed.
     Up(PeerShard),
-    /// The channel to a peer is gone, or silent for its time-out; or the connection over which
-    /// an unformed one said hello.
+    /// The channel to a peer is closed or has timed out. This is also reported for the connection over which a peer
+    /// sent its hello before the bootstrap.
     Down(PeerShard),
     /// The process of a peer has ended: its channel broke, and then its host refused a connection, or another
     /// process has taken its place. A time-out is no evidence for this.
     Ended(PeerShard),
-    /// A peer does not hear this node, or this node does not hear it: why, for people.
+    /// A peer refuses this node, or this node refuses the peer.
     Refused {
         /// The peer.
         node: NodeId,
-        /// Why.
+        /// The reason, as a message.
         reason: String,
-        /// The peer says, over a connection that this node made to the peer's address, that this data
-        /// directory is to take no part any more.
+        /// Set if the peer says, over a connection that this node made to the peer's address, that this data directory
+        /// must be excluded.
         verdict: Option<Expelled>,
     },
-    /// The memory of the peers' openings has changed: it is to be stored.
+    /// The known openings of the peers have changed, and must be stored.
     Remember(PeerOpenings),
     /// A message of a peer.
     Peer {
-        /// From whom.
+        /// The sender.
         from: PeerShard,
         /// The message.
         message: PeerMessage,
     },
-    /// A beat of a peer, or its answer to one.
+    /// A peer's shard heartbeat, or its answer to one.
     Beat {
-        /// From whom.
+        /// The sender.
         from: PeerShard,
-        /// The beat.
+        /// The heartbeat.
         beat: Beat,
     },
-    /// A client asks.
+    /// A client has sent a request.
     Request {
-        /// To be answered to.
+        /// The reference for the answer.
         client: ClientRef,
-        /// Its request.
+        /// The request.
         request: Request,
     },
-    /// A client's connection is gone: what it asked need not be answered.
+    /// A client's connection is closed. Its requests need not be answered.
     ClientGone {
         /// The connection.
         connection: u64,
     },
 }
 
-/// The shard's way to the outside, on the shard's own ring. All calls come from the shard's turn.
+/// The shard's network interface, on the shard's own ring. All calls come from the shard's turn.
 pub trait Transport {
-    /// Whether [`Self::start`] will find its address free: asked before anything is made
-    /// on the disk for this node.
+    /// Checks that [`Self::start`] will find its address free. Called before anything is created on the disk for this
+    /// node.
     ///
     /// # Errors
     /// If it cannot listen there.
     fn check_address(&mut self, _: &mut dyn Io) -> Result<(), crate::Error> {
         Ok(())
     }
-    /// Listens and begins to dial; `hello` is what this node says of itself. Returns
-    /// where it listens, if anywhere.
+    /// Listens and begins to dial, with this node's `hello`. Returns the listening address, if there is one.
     ///
     /// # Errors
     /// If it cannot listen.
     fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, crate::Error>;
-    /// Gives back the stored memory of the peers' openings. Called before [`Self::start`].
+    /// Restores the stored openings of the peers. Called before [`Self::start`].
     fn remember(&mut self, known: PeerOpenings);
-    /// Something is new about this node, for example that the cluster is formed: say this
-    /// hello on every connection.
+    /// Sends this hello on every connection, after something about this node has changed, such as its bootstrap.
     fn introduce(&mut self, io: &mut dyn Io, hello: Hello);
-    /// The epoch of this node's log, and the last durable batch of it that held anything which was reported
-    /// as durable. Messages tell peers from now on.
+    /// Records the epoch of this node's WAL, and its last durable batch that held anything reported as durable. Later
+    /// messages carry both to the peers.
     fn note_durable(&mut self, epoch: u64, batch: u64);
-    /// This node takes no part any more: every channel to a peer ends, and none comes up.
+    /// Closes every channel to a peer and allows no new one, because this node is excluded.
     fn barred(&mut self, io: &mut dyn Io);
-    /// A peer sent a message about a partition that no correct one sends: its channel ends, and it is told why.
+    /// Closes the channel to a peer that violated the protocol for a partition, and tells it why.
     fn accuse(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str);
-    /// The nodes of the cluster are these from now on. Connections of directories that were replaced end.
+    /// Applies a new address book. Connections of directories that were replaced are closed.
     fn follow(&mut self, io: &mut dyn Io, book: &AddressBook);
     /// Connects to an address, where a node waits to be admitted, and finds out its data directory.
     fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address);
-    /// A completion of this transport's.
+    /// Handles a completion of one of this transport's operations.
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>);
-    /// Time passed.
+    /// Runs the timers that are due.
     fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<Event>);
-    /// When `tick` is wanted next.
+    /// The time at which `tick` must be called next.
     fn deadline(&self) -> Option<Monotonic>;
-    /// Queues a message to the shard that holds its partition. False: the channel is down or its budget is
-    /// used up, and the message is dropped; the replica's progress sends again what matters.
+    /// Queues a message to the shard that holds its partition. Returns `false`, and drops the message, if the channel
+    /// is down or its budget is used up. The replica then sends again what matters.
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool;
-    /// Queues a beat behind everything that is queued and small. It is never dropped while the channel is up.
+    /// Queues a shard heartbeat behind all queued small messages. It is never dropped while the channel is up.
     fn beat(&mut self, to: PeerShard, beat: Beat);
     /// Bytes about a partition that may still be queued to a peer before `send` refuses bulk data.
     fn room(&self, to: NodeId, partition: PartitionId) -> usize;
     /// Queues an answer.
     fn respond(&mut self, client: ClientRef, response: Response);
-    /// End of the turn: everything queued leaves, gathered into one send a connection.
+    /// Sends everything queued at the end of the turn, gathered into one send per connection.
     fn flush(&mut self, io: &mut dyn Io);
-    /// Its queues, for the status.
+    /// The transport's queues, for the status.
     fn queues(&self) -> Vec<Queue> {
         Vec::new()
     }
