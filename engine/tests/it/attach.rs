@@ -18,7 +18,7 @@ use tidelog::{
 use tidelog_consensus::Retention;
 use tidelog_sim::{DiskFault, World};
 
-/// Longest that anything here may take.
+/// The timeout of every wait in these tests.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Keeps the payloads. The result of an entry is their number.
@@ -29,11 +29,11 @@ struct Kept {
     each: Duration,
     /// Once this is set, entries take no time.
     hurry: Arc<AtomicBool>,
-    /// What is to go wrong.
+    /// The name of the method that is to panic.
     panics: Option<&'static str>,
     /// A restoration waits here until this is set.
     gate: Option<Arc<AtomicBool>>,
-    /// Shared with whoever wants to know whether this still exists.
+    /// Shared with the test, which reads its count to see whether this state machine still exists.
     #[allow(dead_code, reason = "its count is looked at")]
     alive: Arc<()>,
 }
@@ -94,7 +94,7 @@ fn short_log(bytes: u64) -> Options {
 }
 
 impl Turned {
-    /// Appends the records of these numbers; the last one's result.
+    /// Appends the records with these numbers, and returns the last one's result.
     fn append(&mut self, numbers: std::ops::Range<u64>) -> Option<String> {
         let mut result = None;
         for n in numbers {
@@ -152,7 +152,7 @@ fn a_place_is_taken_once_and_whoever_is_refused_gets_the_state_machine_back() {
     assert_eq!(node.detach().payloads, payloads(3));
 }
 
-/// A state machine with a store of its own, which says how far that is.
+/// A state machine with a store of its own, which reports its applied index.
 struct Durable(Index, Arc<Mutex<Vec<u64>>>);
 
 impl StateMachine for Durable {
@@ -188,12 +188,12 @@ fn entries_that_are_gone_are_named_and_a_state_machine_that_can_do_without_them_
     node.catch_up();
     assert_eq!(given.lock().unwrap()[0], first.get());
     node.run(node.log().detach()).unwrap();
-    // It has more than there is: it is of another log.
+    // A state machine that is ahead of the log belongs to another log.
     let ahead = node.run(node.log().attach(Durable(Index(1_000_000), given))).unwrap_err();
     assert!(matches!(ahead.reason(), MachineRefusal::Ahead { .. }), "{ahead}");
 }
 
-/// A cluster was formed anew under databases that were kept. They skipped its first entries.
+/// Regression: a cluster was bootstrapped anew under databases that were kept, and they skipped its first entries.
 #[test]
 fn an_opening_refuses_a_state_machine_that_is_ahead_of_its_log() {
     let open = |world: &World, options: Options, applied: u64| {
@@ -208,7 +208,7 @@ fn an_opening_refuses_a_state_machine_that_is_ahead_of_its_log() {
     };
     is_refused(open(&World::new(1), turned::options(), 100), 0);
 
-    // A founder that still waits for the others.
+    // An initial member that still waits for the others.
     let mut founder = Options { replication: 2, ..turned::options() };
     founder.nodes.push((NodeId(2), "127.0.0.1:7201".parse().unwrap()));
     is_refused(open(&World::new(2), founder.clone(), 100), 0);
@@ -238,12 +238,12 @@ fn a_detached_state_machine_holds_what_it_needs_until_it_is_dropped() {
     node.run(node.log().attach(detached)).unwrap();
     node.catch_up();
     assert_eq!(node.detach().payloads, payloads(200));
-    // That one is dropped: retention alone decides.
+    // That state machine was dropped, so retention alone decides.
     node.run_for(Duration::from_secs(5));
     assert!(node.log().marks().low_water > Index(100));
 }
 
-/// A snapshot goes on when its state machine has left, and another one begins with it.
+/// A snapshot continues after its state machine is detached, and the next state machine starts from it.
 #[test]
 fn a_snapshot_outlives_its_state_machine_and_starts_the_next_one() {
     let mut options = turned::options();
@@ -259,7 +259,7 @@ fn a_snapshot_outlives_its_state_machine_and_starts_the_next_one() {
     let detached = node.run(node.log().detach()).unwrap();
     assert!(ready(snapshot.as_mut().poll(&mut cx)).is_none(), "it is still being written");
     assert_eq!(detached.holds_from(), Some(Index(1)));
-    // The next one waits until the snapshot is there.
+    // The next state machine waits until the snapshot is there.
     node.run(node.log().attach(Kept::default())).unwrap();
     let covered = node.run(snapshot).unwrap();
     assert!(covered.index >= Index(100), "{covered:?}");
@@ -276,7 +276,7 @@ fn a_snapshot_outlives_its_state_machine_and_starts_the_next_one() {
 
 #[test]
 fn one_that_comes_before_the_log_is_open_waits_and_comes_back_if_the_node_stops() {
-    // The other founders are not there.
+    // The other initial members are not running.
     let address = |port| std::net::SocketAddr::from(([127, 0, 0, 1], port));
     let nodes = (1..=3).map(|id| (NodeId(id), address(7100 + id as u16).into())).collect();
     let options = Options { nodes, ..turned::options() };
@@ -338,7 +338,7 @@ fn with_a_snapshot(log: &Partition) {
     }
 }
 
-/// On a real node another thread restores it. Appends go on meanwhile, and nobody waits for it.
+/// On a real node another thread restores the state machine. Appends continue meanwhile and do not wait for it.
 #[test]
 fn a_long_restoration_and_a_long_way_to_catch_up_hold_up_nobody() {
     let dir = TempDir::new().unwrap();
@@ -408,7 +408,7 @@ fn a_node_that_ends_gives_up_a_state_machine_that_is_being_restored() {
     if let Err(ended) = attaching.wait() {
         assert!(matches!(ended.reason(), MachineRefusal::Request(_)), "{ended}");
     }
-    // One that never comes back does not keep the node from ending.
+    // A restore that never returns does not keep the node from ending.
     let (engine, log) = open(&dir);
     let gate = Arc::<AtomicBool>::default();
     let attaching = log.attach(Kept { gate: Some(Arc::clone(&gate)), ..Kept::default() });

@@ -30,7 +30,7 @@ fn poll(pending: &mut Pending<Appended>) -> Poll<Result<Appended, RequestError>>
     std::pin::Pin::new(pending).poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// Stops a node with an append under way, on a disk that hangs for so long.
+/// Stops a node with an append in flight, on a disk that hangs for `hangs`.
 fn stop_while_the_disk_hangs(hangs: Duration) -> Stopped {
     let world = World::new(5);
     let mut io = world.node(NODE);

@@ -1,4 +1,4 @@
-//! Deadlines of waits: the outcome that they tell, and what they leave behind.
+//! Deadlines of waits: the outcome that they report, and what they leave behind.
 
 use crate::turned::{NODE, Turned, options};
 use std::task::{Context, Poll, Waker};
@@ -9,7 +9,7 @@ use tidelog_sim::World;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The node does not turn while a test's thread waits for it: each deadline passes for sure.
+/// The node runs no turn while a test's thread waits for it, so each deadline is sure to pass.
 const AT_ONCE: Duration = Duration::from_millis(1);
 
 #[test]
@@ -69,7 +69,7 @@ fn every_wait_is_a_future_that_can_be_spawned() {
     spawnable(async { queue.next(&mut done).await });
 }
 
-/// The reads of dropped tails kept their places at the partition, until live tails were refused.
+/// Regression: the reads of dropped tails kept their slots at the partition, until live tails were refused.
 #[test]
 fn dropped_tails_give_up_their_places() {
     let mut node = Turned::open(World::new(1), options());

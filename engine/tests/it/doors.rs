@@ -1,6 +1,6 @@
-//! The end of a queue, in every order in which its receiver and its senders can run.
+//! The closing of a queue, in every interleaving of its receiver and its senders.
 
-/// What [`door`] is compiled against here.
+/// The atomics that [`door`] is compiled against here.
 mod atomic {
     pub(crate) use loom::sync::atomic::{AtomicBool, Ordering, fence};
 }
@@ -10,8 +10,8 @@ mod door;
 use loom::sync::Arc;
 use loom::thread;
 
-/// The queue is a flag here, which orders nothing by itself, as a lock-free queue may do: its one message is seen,
-/// or not.
+/// The queue is modelled by a relaxed flag, because a lock-free queue may give no ordering by itself. Its one message
+/// is either seen or not.
 #[test]
 fn a_message_is_seen_by_the_receiver_or_its_sender_sees_the_end() {
     loom::model(|| {

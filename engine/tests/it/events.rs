@@ -1,4 +1,4 @@
-//! Events of a node and of the disk under it: told in time, in order, and once each.
+//! Events of a node and of its disk are reported in time, in order, and once each.
 
 use crate::turned::{NODE, SEGMENT, Turned, options};
 use std::time::Duration;

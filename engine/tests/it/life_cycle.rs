@@ -25,7 +25,7 @@ fn open(dir: &TempDir) -> Engine {
     Engine::open(config(dir.path())).unwrap()
 }
 
-/// Calls this for each entry.
+/// A state machine that calls its function for each entry.
 struct Calling<F>(F);
 
 impl<F: FnMut(&[u8]) + Send + 'static> StateMachine for Calling<F> {
@@ -61,7 +61,7 @@ fn close_waits_though_another_thread_is_in_join() {
     // The directory is free as soon as close() is back, whoever else waited.
     let again = open(&dir);
     assert!(joined.1.recv_timeout(PATIENCE).unwrap());
-    // As often as one likes.
+    // Closing and joining can be repeated.
     engine.close().unwrap();
     engine.join().unwrap();
     again.close().unwrap();
@@ -139,7 +139,7 @@ fn what_is_queued_behind_a_panic_is_answered() {
             queue.append(&partition, n, payload).unwrap();
         }
         let mut done = Vec::new();
-        // So many waits in a row that bring nothing: nothing comes any more.
+        // Give up after many consecutive waits without an answer.
         let mut idle = 0;
         while queue.in_flight() > 0 && idle < 600 {
             let before = done.len();
@@ -185,7 +185,7 @@ fn a_panic_in_apply_is_the_outcome_for_everybody_and_the_log_is_whole() {
     let engine = open_with(&dir, |payload| assert!(payload != b"bad", "a bad entry"));
     let log = engine.partition(b"k");
     log.append("good").wait().unwrap();
-    // Whoever appended the entry waits for its result.
+    // The caller that appended the entry waits for its result.
     let bad = log.append("bad").wait();
     assert_eq!(bad, Err(RequestError::Unknown));
     for _ in 0..3 {
@@ -208,7 +208,7 @@ fn a_panic_in_apply_is_the_outcome_for_everybody_and_the_log_is_whole() {
     again.close().unwrap();
 }
 
-/// Runs this when it is woken, on whatever thread wakes it: the shard's.
+/// A waker that runs its function on the waking thread, which is the shard's.
 struct OnWake(Mutex<Option<Box<dyn FnOnce() + Send>>>, AtomicBool);
 
 impl Wake for OnWake {
@@ -236,7 +236,7 @@ fn on_wake(engine: Engine, call: impl FnOnce(Engine) + Send + 'static) {
     }
 }
 
-/// Opens as soon as the directory is free: the engine before ends by itself.
+/// Opens an engine as soon as the previous one has ended by itself and freed the directory.
 fn open_when_free(dir: &TempDir) -> Engine {
     loop {
         match Engine::open(config(dir.path())) {

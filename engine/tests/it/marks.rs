@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use tidelog::config::Config;
 use tidelog::{Engine, Partition, SessionKey};
 
-/// Looks at the marks at the moment at which its owner is woken, on the thread that wakes it: in the middle
-/// of the turn that answered.
+/// A waker that reads the marks when its owner is woken. It runs on the waking thread, in the middle of the turn that
+/// answered.
 struct Look {
     log: Partition,
     owner: Thread,
-    /// One more than the high-water mark that it saw; 0: not woken yet.
+    /// One more than the high-water mark that it saw, or 0 if it was not woken yet.
     seen: AtomicU64,
 }
 
@@ -28,7 +28,7 @@ impl Wake for Look {
     }
 }
 
-/// The answer, and the high-water mark when it was told; none if it was there before anybody waited.
+/// Returns the answer, and the high-water mark at the wake-up. The mark is `None` if there was no wait.
 fn answer<T>(log: &Partition, asked: impl IntoFuture<Output = T>) -> (T, Option<u64>) {
     let look = Arc::new(Look { log: log.clone(), owner: std::thread::current(), seen: AtomicU64::new(0) });
     let waker = Waker::from(Arc::clone(&look));

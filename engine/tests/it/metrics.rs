@@ -1,4 +1,4 @@
-//! The engine's counters, over a node that the test turns itself.
+//! The engine's counters, on a node that the test drives itself.
 
 use crate::turned::{NODE, Turned, options};
 use std::time::Duration;
@@ -44,7 +44,7 @@ fn levels_show_a_disk_that_hangs() {
     assert_eq!((node.handles.metrics().stalled_ms, node.handles.metrics().stalls), (0, 1));
 }
 
-/// At its start a part of a node may have been due since the host's clock began.
+/// At a node's start, a deadline may date from the start of the host's clock. That must not count as a pause.
 #[test]
 fn only_a_process_that_did_not_run_counts_as_paused() {
     let world = World::new(3);

@@ -42,7 +42,7 @@ impl Node {
         Node { log: turned.log(), turned }
     }
 
-    /// Appends so many records of 1 KiB, and returns the last one's index.
+    /// Appends `count` records of 1 KiB, and returns the last one's index.
     fn append(&mut self, count: u64) -> Index {
         let pending: Vec<_> = (0..count).map(|n| self.log.append(payload(n))).collect();
         let last = pending.into_iter().map(|append| self.turned.run(append).unwrap().index).max().unwrap();
@@ -104,7 +104,7 @@ fn a_pin_holds_what_a_snapshot_would_let_go() {
     let ahead = node.log.pin(Index(last.0 + 100), PinFor::Reader).unwrap_err();
     assert!(matches!(ahead, RequestError::Ahead { .. }), "{ahead}");
 
-    // What is copied may go; of two, the lower one counts.
+    // Copied entries may be removed. Of two pins, the lower one counts.
     let reader = node.log.pin(Index(first.0 + 40), PinFor::Reader).unwrap();
     assert!(pin.advance(Index(first.0 + 60)));
     let status = node.wait_low_water(Index(first.0 + 40));

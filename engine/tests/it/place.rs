@@ -1,5 +1,4 @@
-//! A data directory that was copied or restored is refused where it lies; one that lies
-//! where it was written is not.
+//! A data directory that was copied or restored is refused. One that is in its recorded place is not.
 
 use std::path::Path;
 use tidelog::config::Config;
@@ -18,7 +17,7 @@ fn options() -> Options {
     Options { segment_bytes: 8192 + (10 << 20), scrub_rate: 0, ..Options::from(&Config::single(DIR)) }
 }
 
-/// Opens and ends, as a crash does. What was said if it was refused.
+/// Opens the node and crashes it. Returns the message if the opening was refused.
 fn start(world: &World, options: Options) -> Result<(), String> {
     let mut io = world.node(NODE);
     let opened = Node::open(&mut io, options, Box::new(NoTransport), Commands::none(), no_machines());
@@ -56,7 +55,7 @@ fn a_copy_is_refused_until_it_is_adopted_and_is_not_touched() {
     assert_eq!(adopted(&world, true), (false, true));
     assert_eq!(adopted(&world, true), (true, false), "nothing is left to adopt");
     start(&world, options()).unwrap();
-    // And the other way round: the original is a copy now to whoever adopted.
+    // Conversely, the adoption of the copy does not invalidate the original.
     world.put_back(NODE, &original);
     start(&world, options()).expect("what the original says of itself is still so");
 }
@@ -70,7 +69,7 @@ fn the_key_turns_the_check_off() {
     assert!(start(&world, options()).is_err(), "the file still names the place where it was written");
 }
 
-/// A reused inode number is told from the original by its birth, where the file system keeps that.
+/// The birth time tells a reused inode number from the original, if the file system records it.
 #[test]
 fn without_a_birth_the_inode_decides() {
     let mut taken = 0;
@@ -86,7 +85,7 @@ fn without_a_birth_the_inode_decides() {
         assert_eq!((written.born_ns, found.born_ns), (None, None));
         assert_eq!(start(&world, options()).is_ok(), written.inode == found.inode);
         taken += u32::from(written.inode == found.inode);
-        // It was written when births were kept, and is found where they are: never the same twice.
+        // If the file system records birth times, a copy never has the place of the original.
         let world = World::new(1);
         start(&world, options()).unwrap();
         for _ in 0..copies {
@@ -97,7 +96,7 @@ fn without_a_birth_the_inode_decides() {
     assert!(taken > 0, "the simulated numbers do come back");
 }
 
-/// The volume was not mounted on any node. They formed a second cluster, which acknowledged appends.
+/// Regression: the volume was not mounted on any node. They bootstrapped a second cluster, which acknowledged appends.
 #[test]
 fn an_empty_directory_is_created_only_by_order() {
     let plain = || Options { creates: false, ..options() };
@@ -155,13 +154,13 @@ fn moving_within_a_file_system_keeps_the_place() {
     start(&world, options()).unwrap();
 }
 
-/// The name that a process gave the file just before it ended was taken for durable by the next one: a node
-/// could run as a member, and be a founder again after a power loss.
+/// Regression: a process renamed the file just before it ended, and the next one took the name for durable. A node
+/// could run as a member, and wait for a bootstrap again after a power loss.
 #[test]
 fn an_identity_that_a_dead_process_left_is_made_durable_before_anything_rests_on_it() {
     let world = World::new(6);
     start(&world, options()).unwrap();
-    // None while a power loss may take the name back.
+    // `None` while a power loss may undo the rename.
     let durable = || {
         let bytes = world.durable_contents(NODE, Path::new(DIR).join("identity"))?;
         Some(Identity::decode(&bytes[..4096]).unwrap())
@@ -183,8 +182,8 @@ fn an_identity_that_a_dead_process_left_is_made_durable_before_anything_rests_on
     assert_eq!(durable().as_ref(), Some(node.identity()));
 }
 
-/// An attack put back the log alone, and another one removed its newest segments: the node voted without what
-/// it had confirmed since. The identity knows how often the log was opened.
+/// Regression: one attack restored only an older WAL, and another removed its newest segments. The node then voted
+/// without what it had confirmed since. The identity records how often the WAL was opened.
 #[test]
 fn a_log_older_than_its_identity_is_refused_until_people_say_that_it_is_the_newest() {
     let world = World::new(3);
@@ -205,7 +204,7 @@ fn a_log_older_than_its_identity_is_refused_until_people_say_that_it_is_the_newe
     start(&world, options()).unwrap();
 }
 
-/// What a start notes of its log needs space, and a full disk must still vote.
+/// Recording the opening of the WAL needs space, but a node with a full disk must still vote.
 #[test]
 fn a_start_on_a_full_disk_notes_nothing_and_goes_on() {
     let world = World::new(4);

@@ -1,4 +1,4 @@
-//! The result of a state machine reaches whoever appended the entry, and nobody else.
+//! The result of a state machine reaches the caller that appended the entry, and nobody else.
 
 use crate::turned::{self, Turned, Work};
 use std::io::{Cursor, Read};
@@ -14,16 +14,16 @@ use tidelog::{
 use tidelog_sim::World;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 
-/// Returns the number of the entry, the sequence that it was appended under, and its payload.
-/// Some payloads are orders.
+/// Returns the number of the entry, the sequence that it was appended under, and its payload. Some payloads trigger
+/// special behaviour.
 #[derive(Clone, Default)]
 struct Echo {
     /// Simulated time for each entry.
     each: Duration,
     work: Work,
-    /// The payloads taken in.
+    /// The applied payloads.
     taken: Arc<Mutex<Vec<Vec<u8>>>>,
-    /// It is well again.
+    /// If set, the payload "fatal" no longer fails.
     cured: bool,
 }
 
@@ -179,7 +179,7 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     done.sort_by_key(|d| d.tag);
     assert!(done[..10].iter().all(|d| d.outcome.as_ref().is_ok_and(|done| done.result.is_some())));
     for behind in &done[10..] {
-        // Those that the node had not taken in when it ended are refused.
+        // Appends that the node had not taken in when it ended are refused.
         let error = behind.outcome.as_ref().unwrap_err();
         let is_fit = matches!(error, RequestError::Unknown) || behind.tag > 10;
         assert!(is_fit, "{}: {error}", behind.tag);
@@ -193,7 +193,7 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     }
     assert_eq!(echo.taken.lock().unwrap().len(), 11, "the entry does not count, and nothing came after it");
 
-    // As long as it is ill the node does not open; then it goes on where it was.
+    // The node does not open while the state machine fails. Afterwards it continues where it was.
     let mut config = Config::single(dir.path());
     config.cluster.partitions = 2;
     let ill = Echo::default();

@@ -1,4 +1,4 @@
-//! A node with several shards inside a program: its threads, its logs, its end.
+//! A node with several shards inside a program: its threads, its WALs, its end.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Barrier};
@@ -112,7 +112,7 @@ fn the_number_of_shards_stays() {
     assert_eq!(everything(&engine)[&3], [b"three".to_vec()]);
     engine.close().unwrap();
 
-    // An older state of shard 1 alone: its log lacks what was acknowledged since.
+    // An older state of shard 1 alone, whose WAL lacks what was acknowledged since.
     let file = dir.path().join("identity-0001");
     std::fs::copy(&file, dir.path().join("copy")).unwrap();
     std::fs::rename(&file, dir.path().join("newest")).unwrap();
@@ -122,7 +122,7 @@ fn the_number_of_shards_stays() {
     std::fs::rename(dir.path().join("newest"), &file).unwrap();
     at(2).unwrap().close().unwrap();
 
-    // The file of another node says nothing about this log.
+    // The file of another node says nothing about this WAL.
     let other = tempfile::tempdir().unwrap();
     Engine::open(config(other.path(), 2)).unwrap().close().unwrap();
     std::fs::rename(&file, dir.path().join("newest")).unwrap();
@@ -131,13 +131,13 @@ fn the_number_of_shards_stays() {
     assert!(said.contains("another data directory"), "{said}");
     std::fs::rename(dir.path().join("newest"), &file).unwrap();
 
-    // Without this file, an older log of shard 1 could pass for the newest one.
+    // Without this file, an older WAL of shard 1 could pass for the newest one.
     std::fs::remove_file(dir.path().join("identity-0001")).unwrap();
     let said = at(2).unwrap_err().to_string();
     assert!(said.contains("`identity-0001` is missing"), "{said}");
 }
 
-/// Goes on only when another one is at the same point.
+/// A state machine that waits at a barrier for another one.
 struct Meets(Arc<Barrier>);
 
 impl StateMachine for Meets {

@@ -102,7 +102,7 @@ fn the_end_of_the_node_does_not_wait_for_it() {
     assert_eq!(again.applied(), ENTRIES);
 }
 
-/// A turn applied a whole run of entries without a look at the clock. That took longer than an election time-out.
+/// Regression: a turn applied a whole run of entries without reading the clock, for longer than an election time-out.
 #[test]
 fn a_turn_ends_with_the_first_entry_that_exceeds_its_time() {
     let (mut node, slow) = open(&World::new(1), Duration::from_millis(50));
@@ -117,7 +117,7 @@ fn a_turn_ends_with_the_first_entry_that_exceeds_its_time() {
     });
 }
 
-/// The partition that had used up the time of a turn was the first in line again.
+/// Regression: the partition that had used up the time of a turn was the first in line again.
 #[test]
 fn two_slow_state_machines_take_turns() {
     let work = Work::default();

@@ -1,4 +1,4 @@
-//! A node in the simulated world that the test turns itself: its time passes only here.
+//! A node in the simulated world that the test drives itself. Its time passes only in these calls.
 
 mod work;
 
@@ -35,7 +35,7 @@ pub(crate) fn options() -> Options {
 }
 
 impl Turned {
-    /// Opens it, and waits until it leads.
+    /// Opens the node, and waits until it leads.
     pub(crate) fn open(world: World, options: Options) -> Turned {
         Turned::open_with(world, options, no_machines())
     }
@@ -44,7 +44,7 @@ impl Turned {
         Turned::open_working(world, options, machines, &Work::default())
     }
 
-    /// The same with state machines that take time, and add it to `work`.
+    /// Opens a node whose state machines take simulated time, which they add to `work`.
     pub(crate) fn open_working(
         world: World,
         options: Options,
@@ -56,7 +56,7 @@ impl Turned {
         turned
     }
 
-    /// Opens it without waiting for anything.
+    /// Opens the node without waiting for anything.
     pub(crate) fn begin(world: World, options: Options, machines: MachineFactory) -> Turned {
         Turned::begin_working(world, options, machines, &Work::default())
     }
@@ -78,7 +78,7 @@ impl Turned {
         &self.node
     }
 
-    /// Asks it to stop, and turns it to its end.
+    /// Asks the node to stop, and runs turns until it has ended.
     pub(crate) fn stop(&mut self) {
         self.node.stop();
         while !matches!(self.node.turn(&mut self.io, self.wait).unwrap(), Turn::Stopped) {}
@@ -97,7 +97,7 @@ impl Turned {
         self.turn();
     }
 
-    /// Turns until `look` sees something.
+    /// Runs turns until `look` returns a value.
     pub(crate) fn until<T>(&mut self, mut look: impl FnMut(&Node) -> Option<T>) -> T {
         for _ in 0..1_000_000 {
             if let Some(seen) = look(&self.node) {
@@ -108,7 +108,7 @@ impl Turned {
         panic!("a million turns, and nothing was seen");
     }
 
-    /// Turns until the future is ready.
+    /// Runs turns until the future is ready.
     pub(crate) fn run<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         self.until(|_| ready(future.as_mut().poll(&mut Context::from_waker(Waker::noop()))))
