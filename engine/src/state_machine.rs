@@ -33,9 +33,9 @@ pub struct Applied<'a> {
 
 /// The reason why a state machine cannot continue. It ends the node with [`crate::Error::StateMachine`].
 ///
-/// It is for failures of this node, such as a database that does not open or memory that is found to be
-/// corrupt. An entry that makes no sense to the state machine is no such failure: every replica would end at
-/// it, and again after each start. Such an entry is answered with a result that says so, and changes nothing.
+/// Use this error for failures of this node, such as a database that does not open or memory that is found to be
+/// corrupt. An entry that makes no sense to the state machine is no such failure: every replica would end at it, and
+/// again after each start. Such an entry is answered with a result that says so, and changes nothing.
 ///
 /// # Examples
 /// ```

@@ -24,7 +24,7 @@ impl Shard {
                 self.commands_left = false;
                 break;
             };
-            // What does not fit the growing batch stays in the inbox, whose bound is the back-pressure.
+            // A request that does not fit the growing batch stays in the inbox, whose bound is the back-pressure.
             if self.life.as_ref().is_some_and(|life| life.has_enough_for(&command.request)) {
                 self.commands.push_front(command);
                 self.commands_left = false;

@@ -315,7 +315,7 @@ impl Job {
         Ok(())
     }
 
-    /// What was read back must be what was written, byte for byte by its checksums.
+    /// Verifies by the checksums that the bytes read back are those that were written.
     fn verify(&mut self, result: Output) -> Result<Step, String> {
         let Output::Read { buffer, bytes } = result else { return Err("reading gave no bytes".into()) };
         let mut rest = buffer.get(..bytes).unwrap_or_default();
