@@ -63,7 +63,7 @@ fn the_status_shows_each_queue_in_its_fullest_shard() {
         let name = bound["name"].as_str().expect("a text");
         assert!(table.stdout.contains(name), "{name} in {table:?}");
         assert!(
-            include_str!("../../../docs/limits.md").contains(&format!("| `{name}` |")),
+            include_str!("../../../docs/guarantees.md").contains(&format!("| `{name}` |")),
             "{name} is explained"
         );
     }
