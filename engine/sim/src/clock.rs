@@ -2,10 +2,10 @@
 
 use tidelog_types::{Clock, Monotonic, WallMs};
 
-/// 2025-10-09, in milliseconds: where wall clocks are at true time 0.
+/// The wall-clock time at true time 0, in milliseconds (2025-10-09).
 const WALL_START_MS: i128 = 1_760_000_000_000;
 
-/// Turns true time into what one node believes.
+/// Converts true time into the clock readings of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeClock {
     /// At true time `true_base`, the monotonic clock said `local_base`.
@@ -32,7 +32,7 @@ impl NodeClock {
         let rate = i128::from(1_000_000 + self.drift_ppm);
         let guess = u64::try_from(ahead * 1_000_000 / rate).unwrap_or(u64::MAX);
         let mut at = self.true_base.saturating_add(guess);
-        // Rounding of the two directions differs by a few at most.
+        // The two conversions round differently, by a few nanoseconds at most.
         while at < u64::MAX && self.local(at) < local.0 {
             at += 1;
         }
@@ -56,7 +56,7 @@ impl NodeClock {
         self.wall_offset_ms = self.wall_offset_ms.saturating_add(ms);
     }
 
-    /// The machine starts anew: the boot clock begins at `local`.
+    /// Restarts the monotonic clock at `local`, as a reboot does.
     pub(crate) fn reboot(&mut self, now: u64, local: u64) {
         self.true_base = now;
         self.local_base = local;

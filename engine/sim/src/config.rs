@@ -1,35 +1,35 @@
 //! The speed of the simulated world and the sizes of its buffers.
 
-/// Times and sizes of a world without faults. Ranges are drawn evenly.
+/// Times and sizes of a world without faults. Values are drawn uniformly from the ranges.
 #[derive(Clone, Debug)]
 pub struct WorldConfig {
-    /// A read takes, in nanoseconds.
+    /// The latency of a read, in nanoseconds.
     pub read_ns: (u64, u64),
-    /// A write into the device's cache takes.
+    /// The latency of a write into the device's cache.
     pub write_ns: (u64, u64),
-    /// Making it durable takes.
+    /// The latency of a sync.
     pub sync_ns: (u64, u64),
-    /// Opening, creating, renaming, removing, listing take.
+    /// The latency of opening, creating, renaming, removing and listing.
     pub name_ns: (u64, u64),
-    /// A disk moves so many bytes in a microsecond.
+    /// The throughput of a disk, in bytes per microsecond.
     pub disk_bytes_per_us: u64,
-    /// A piece of a stream takes from node to node; now and then, ten times that.
+    /// The latency of a packet between two nodes. Some packets take ten times as long.
     pub network_ns: (u64, u64),
-    /// A piece of a stream takes on its way to the node that it came from.
+    /// The latency of a packet that a node sends to itself.
     pub loopback_ns: (u64, u64),
-    /// Some pieces of a stream are slow or tiny, and some receives are short. Measurements switch this off.
+    /// Makes some packets slow or tiny, and some receives short. Measurements switch this off.
     pub uneven_network: bool,
-    /// A link moves so many bytes in a microsecond.
+    /// The throughput of a link, in bytes per microsecond.
     pub network_bytes_per_us: u64,
-    /// Bytes that one direction of a connection holds between two processes.
+    /// The bytes that one direction of a connection can buffer.
     pub window_bytes: usize,
-    /// Connections that wait to be accepted.
+    /// The maximum number of connections that wait to be accepted.
     pub backlog: usize,
-    /// An attempt to connect that nobody answers fails after.
+    /// The time-out of an unanswered attempt to connect.
     pub connect_timeout_ns: u64,
-    /// What one poll costs its node: time moves on even for a node that only polls.
+    /// The duration of one poll. It makes time advance even for a node that only polls.
     pub poll_ns: (u64, u64),
-    /// Operations in flight of one node: more is a bug of the node.
+    /// The limit on one node's operations in flight. Exceeding it is a bug in the node.
     pub in_flight_max: usize,
     /// Idle bytes that each size class of a node's buffer pool keeps.
     pub pool_idle_bytes: usize,

@@ -1,7 +1,7 @@
-//! The disk of a node: names, and the files that they lead to. It outlives the processes of the node.
+//! The disk of a node: directories and files. It outlives the node's processes.
 //!
-//! Names follow the same rule as bytes. A directory has entries that survive a power loss, and changes since
-//! its last sync, each of which can be lost by itself. Syncing a file saves its bytes but not its name.
+//! Directory entries follow the same rule as file data. A directory has durable entries, and changes since its last
+//! sync. A power loss can lose each change independently. Syncing a file saves its bytes but not its name.
 
 use crate::file::{File, PageRun};
 use crate::random::Random;
@@ -11,17 +11,17 @@ use std::path::{Component, Path};
 use tidelog_io::{IoErrorKind, PIECES_MAX, Place, Space};
 use tidelog_types::limits::PAGE_BYTES;
 
-/// A file or directory by number, whatever its name.
+/// The number of a file or directory, independent of its name.
 pub(crate) type Inode = u64;
 
 const ROOT: Inode = 1;
-/// So many numbers of files a simulated file system shows.
+/// The number of distinct inode numbers that the simulated file system reports.
 const INODES: u64 = 7;
 
-/// What a disk without a limit says of itself.
+/// The capacity that a disk without a limit reports.
 const UNLIMITED_BYTES: u64 = 1 << 40;
 
-/// Why the disk refuses.
+/// The error of a disk operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Refusal {
     pub(crate) kind: IoErrorKind,
@@ -93,7 +93,7 @@ impl Change {
 }
 
 impl Directory {
-    /// Other numbers for the same names.
+    /// Maps every entry to a new inode number.
     fn renumber(&mut self, moved: &impl Fn(Inode) -> Inode) {
         for inode in self.now.values_mut().chain(self.durable.values_mut()) {
             *inode = moved(*inode);
@@ -112,7 +112,7 @@ impl Directory {
     }
 }
 
-/// What a power loss took.
+/// The losses of a power failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Lost {
     pub(crate) sectors: u64,
@@ -124,11 +124,11 @@ pub(crate) struct Lost {
 pub(crate) struct Disk {
     nodes: BTreeMap<Inode, Node>,
     next_inode: Inode,
-    /// Number of the last change applied; what a sync saves is told by it.
+    /// The sequence number of the last applied change. It determines which changes a sync saves.
     seq: u64,
-    /// Bytes that fit; `None`: no limit.
+    /// The capacity in bytes, or `None` if unlimited.
     pub(crate) capacity: Option<u64>,
-    /// Bytes that were ever written.
+    /// The total number of bytes written.
     pub(crate) written: u64,
     /// Whether the file system keeps a file's time of birth.
     pub(crate) keeps_births: bool,
@@ -199,7 +199,7 @@ impl Disk {
         self.walk(&split(path)?)
     }
 
-    /// The directory that a path lies in, and its last name.
+    /// Returns the parent directory of a path, and its last component.
     fn parent(&self, path: &Path) -> Result<(Inode, String), Refusal> {
         let mut names = split(path)?;
         let name = names.pop().ok_or(Refusal::PATH)?;
@@ -222,19 +222,19 @@ impl Disk {
         }
     }
 
-    /// The file at a path.
+    /// Returns the inode and size of the file at a path.
     pub(crate) fn open(&self, path: &Path) -> Result<(Inode, u64), Refusal> {
         let inode = self.lookup(path)?;
         self.file(inode).map(|f| (inode, f.size())).ok_or(Refusal::IS_A_DIRECTORY)
     }
 
-    /// As a file system shows it: the numbers of files that are gone come back, so that only the time of
-    /// birth tells some apart.
+    /// Returns a file's identity as a file system reports it. Inode numbers are reused, so some files differ only in
+    /// their birth time.
     pub(crate) fn place(&self, inode: Inode) -> Place {
         Place { inode: inode % INODES, born_ns: self.keeps_births.then_some(inode) }
     }
 
-    /// The same names and bytes in other files: what copying or restoring makes of a disk.
+    /// Returns a disk with the same names and bytes but new inodes, as after a copy or a restore.
     pub(crate) fn copied(&self) -> Disk {
         let mut copy = self.clone();
         let first = self.next_inode;
@@ -252,12 +252,11 @@ impl Disk {
         copy
     }
 
-    /// With as much room as another one.
     pub(crate) fn with_capacity_of(self, other: &Disk) -> Disk {
         Disk { capacity: other.capacity, ..self }
     }
 
-    /// Nothing is left of it but the directory `/data`.
+    /// Returns this disk with everything erased except the directory `/data`.
     pub(crate) fn wiped(&self) -> Disk {
         let mut disk = Disk { next_inode: self.next_inode, keeps_births: self.keeps_births, ..Disk::new() };
         disk.nodes.retain(|inode, _| *inode == ROOT);
@@ -284,7 +283,7 @@ impl Disk {
         self.add(path, Node::File(File::default()))
     }
 
-    /// An existing directory is fine.
+    /// Succeeds if the directory exists already.
     pub(crate) fn create_directory(&mut self, path: &Path) -> Result<(), Refusal> {
         if split(path)?.is_empty() {
             return Ok(());
@@ -298,7 +297,7 @@ impl Disk {
         }
     }
 
-    /// A directory and its ancestors that were there before the world began.
+    /// Creates a directory and its ancestors durably, as if they existed before the simulation.
     pub(crate) fn make_durable_directory(&mut self, path: &Path) {
         let mut at = std::path::PathBuf::from("/");
         for component in path.components() {
@@ -358,14 +357,14 @@ impl Disk {
         Ok(())
     }
 
-    /// Room for a file to grow to `end`.
+    /// Whether the disk has room for a file to grow to `end`.
     pub(crate) fn has_room(&self, inode: Inode, end: u64) -> bool {
         let Some(capacity) = self.capacity else { return true };
         let size = self.file(inode).map_or(0, File::size);
         end <= size || self.used() + (end - size) <= capacity
     }
 
-    /// What a process is told of it.
+    /// Returns the free and total space that a process sees.
     pub(crate) fn space(&self) -> Space {
         let total_bytes = self.capacity.unwrap_or(UNLIMITED_BYTES);
         Space { free_bytes: total_bytes.saturating_sub(self.used()), total_bytes }
@@ -375,7 +374,7 @@ impl Disk {
         self.nodes.values().map(|node| if let Node::File(file) = node { file.size() } else { 0 }).sum()
     }
 
-    /// A completed write. `mask` says which sectors of each page arrived.
+    /// Applies a completed write. `mask` says which sectors of each page arrived.
     pub(crate) fn write(
         &mut self,
         inode: Inode,
@@ -391,7 +390,7 @@ impl Disk {
         }
     }
 
-    /// A write that was under way when the power failed; exactly these of its sectors arrived.
+    /// Applies a write that a power loss interrupted. Exactly the sectors in `mask` arrived.
     pub(crate) fn write_sectors(&mut self, inode: Inode, offset: u64, data: &[Bytes], mask: u64) {
         self.next_seq();
         if let Some(file) = self.file_mut(inode) {
@@ -399,14 +398,13 @@ impl Disk {
         }
     }
 
-    /// A completed write that is durable.
+    /// Applies a completed durable write.
     pub(crate) fn write_durable(&mut self, inode: Inode, offset: u64, data: &[Bytes]) -> Vec<PageRun> {
         self.next_seq();
         self.written += crate::file::total(data);
         self.file_mut(inode).map_or_else(Vec::new, |file| file.write_durable(offset, data))
     }
 
-    /// The power fails.
     pub(crate) fn power_loss(&mut self, random: &mut Random) -> Lost {
         let mut lost = Lost::default();
         for node in self.nodes.values_mut() {
@@ -429,7 +427,7 @@ impl Disk {
         lost
     }
 
-    /// Forgets what no name leads to, now or after a power loss, and no process has open.
+    /// Frees the inodes that are not open and that no name leads to, now or after a power loss.
     pub(crate) fn collect(&mut self, open: &BTreeSet<Inode>) {
         let mut reached = BTreeSet::from([ROOT]);
         let mut todo = vec![ROOT];
@@ -444,7 +442,7 @@ impl Disk {
         self.nodes.retain(|inode, _| reached.contains(inode));
     }
 
-    /// The file that a path surely leads to after a power loss.
+    /// Returns the file that a path is certain to lead to after a power loss.
     pub(crate) fn durable_lookup(&self, path: &Path) -> Option<&File> {
         let mut at = ROOT;
         for name in split(path).ok()? {
@@ -474,7 +472,7 @@ impl Disk {
         out
     }
 
-    /// The present path of a file; none if it has no name.
+    /// Returns the current path of a file, or `None` if it has no name.
     pub(crate) fn path_of(&self, file: Inode) -> Option<String> {
         self.path_below(ROOT, file)
     }
@@ -488,7 +486,7 @@ impl Disk {
     }
 }
 
-/// Whether a write keeps to the rules of direct I/O and of the seam.
+/// Whether a write obeys the rules of direct I/O and of the I/O interface.
 pub(crate) fn is_aligned(offset: u64, data: &[Bytes]) -> bool {
     offset.is_multiple_of(PAGE_BYTES as u64)
         && (1..=PIECES_MAX).contains(&data.len())

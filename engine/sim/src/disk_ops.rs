@@ -32,7 +32,7 @@ fn fits(fault: DiskFault, work: &DiskWork) -> bool {
     }
 }
 
-/// The way in which an operation can fail at all.
+/// Returns the default fault for this kind of operation.
 const fn native(work: &DiskWork) -> DiskFault {
     match work {
         DiskWork::Write { .. } => DiskFault::WriteError,
@@ -42,7 +42,7 @@ const fn native(work: &DiskWork) -> DiskFault {
     }
 }
 
-/// The fault that an operation meets, if any.
+/// Draws the fault of an operation, if any.
 fn draw_fault(node: &mut Node, op: &DiskOp, random: &mut Random) -> Option<DiskFault> {
     if let Some(fault) = op.number.and_then(|n| node.faults_at.remove(&n)) {
         return Some(if fits(fault, &op.work) { fault } else { native(&op.work) });
@@ -79,7 +79,7 @@ fn prefix(data: &[Bytes], mut bytes: usize) -> Vec<Bytes> {
 }
 
 impl State {
-    /// How long an operation takes.
+    /// Draws the duration of an operation.
     pub(crate) fn disk_time(&mut self, id: u64, work: &DiskWork) -> u64 {
         let State { config, nodes, random, counts, .. } = self;
         let Some(node) = nodes.get_mut(&id) else { return 0 };
@@ -110,7 +110,7 @@ impl State {
         took
     }
 
-    /// An operation comes to its end: it has its effect, and its completion is ready.
+    /// Applies the effect of an operation and queues its completion.
     pub(crate) fn finish_disk(&mut self, at: u64, id: u64, op: DiskOp) {
         let State { nodes, random, .. } = self;
         let Some(node) = nodes.get_mut(&id) else { return };
@@ -140,7 +140,7 @@ impl State {
     ) -> Result<Output, Refusal> {
         if fault == Some(DiskFault::NameError) {
             self.counts.add(fault::NAME_ERROR, 1);
-            // Done or not: the caller cannot know.
+            // The operation may have taken effect. The caller cannot know.
             if self.random.coin() && !matches!(work, DiskWork::SyncDir { .. }) {
                 let _ = self.effect(id, None, subject, work);
             }
@@ -261,7 +261,7 @@ impl State {
             _ => {}
         }
         if fault == Some(DiskFault::NoSpace) && random.coin() {
-            // A part of it found its place before there was none left.
+            // A part of the data was written before the space ran out.
             node.disk.write(inode, offset, data, false, |_| random.bits() as u8);
         }
         if fault == Some(DiskFault::NoSpace) || !node.disk.has_room(inode, offset + bytes) {
@@ -298,7 +298,7 @@ fn fail_sync(node: &mut Node, inode: u64, upto: u64, random: &mut Random, counts
     node.durable_version += 1;
 }
 
-/// A read beside writes that are under way sees, sector by sector, what was there or what is coming.
+/// Gives a read that races with writes in flight either the old or the new content of each sector.
 fn race_with_writes(node: &Node, inode: u64, offset: u64, out: &mut [u8], random: &mut Random) {
     let Some(life) = &node.life else { return };
     for slot in life.slots.values() {

@@ -3,7 +3,7 @@
 use crate::random::{Random, Rate};
 use std::collections::BTreeMap;
 
-/// One fault of a disk, to be ordered by name: [`crate::World::fail_next`], [`crate::World::fail_at`].
+/// A disk fault that can be injected with [`crate::World::fail_next`] or [`crate::World::fail_at`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum DiskFault {
     /// A write fails with EIO and leaves any subset of its sectors.
@@ -18,9 +18,9 @@ pub enum DiskFault {
     SyncError,
     /// A read fails with EIO; the next may succeed.
     ReadError,
-    /// Creating, renaming, removing a name or syncing a directory fails, done or not.
+    /// Creating, renaming or removing a name, or syncing a directory, fails. It may have taken effect.
     NameError,
-    /// An operation takes so many nanoseconds more.
+    /// An operation takes this many nanoseconds longer.
     Stall(u64),
 }
 
@@ -41,14 +41,14 @@ pub struct DiskFaults {
     pub name_error: Rate,
     /// An operation takes `stall_ns` longer.
     pub stall: Rate,
-    /// By how much: from, to.
+    /// The range of a stall's duration.
     pub stall_ns: (u64, u64),
-    /// Every operation takes so many times as long.
+    /// The factor by which every operation is slower.
     pub slow_factor: u64,
 }
 
 impl DiskFaults {
-    /// A disk that works.
+    /// No disk faults.
     pub const NONE: DiskFaults = DiskFaults {
         write_error: Rate::NEVER,
         short_write: Rate::NEVER,
@@ -62,23 +62,23 @@ impl DiskFaults {
     };
 }
 
-/// How often the network between nodes fails. Loopback works.
+/// How often the network between nodes fails. Loopback never fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NetFaults {
     /// A whole frame vanishes from a connection (only with [`crate::World::frames`]).
     pub drop: Rate,
-    /// A whole frame comes twice (only with [`crate::World::frames`]).
+    /// A whole frame arrives twice (only with [`crate::World::frames`]).
     pub duplicate: Rate,
-    /// A frame, or a piece of an unframed stream, and all behind it come `delay_ns` later.
+    /// A frame or a piece of an unframed stream, and all data behind it, arrives `delay_ns` later.
     pub delay: Rate,
-    /// By how much: from, to.
+    /// The range of a delay's duration.
     pub delay_ns: (u64, u64),
-    /// A connection breaks in front of a frame or piece; what is under way may be lost with it.
+    /// A connection breaks before a frame or piece. Data in transit may be lost with it.
     pub break_connection: Rate,
 }
 
 impl NetFaults {
-    /// A network that works.
+    /// No network faults.
     pub const NONE: NetFaults = NetFaults {
         drop: Rate::NEVER,
         duplicate: Rate::NEVER,
@@ -88,41 +88,41 @@ impl NetFaults {
     };
 }
 
-/// What befalls whole nodes, and about how often: mean times between two of a kind over all nodes, in
-/// nanoseconds, 0 for never. The world does it by itself; after a crash the driver is told by
-/// [`crate::Step::Down`] and boots the node again when it likes.
+/// The rates of faults that affect whole nodes. Each rate is the mean time in nanoseconds between two such faults over
+/// all nodes; 0 means never. The world injects them by itself. It reports a crash with [`crate::Step::Down`], and the
+/// driver decides when to boot the node again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Nemesis {
     /// Power loss.
     pub crash_every_ns: u64,
     /// Death of the process.
     pub kill_every_ns: u64,
-    /// Most nodes that are down at once by these two.
+    /// The maximum number of nodes that crashes and kills keep down at once.
     pub down_max: usize,
     /// A partition begins: uniform, of one node, a bridge, or one-way.
     pub partition_every_ns: u64,
-    /// It heals after: from, to.
+    /// The range of a partition's duration.
     pub partition_for_ns: (u64, u64),
     /// A process stops running for a while.
     pub pause_every_ns: u64,
-    /// For how long: from, to.
+    /// The range of a pause's duration.
     pub pause_for_ns: (u64, u64),
     /// A wall clock jumps. Every third time, all wall clocks are a year ahead for a few seconds instead.
     pub jump_every_ns: u64,
-    /// By at most so many milliseconds, forth or back.
+    /// The largest jump in milliseconds, forward or back.
     pub jump_ms_max: u64,
-    /// A disk becomes slow, and is so until another one is.
+    /// A disk becomes slow, and stays slow until another one is chosen.
     pub slow_every_ns: u64,
-    /// By which factor: from, to.
+    /// The range of the slowdown factor.
     pub slow_factor: (u64, u64),
     /// A disk is full for a while.
     pub full_every_ns: u64,
-    /// For how long: from, to.
+    /// The range of the time for which a disk stays full.
     pub full_for_ns: (u64, u64),
 }
 
 impl Nemesis {
-    /// Nothing.
+    /// No node faults.
     pub const NONE: Nemesis = Nemesis {
         crash_every_ns: 0,
         kill_every_ns: 0,
@@ -143,15 +143,15 @@ impl Nemesis {
 /// All faults of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FaultPlan {
-    /// On every node of `nodes`.
+    /// The disk faults of every node in `nodes`.
     pub disk: DiskFaults,
-    /// Between all nodes.
+    /// The network faults between all nodes.
     pub net: NetFaults,
-    /// Each node's clock runs wrong by at most so many parts in a million.
+    /// The maximum drift of each node's clock, in parts per million.
     pub drift_ppm_max: u64,
-    /// What befalls nodes of `nodes`.
+    /// The node faults of the nodes in `nodes`.
     pub nemesis: Nemesis,
-    /// The nodes that disk faults and the nemesis are for; clients stay out.
+    /// The nodes that get disk faults and node faults. Clients are not among them.
     pub nodes: Vec<u64>,
 }
 
@@ -182,8 +182,8 @@ impl FaultPlan {
         fn every(r: &mut Random, seconds: (u64, u64)) -> u64 {
             if r.coin() { r.between((seconds.0 * SECOND, seconds.1 * SECOND)) } else { 0 }
         }
-        // Errors that take a node out for a moment are rare among many thousand operations; the rest may be
-        // dense.
+        // Errors that take a node out of service are rare among many thousand operations. The other faults may be
+        // frequent.
         let mut disk = DiskFaults {
             no_space: Rate::NEVER,
             write_error: rate(r, 100),

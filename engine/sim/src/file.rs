@@ -11,11 +11,11 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Unsynced sizes that are told apart.
+/// The maximum number of unsynced file sizes that are remembered.
 const GROWTH_MAX: usize = 64;
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// How finely a power loss tears.
+/// The granularity at which a power loss tears writes.
 #[derive(Clone, Copy)]
 enum Grain {
     Sector,
@@ -23,14 +23,14 @@ enum Grain {
     Write,
 }
 
-/// What a failed sync did to the writes that it was to save.
+/// The effect of a failed sync on the writes that it should have saved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SyncLoss {
-    /// Nothing: a later sync may still save them.
+    /// The writes are unchanged. A later sync may still save them.
     Kept,
-    /// They are still read back, and nothing will ever save them.
+    /// The writes remain readable, but no sync will ever save them.
     Doomed,
-    /// Some sectors read as before already.
+    /// The writes are doomed, and some sectors have already reverted.
     Dropped,
 }
 
@@ -52,12 +52,12 @@ fn runs(pages: impl Iterator<Item = u64>) -> Vec<PageRun> {
     out
 }
 
-/// A file's bytes and what of them is safe.
+/// A file's contents and their durability.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct File {
-    /// Pages that are not all zero and synced.
+    /// All pages except those that are zero and synced.
     pages: BTreeMap<u64, Page>,
-    /// Pages with versions.
+    /// The pages with unsynced versions.
     dirty: BTreeSet<u64>,
     size: u64,
     durable_size: u64,
@@ -80,7 +80,7 @@ fn each_page(offset: u64, data: &[Bytes], mut f: impl FnMut(u64, &[u8; PAGE_BYTE
     }
 }
 
-/// What a write's mask says of its `page`-th page.
+/// Returns the bits of a write's sector mask for its `page`-th page.
 fn sectors_of(mask: u64, page: u64) -> u8 {
     let at = u32::try_from(page * SECTORS as u64).ok();
     at.and_then(|at| mask.checked_shr(at)).map_or(0, |mask| (mask & 0xFF) as u8)
@@ -95,7 +95,7 @@ impl File {
         self.size
     }
 
-    /// A completed write that is not durable. `mask` says which sectors of each page arrived.
+    /// Applies a completed write that is not durable. `mask` says which sectors of each page arrived.
     pub(crate) fn write(
         &mut self,
         seq: u64,
@@ -124,7 +124,7 @@ impl File {
         }
     }
 
-    /// A completed write that is durable.
+    /// Applies a completed durable write.
     pub(crate) fn write_durable(&mut self, offset: u64, data: &[Bytes]) -> Vec<PageRun> {
         let end = offset + total(data);
         each_page(offset, data, |number, bytes| {
@@ -142,7 +142,7 @@ impl File {
         vec![PageRun { first: offset / PAGE, count: total(data) / PAGE }]
     }
 
-    /// A write of which exactly these sectors are safe, and nothing else happened: bit n stands for its n-th.
+    /// Durably writes exactly the sectors in `mask`. Bit n stands for the write's n-th sector.
     pub(crate) fn write_sectors(&mut self, offset: u64, data: &[Bytes], mask: u64) {
         let (first, mut end) = (offset / PAGE, 0);
         each_page(offset, data, |number, bytes| {
@@ -158,7 +158,7 @@ impl File {
         self.durable_size = self.durable_size.max(end);
     }
 
-    /// The sectors of a write that are not surely on the disk already, as in [`File::write_sectors`].
+    /// Returns the sectors of a write that may differ from the disk, as a mask for [`File::write_sectors`].
     pub(crate) fn changed(&self, offset: u64, data: &[Bytes]) -> u64 {
         let (first, mut changed) = (offset / PAGE, 0u64);
         each_page(offset, data, |number, bytes| {
@@ -174,7 +174,7 @@ impl File {
         changed
     }
 
-    /// A sync that saves the writes up to `upto`.
+    /// Makes the writes up to `upto` durable.
     pub(crate) fn sync(&mut self, upto: u64) -> Vec<PageRun> {
         let mut promoted = Vec::new();
         let numbers: Vec<u64> = self.dirty.iter().copied().collect();
@@ -192,7 +192,7 @@ impl File {
         runs(promoted.into_iter())
     }
 
-    /// Drops what is known of a page if that is only zeros, and its dirt if it has none.
+    /// Removes a page from `dirty` if it is synced, and from `pages` if it is also all zero.
     fn settle(&mut self, number: u64) {
         if let Some(page) = self.pages.get(&number) {
             if page.is_safe() {
@@ -204,7 +204,6 @@ impl File {
         }
     }
 
-    /// A sync that failed.
     pub(crate) fn sync_failed(&mut self, upto: u64, loss: SyncLoss, random: &mut Random) {
         if loss == SyncLoss::Kept {
             return;
@@ -224,7 +223,7 @@ impl File {
         }
     }
 
-    /// The power fails: what was not safe is drawn. Returns how many sectors lost a write.
+    /// Draws which unsynced writes survive a power loss. Returns how many sectors lost a write.
     pub(crate) fn power_loss(&mut self, random: &mut Random) -> u64 {
         // Even odds for every sector would make "all but one" and "none" next to impossible for larger
         // writes.
@@ -255,7 +254,7 @@ impl File {
         lost
     }
 
-    /// What a reader sees. Returns the bytes before the end of the file; `None` if some cannot be read.
+    /// Reads as a process would. Returns the number of bytes read, or `None` if a page is unreadable.
     pub(crate) fn read(&self, offset: u64, out: &mut [u8]) -> Option<usize> {
         let bytes = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());
         let mut at = 0;
@@ -277,7 +276,7 @@ impl File {
         Some(bytes)
     }
 
-    /// What surely survives a power loss within a range, [`UNCERTAIN`] where it is open.
+    /// Returns the bytes of a range that are certain to survive a power loss, and [`UNCERTAIN`] for the others.
     pub(crate) fn durable(&self, offset: u64, len: usize) -> Vec<u8> {
         let end = offset.saturating_add(len as u64).min(self.durable_size);
         let mut out = Vec::with_capacity(usize::try_from(end.saturating_sub(offset)).unwrap_or(0));
@@ -298,7 +297,7 @@ impl File {
         self.durable_size
     }
 
-    /// Puts bytes on the platter and into every reader's sight, at any offset within the file or at its end.
+    /// Overwrites both the durable and the visible bytes, at any offset within the file or at its end.
     pub(crate) fn write_raw(&mut self, offset: u64, data: &[u8]) {
         for (i, byte) in data.iter().enumerate() {
             self.change(offset + i as u64, |b| *b = *byte);
@@ -308,7 +307,7 @@ impl File {
         self.durable_size = self.durable_size.max(end);
     }
 
-    /// Flips the lowest bit of a byte, on the platter and in every reader's sight.
+    /// Flips the lowest bit of a byte, in both the durable and the visible contents.
     pub(crate) fn flip(&mut self, offset: u64) {
         self.change(offset, |b| *b ^= 1);
     }
@@ -319,7 +318,7 @@ impl File {
         self.settle(offset / PAGE);
     }
 
-    /// Cuts the file behind these bytes, which are whole pages.
+    /// Truncates the file to `bytes`, rounded down to whole pages.
     pub(crate) fn truncate(&mut self, bytes: u64) {
         let bytes = bytes / PAGE * PAGE;
         self.size = self.size.min(bytes);
@@ -475,8 +474,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the script, a power loss leaves every sector at its base or at a write since, and what
-        /// the durable view is sure of is what is left.
+        /// After any script, a power loss leaves every sector at its base or at a later write. Bytes that the durable
+        /// view calls certain survive.
         #[test]
         fn power_loss_keeps_what_was_promised(
             script in proptest::collection::vec(prop_oneof![

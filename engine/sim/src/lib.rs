@@ -1,8 +1,8 @@
 //! A simulated world behind the I/O interface: disks, network, clocks, faults.
 //!
-//! The production code of log, shard, replicas and network runs on [`SimIo`] as it runs on io_uring, in one
-//! thread. The seed of a [`World`] decides everything that a real world leaves open. The same seed and the
-//! same code give the same [`World::trace_hash`]. Of the product's crates, only tests depend on this one.
+//! The production code of WAL, shard, replicas and network runs on [`SimIo`] as it runs on io_uring, in one thread. The
+//! seed of a [`World`] decides everything that a real world leaves open. The same seed and the same code give the same
+//! [`World::trace_hash`]. Of the product's crates, only tests depend on this one.
 //!
 //! # What a disk may do
 //! - **Power loss** ([`World::crash`]). Writes that completed but were not synced, and writes in progress,
@@ -22,7 +22,8 @@
 //! - **A failed sync**, alone or as the second half of a durable write, has one of three results, drawn at
 //!   random. The data is still only at risk. Or it is *doomed*: still readable, saved by no later sync, and
 //!   gone at the next power loss. Or it is doomed and a part of it is gone at once.
-//! - **A failed name operation** was done or was not done. **A lack of space** changes nothing.
+//! - **A failed name operation** was done or was not done. **A lack of space** changes nothing, except that an injected
+//!   one may leave a part of the write.
 //! - A read beside a write in progress sees any mixture of sectors. Operations in flight complete in any
 //!   order.
 //! - Damage happens only on request ([`World::flip`], [`World::write_raw`], [`World::make_unreadable`],

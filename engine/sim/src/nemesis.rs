@@ -9,22 +9,22 @@ use std::time::Duration;
 /// A year.
 const LEAP_MS: i64 = 365 * 24 * 3_600_000;
 
-/// What happens in the world, not on one node.
+/// An event that belongs to the world and not to one node.
 #[derive(Clone, Debug)]
 pub(crate) enum WorldEvent {
-    /// The driver wanted to be told.
+    /// An alarm that the driver set.
     Alarm { tag: u64 },
-    /// The nemesis of a plan.
+    /// A node fault of a plan.
     Strike { plan: u64, blow: Blow },
-    /// Links that carry again.
+    /// Blocked links are restored.
     Heal { plan: u64, links: Vec<(u64, u64)> },
     /// Wall clocks that leapt ahead together are corrected.
     LeapBack { nodes: Vec<u64> },
-    /// A disk that has its space again.
+    /// A full disk gets its capacity back.
     SpaceBack { plan: u64, node: u64, capacity: Option<u64> },
 }
 
-/// What a nemesis does.
+/// A kind of node fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Blow {
     Crash,
@@ -58,7 +58,7 @@ impl State {
         }
     }
 
-    /// A new plan takes effect; the nemesis of the old one falls silent.
+    /// Starts the node faults of a new plan. Those scheduled by the old plan are ignored.
     pub(crate) fn start_plan(&mut self) {
         self.plan_number += 1;
         for blow in BLOWS {
@@ -126,7 +126,7 @@ impl State {
                 let ns = self.random.between(nemesis.pause_for_ns);
                 self.pause(id, Duration::from_nanos(ns));
             }
-            // A time server that is wrong for a moment.
+            // Models a time server that is briefly wrong.
             Blow::Jump if self.random.below(3) == 0 => {
                 up.iter().for_each(|id| self.jump_wall(*id, LEAP_MS));
                 self.counts.add(fault::LEAP, 1);

@@ -12,49 +12,47 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use tidelog_io::{AlignedBuf, Completion, ConnId, FileId, IoError, IoErrorKind, ListenerId, OpenMode, Token};
 
-/// On which side of an operation's effect a crash falls.
+/// The point of a crash relative to an operation's effect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Moment {
-    /// It has not reached the disk at all.
+    /// The operation has not reached the disk at all.
     Before,
-    /// It was under way: any part of it may have happened.
+    /// The operation was in progress. Any part of it may have happened.
     Inside,
-    /// It is on the disk, and the process never heard.
+    /// The operation is on the disk, but the process never saw its completion.
     After,
-    /// A write was under way, and of its sectors exactly these are on the disk: bit n stands for the n-th,
-    /// and none behind the 64th. Any other operation: [`Moment::Inside`].
+    /// A write was in progress, and exactly these of its sectors are on the disk. Bit n stands for the n-th sector;
+    /// sectors after the 64th are not written. Other operations behave as with [`Moment::Inside`].
     Sectors(u64),
 }
 
-/// A write, as far as it can be torn.
+/// The properties of a write that determine how it can tear.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteShape {
-    /// Its number, as [`crate::World::crash_at`] counts.
+    /// The write's number, as [`crate::World::crash_at`] counts.
     pub number: u64,
-    /// How many sectors it has.
+    /// The number of sectors in the write.
     pub sectors: u64,
-    /// Those that were not surely on the disk before, as in [`Moment::Sectors`]: the
-    /// others make no difference.
+    /// The sectors that may differ from the disk's earlier contents, as a mask for [`Moment::Sectors`]. The other
+    /// sectors make no difference.
     pub changed: u64,
 }
 
-/// What happens on a node, at its time, by itself.
+/// A scheduled event of a node.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// An operation of a life comes to its end.
+    /// An operation of a process completes.
     Slot { life: u64, slot: u64 },
-    /// Something arrives from the network.
     Packet(Packet),
-    /// An attempt to connect has waited long enough.
     ConnectTimeout { conn: ConnId },
 }
 
 /// An operation that the process waits for.
 #[derive(Debug)]
 pub(crate) enum InFlight {
-    /// Has its effect when its time comes.
+    /// An operation that takes effect when it completes.
     Disk(DiskOp),
-    /// Has had its effect.
+    /// An operation that has already taken effect.
     Done(Completion),
 }
 
@@ -62,7 +60,7 @@ pub(crate) enum InFlight {
 #[derive(Debug)]
 pub(crate) struct DiskOp {
     pub(crate) token: Token,
-    /// Which of the life's operations that change the disk it is.
+    /// The operation's number among those of its process that change the disk.
     pub(crate) number: Option<u64>,
     pub(crate) subject: String,
     pub(crate) work: DiskWork,
@@ -101,7 +99,7 @@ impl DiskWork {
         }
     }
 
-    /// Whether it changes what a power loss leaves.
+    /// Whether the operation can change the disk's state after a power loss.
     pub(crate) const fn changes_disk(&self) -> bool {
         match self {
             DiskWork::Open { mode, .. } => matches!(mode, OpenMode::Create),
@@ -113,7 +111,7 @@ impl DiskWork {
         }
     }
 
-    /// Bytes that it moves.
+    /// Returns the number of bytes transferred.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             DiskWork::Write { data, .. } => crate::file::total(data),
@@ -141,7 +139,7 @@ pub(crate) struct Life {
     pub(crate) conns: BTreeMap<ConnId, Endpoint>,
     pub(crate) connecting: BTreeMap<ConnId, (Token, SocketAddr)>,
     pub(crate) listeners: BTreeMap<ListenerId, Listener>,
-    /// Operations so far that change the disk.
+    /// The number of operations so far that change the disk.
     pub(crate) disk_ops: u64,
 }
 
@@ -159,7 +157,7 @@ impl Life {
         }
     }
 
-    /// Everything that the process still waits for.
+    /// Returns the tokens of all operations that the process still waits for.
     fn tokens(&self) -> Vec<Token> {
         let mut out: Vec<Token> = self.ready.iter().map(|c| c.token).collect();
         out.extend(self.slots.values().map(|slot| match slot {
@@ -199,39 +197,39 @@ pub(crate) struct Node {
     pub(crate) id: u64,
     pub(crate) disk: Disk,
     pub(crate) faults: DiskFaults,
-    /// Ordered faults, each for the next operation that it fits.
+    /// Injected faults. Each hits the next operation that it fits.
     pub(crate) next_faults: Vec<DiskFault>,
-    /// Ordered faults by number of the operation.
+    /// Injected faults by operation number.
     pub(crate) faults_at: BTreeMap<u64, DiskFault>,
     pub(crate) crash_at: Option<(u64, Moment)>,
     pub(crate) clock: NodeClock,
     pub(crate) lives: u64,
     pub(crate) life: Option<Life>,
-    /// Operations that changed the disk in the life before this one, while there is none.
+    /// The last process's count of disk-changing operations. Used while the node is down.
     pub(crate) disk_ops_last: u64,
-    /// Whether the machine answers packets: off from a power loss until the next boot.
+    /// Whether the machine answers packets. False from a power loss until the next boot.
     pub(crate) powered: bool,
     pub(crate) queue: BTreeMap<(u64, u64), Event>,
-    /// The node has used up the time before this.
+    /// The true time until which the node is busy.
     pub(crate) busy_until: u64,
     pub(crate) paused_until: u64,
-    /// No operation on its disk ends before this, and none fails: the disk hangs.
+    /// The disk hangs until this time: no operation completes or fails.
     pub(crate) hung_until: u64,
-    /// When it wants a turn.
+    /// The time at which the node wants a turn.
     pub(crate) deadline: Option<u64>,
-    /// It was given a turn and has not polled yet.
+    /// Whether the node was given a turn and has not polled yet.
     pub(crate) offered: bool,
     pub(crate) random: Random,
-    /// Completions of lives that are over.
+    /// Undelivered completions of processes that have ended.
     pub(crate) graves: BTreeMap<u64, VecDeque<Completion>>,
-    /// Arrived over a blocked link, by sender: waits for the heal.
+    /// Packets that wait for a blocked link to heal, by sender.
     pub(crate) stalled: BTreeMap<u64, VecDeque<Packet>>,
     pub(crate) next_port: u16,
-    /// Ranges that became durable, for whoever watches.
+    /// The ranges that became durable, if they are watched.
     pub(crate) durable_log: Option<Vec<(Inode, PageRun)>>,
-    /// The writes, for whoever watches.
+    /// The completed writes, if they are watched.
     pub(crate) write_log: Option<Vec<WriteShape>>,
-    /// Counts changes of what is durable.
+    /// Counts changes of the durable state.
     pub(crate) durable_version: u64,
 }
 
@@ -269,7 +267,7 @@ impl Node {
         self.life.as_ref().is_some_and(|life| life.number == number)
     }
 
-    /// True time of this node's next turn, if it wants one.
+    /// Returns the true time of this node's next turn, if it wants one.
     pub(crate) fn wants_turn_at(&self) -> Option<u64> {
         let life = self.life.as_ref()?;
         if self.offered {
@@ -279,7 +277,7 @@ impl Node {
         Some(wanted.max(self.busy_until).max(self.paused_until))
     }
 
-    /// What became durable is told.
+    /// Records that these pages became durable.
     pub(crate) fn note_durable(&mut self, inode: Inode, runs: Vec<PageRun>) {
         self.durable_version += 1;
         if let Some(log) = &mut self.durable_log {
@@ -287,7 +285,7 @@ impl Node {
         }
     }
 
-    /// A write to these bytes begins. The pages leave the log of durable ranges: a reader of that log would find
+    /// Removes the pages of a starting write from the log of durable ranges. Otherwise a reader of that log would find
     /// the new bytes there, whole or torn, and take them for durable.
     pub(crate) fn note_overwritten(&mut self, inode: Inode, offset: u64, bytes: u64) {
         let Some(log) = &mut self.durable_log else { return };
@@ -306,7 +304,7 @@ impl Node {
         }
     }
 
-    /// Ends a life: everything that it waits for is cancelled.
+    /// Ends a process and cancels all its pending operations.
     pub(crate) fn bury(&mut self, life: &Life) {
         let grave = self.graves.entry(life.number).or_default();
         grave.extend(life.tokens().into_iter().map(|token| cancelled(token, "the process is gone")));

@@ -7,9 +7,9 @@ use tidelog_types::limits::PAGE_BYTES;
 pub const SECTOR_BYTES: usize = 512;
 pub(crate) const SECTORS: usize = PAGE_BYTES / SECTOR_BYTES;
 const _: () = assert!(SECTORS == 8, "a page's sectors fit the bits of a mask");
-/// What [`crate::World::durable_contents`] shows of a sector that may come out of a power loss either way.
+/// The fill byte that [`crate::World::durable_contents`] shows for a sector whose state after a power loss is open.
 pub const UNCERTAIN: u8 = 0xDB;
-/// Unsynced writes of one page that are told apart; of more, the oldest can no longer be what survives.
+/// The maximum number of unsynced writes kept for a page. Beyond it, the oldest is no longer a possible survivor.
 const VERSIONS_MAX: usize = 8;
 
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
@@ -33,7 +33,7 @@ impl Content {
     fn sector(&self, sector: usize) -> &[u8] {
         &self.bytes()[sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES]
     }
-    /// The sectors of `mask` become those of `newer`.
+    /// Copies the sectors in `mask` from `newer`.
     fn overlay(&mut self, newer: &Content, mask: u8) {
         if mask == 0xFF {
             *self = newer.clone();
@@ -53,13 +53,13 @@ impl Content {
 pub(crate) struct Version {
     pub(crate) seq: u64,
     content: Content,
-    /// The sectors that it wrote, a bit for each.
+    /// The written sectors, one bit for each.
     pub(crate) mask: u8,
-    /// No sync saves it any more.
+    /// Whether no sync can save this write any more.
     pub(crate) doomed: bool,
 }
 
-/// See the module.
+/// A page's durable base and its unsynced writes.
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
     base: Content,
@@ -80,7 +80,7 @@ impl Page {
         }
     }
 
-    /// What a reader sees.
+    /// Returns the bytes that a reader sees.
     pub(crate) fn current(&self) -> [u8; PAGE_BYTES] {
         let mut content = self.base.clone();
         for version in &self.versions {
@@ -89,7 +89,7 @@ impl Page {
         *content.bytes()
     }
 
-    /// Appends what surely survives a power loss within `range`.
+    /// Appends the bytes in `range` that are certain to survive a power loss.
     pub(crate) fn append_durable(&self, range: std::ops::Range<usize>, out: &mut Vec<u8>) {
         match self.versions.is_empty() {
             true => out.extend_from_slice(&self.base.bytes()[range]),
@@ -97,7 +97,7 @@ impl Page {
         }
     }
 
-    /// What surely survives a power loss; [`UNCERTAIN`] in sectors where that is open.
+    /// Returns the bytes that are certain to survive a power loss, and [`UNCERTAIN`] in the other sectors.
     fn durable(&self) -> [u8; PAGE_BYTES] {
         let mut bytes = *self.base.bytes();
         for version in self.versions.iter().filter(|v| !v.doomed) {
@@ -110,7 +110,7 @@ impl Page {
         bytes
     }
 
-    /// The sectors that surely have these bytes already are not in the mask.
+    /// Returns the mask of the sectors that may differ from `new`.
     pub(crate) fn changed(&self, new: &[u8; PAGE_BYTES]) -> u8 {
         let new = Content::of(new);
         let differs = |sector: usize| {
@@ -120,12 +120,12 @@ impl Page {
         (0..SECTORS).fold(0, |bits, sector| bits | (u8::from(differs(sector)) << sector))
     }
 
-    /// A write that is not durable.
+    /// Applies a write that is not durable.
     pub(crate) fn write(&mut self, seq: u64, bytes: &[u8; PAGE_BYTES], mask: u8, doomed: bool) {
         self.versions.push(Version { seq, content: Content::of(bytes), mask, doomed });
         if self.versions.len() > VERSIONS_MAX {
             let oldest = self.versions.remove(0);
-            // What it alone had written would otherwise show through as old bytes to a reader.
+            // Otherwise a reader would see old bytes in the sectors that only this write covered.
             if !oldest.doomed {
                 let covered = self.versions.iter().fold(0, |m, v| m | v.mask);
                 self.base.overlay(&oldest.content, oldest.mask & !covered);
@@ -133,19 +133,19 @@ impl Page {
         }
     }
 
-    /// A write whose sectors of `mask` are durable.
+    /// Durably writes the sectors in `mask`.
     pub(crate) fn write_durable(&mut self, bytes: &[u8; PAGE_BYTES], mask: u8) {
         self.base.overlay(&Content::of(bytes), mask);
         self.change_versions(|version| version.mask &= !mask);
     }
 
-    /// Changes the writes that are at risk; those without a sector left are gone.
+    /// Changes the unsynced writes, and drops those that have no sector left.
     pub(crate) fn change_versions(&mut self, change: impl FnMut(&mut Version)) {
         self.versions.iter_mut().for_each(change);
         self.versions.retain(|version| version.mask != 0);
     }
 
-    /// The power fails: `kept` says which sectors of each write remain. Returns how many are lost.
+    /// Applies a power loss. `kept` says which sectors of each write survive. Returns the number of lost sectors.
     pub(crate) fn power_loss(&mut self, mut kept: impl FnMut(&Version) -> u8) -> u64 {
         let mut lost = 0;
         for version in std::mem::take(&mut self.versions) {
@@ -183,7 +183,7 @@ impl Page {
             let version = self.versions.remove(at);
             any = true;
             self.base.overlay(&version.content, version.mask);
-            // What it wrote over is gone, a doomed older write too.
+            // The promoted write replaces these sectors of older writes, including doomed ones.
             for older in &mut self.versions[..at] {
                 older.mask &= !version.mask;
             }
@@ -193,7 +193,7 @@ impl Page {
         any
     }
 
-    /// Whether it is as if it had never been written.
+    /// Whether the page is all zero and has no unsynced writes.
     pub(crate) fn is_nothing(&self) -> bool {
         self.versions.is_empty() && matches!(self.base, Content::Zero)
     }

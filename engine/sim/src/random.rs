@@ -9,15 +9,15 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 pub struct Rate(pub u32);
 
 impl Rate {
-    /// Off.
+    /// Probability 0.
     pub const NEVER: Rate = Rate(0);
-    /// Each time.
+    /// Probability 1.
     pub const ALWAYS: Rate = Rate(1_000_000);
-    /// So many in a hundred.
+    /// A probability of `n` in a hundred.
     pub const fn percent(n: u32) -> Rate {
         Rate(n * 10_000)
     }
-    /// So many in a million.
+    /// A probability of `n` in a million.
     pub const fn per_million(n: u32) -> Rate {
         Rate(n)
     }

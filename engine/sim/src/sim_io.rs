@@ -4,10 +4,10 @@ use crate::world::World;
 use tidelog_io::{BufferPool, Completion, ConnId, Io, Op, Token, Wait, Waker};
 use tidelog_types::Clock;
 
-/// One life of a node, behind [`tidelog_io::Io`].
+/// One process of a node, behind [`tidelog_io::Io`].
 ///
-/// After a crash of its node, everything that it waits for and everything submitted later completes with
-/// `Cancelled` and changes nothing. Dropping it ends the process, as [`World::kill`] does.
+/// After a crash of its node, all pending and later operations complete with `Cancelled` and change nothing. Dropping
+/// it ends the process, as [`World::kill`] does.
 #[derive(Debug)]
 pub struct SimIo {
     world: World,
@@ -23,12 +23,12 @@ impl SimIo {
         SimIo { world, node, life, clock, pool: BufferPool::new(pool_idle_bytes) }
     }
 
-    /// Whose it is.
+    /// Returns the id of the node.
     pub const fn node(&self) -> u64 {
         self.node
     }
 
-    /// The world that it is in.
+    /// Returns the world of the node.
     pub const fn world(&self) -> &World {
         &self.world
     }
@@ -49,7 +49,7 @@ impl Io for SimIo {
         if self.is_alive() {
             self.clock = self.world.clock(self.node);
         } else if let Wait::Until(deadline) | Wait::Briefly(deadline) = wait {
-            // Nothing comes any more, but a loop that waits for a moment must end.
+            // No completion will arrive, but a loop that waits for a deadline must end.
             self.clock.now = self.clock.now.max(deadline);
         }
         count
@@ -79,8 +79,7 @@ impl Io for SimIo {
 
 impl Drop for SimIo {
     fn drop(&mut self) {
-        // A test that fails may drop it in the middle of the world's work: then there is nothing left to keep
-        // right.
+        // A failing test may drop this while the world is borrowed. The world's state no longer matters then.
         if let Ok(mut state) = self.world.state.try_borrow_mut() {
             state.exit(self.node, self.life);
         }

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_io::{Completion, FileId, IoErrorKind, Op, OpenMode, Output, Token, Wait};
 use tidelog_types::Clock;
 
-/// Tells the length of the frame at the start of a stream, if that much can be seen.
+/// Returns the length of the frame at the start of a stream, if enough bytes are there to tell.
 pub type FrameLength = fn(&[u8]) -> Option<usize>;
 
 #[derive(Debug)]
@@ -26,17 +26,17 @@ pub(crate) struct State {
     pub(crate) seed: u64,
     pub(crate) config: WorldConfig,
     pub(crate) plan: FaultPlan,
-    /// Makes a nemesis of an earlier plan fall silent.
+    /// Identifies the current plan, so that events of earlier plans are ignored.
     pub(crate) plan_number: u64,
     /// True time, in nanoseconds.
     pub(crate) now: u64,
-    /// Orders events of one moment, and names slots.
+    /// Orders simultaneous events, and numbers slots.
     pub(crate) seq: u64,
-    /// Names files, connections, listeners.
+    /// The counter for ids of files, connections and listeners.
     pub(crate) next_handle: u64,
     pub(crate) nodes: BTreeMap<u64, Node>,
     pub(crate) world_queue: BTreeMap<(u64, u64), WorldEvent>,
-    /// Links (from, to) that carry nothing.
+    /// The blocked links, as (from, to).
     pub(crate) blocked: BTreeSet<(u64, u64)>,
     /// Host names, and the nodes that they stand for.
     pub(crate) names: BTreeMap<String, u64>,
@@ -45,7 +45,7 @@ pub(crate) struct State {
     pub(crate) random: Random,
     pub(crate) trace: Trace,
     pub(crate) counts: FaultCounts,
-    /// What the driver is to be told before anything else.
+    /// Steps that the driver gets before any other.
     pub(crate) reports: VecDeque<Step>,
 }
 
@@ -84,7 +84,7 @@ impl State {
         }
     }
 
-    /// A disk that hangs takes up its operations again.
+    /// Resumes the operations of a hung disk.
     pub(crate) fn thaw(&mut self, id: u64) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -102,7 +102,7 @@ impl State {
         self.trace.note(now, id, "thaw", &[]);
     }
 
-    /// The node's own present: the world's, or later if it has run ahead.
+    /// Returns the node's current true time. It is later than the world's if the node has run ahead.
     pub(crate) fn local(&self, id: u64) -> u64 {
         self.nodes.get(&id).map_or(self.now, |node| node.busy_until.max(self.now))
     }
@@ -111,7 +111,7 @@ impl State {
         self.nodes.get(&id).map_or_else(Clock::default, |node| node.clock.at(self.local(id)))
     }
 
-    /// An operation that is as good as done.
+    /// Delivers a completion after a short delay.
     pub(crate) fn complete_soon(&mut self, at: u64, id: u64, completion: Completion) {
         let at = at + self.random.between((200, 2_000));
         self.put_slot(id, at, InFlight::Done(completion));
@@ -131,7 +131,7 @@ impl State {
         self.schedule(id, at, event);
     }
 
-    // Nodes come and go.
+    // Starts and ends of processes.
 
     pub(crate) fn node_mut(&mut self, id: u64) -> &mut Node {
         assert!((1..1 << 24).contains(&id), "a node's id is its address, from 1 to 2^24 - 1");
@@ -146,7 +146,7 @@ impl State {
         self.nodes.get_mut(&id).expect("inserted if it was absent")
     }
 
-    /// Starts a process. Returns its life's number.
+    /// Starts a process and returns its number.
     pub(crate) fn boot(&mut self, id: u64) -> u64 {
         self.node_mut(id);
         let boot_clock = self.random.between((1_000_000_000, 60_000_000_000));
@@ -167,7 +167,7 @@ impl State {
         lives
     }
 
-    /// Ends a process, by power loss or by its death alone.
+    /// Ends a process, with or without a power loss.
     pub(crate) fn end_life(&mut self, id: u64, power_lost: bool) {
         let at = self.local(id);
         self.drop_connections(at, id, power_lost);
@@ -175,7 +175,7 @@ impl State {
         let Some(node) = nodes.get_mut(&id) else { return };
         let life = node.life.take();
         if let Some(life) = life {
-            // What was under way may have happened in part.
+            // Operations in progress may have happened in part.
             for slot in life.slots.values() {
                 if let InFlight::Disk(op) = slot {
                     interrupt(node, op, random);
@@ -198,7 +198,7 @@ impl State {
         }
     }
 
-    /// A process returned from its main function, as seen from the disk: it is gone.
+    /// Handles a process that returned from its main function. For the disk this equals a kill.
     pub(crate) fn exit(&mut self, id: u64, life: u64) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.graves.remove(&life);
@@ -285,7 +285,7 @@ impl State {
         self.trace.note(at, id, what, &[token.class as u64, token.value, a, b, c]);
     }
 
-    /// Turns an operation on the disk into work, or says at once why not.
+    /// Converts a disk operation into `DiskWork`, or returns its immediate failure.
     fn disk_work(&mut self, id: u64, token: Token, op: Op) -> Result<(String, DiskWork), Completion> {
         let Some(node) = self.nodes.get_mut(&id) else { return Err(cancelled(token, "no such node")) };
         let upto = node.disk.seq();
@@ -354,7 +354,7 @@ impl State {
 
     fn run_event(&mut self, id: u64, key: (u64, u64)) {
         let Some(event) = self.nodes.get_mut(&id).and_then(|node| node.queue.remove(&key)) else { return };
-        // An event that a node which ran ahead comes to late happens at the node's present.
+        // If a node that ran ahead reaches an event late, the event happens at the node's current time.
         let at = key.0.max(self.now);
         match event {
             Event::Slot { life, slot } => self.finish_slot(at, id, life, slot),
@@ -409,7 +409,7 @@ impl State {
                         current.slots.insert(slot, InFlight::Disk(op));
                     }
                     Some(Moment::Before) => {
-                        // Its token still has to be answered.
+                        // The operation still needs a completion.
                         let token = op.token;
                         current.slots.insert(slot, InFlight::Done(cancelled(token, "the process is gone")));
                     }
@@ -422,7 +422,7 @@ impl State {
         }
     }
 
-    /// What a node's poll does.
+    /// Implements a node's poll.
     pub(crate) fn poll(&mut self, id: u64, life: u64, wait: Wait, out: &mut Vec<Completion>) -> usize {
         let cost = self.random.between(self.config.poll_ns);
         let mut present = self.local(id) + cost;
@@ -438,7 +438,7 @@ impl State {
             let ready = match &mut node.life {
                 Some(current) if current.number == life => &mut current.ready,
                 _ => {
-                    // A dead process must not hang: whatever it waits for is over.
+                    // A dead process must not hang, so it gets the completions of its cancelled operations.
                     let grave = node.graves.remove(&life).unwrap_or_default();
                     let count = grave.len();
                     out.extend(grave);
@@ -494,7 +494,7 @@ impl State {
         self.trace.note(at, id, "completed", &[token.class as u64, token.value, kind, size]);
     }
 
-    /// Runs the world until a node has a turn, something is to be reported, or `limit`.
+    /// Runs the world until a node has a turn, a report is due, or the time reaches `limit`.
     pub(crate) fn step(&mut self, limit: u64) -> Option<Step> {
         loop {
             if let Some(report) = self.reports.pop_front() {
@@ -555,7 +555,7 @@ impl State {
     }
 }
 
-/// An operation that was under way when its process ended: any part of it may have happened.
+/// Applies a random part of an operation that was in progress when its process ended.
 fn interrupt(node: &mut Node, op: &DiskOp, random: &mut Random) {
     let disk = &mut node.disk;
     match &op.work {
@@ -565,7 +565,7 @@ fn interrupt(node: &mut Node, op: &DiskOp, random: &mut Random) {
         }
         _ if random.coin() => {}
         DiskWork::Locate { .. } => {}
-        // Done or not; a refusal does not matter to a process that is gone.
+        // Errors are ignored, because the process is gone.
         DiskWork::Open { path, mode: OpenMode::Create } => drop(disk.create(path)),
         DiskWork::Rename { from, to } => drop(disk.rename(from, to)),
         DiskWork::Remove { path } => drop(disk.remove(path)),

@@ -4,7 +4,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::VecDeque;
 
-/// A rolling hash of a run, and the last lines of it in words if asked for.
+/// A rolling hash of a run and, on request, its last events as text.
 #[derive(Debug)]
 pub(crate) struct Trace {
     hash: u64,
@@ -22,7 +22,7 @@ impl Trace {
         Trace { hash: seed, events: 0, lines: VecDeque::new(), lines_max: 0 }
     }
 
-    /// Something happened at `now` on `node`.
+    /// Records an event at `now` on `node`.
     pub(crate) fn note(&mut self, now: u64, node: u64, what: &str, words: &[u64]) {
         self.events += 1;
         let mut hash = mix(mix(self.hash, now), node);

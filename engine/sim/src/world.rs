@@ -18,31 +18,31 @@ use std::time::Duration;
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Clock, Monotonic};
 
-/// What the driver does next.
+/// The next event for the driver to handle.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Step {
-    /// This node has a turn: completions, or its deadline came. Its code polls and acts, and says by
-    /// [`World::sleep_until`] when it wants its next one.
+    /// This node has a turn, because it has completions or its deadline came. Its code polls and acts, and sets its
+    /// next deadline with [`World::sleep_until`].
     Node(u64),
-    /// This node's process ended by [`World::crash_at`] or the plan's nemesis. Drop what it was; boot it with
-    /// [`World::node`] when you like.
+    /// This node's process was ended by [`World::crash_at`] or the plan's nemesis. Drop its state, and boot it again
+    /// with [`World::node`] at any time.
     Down(u64),
-    /// What [`World::alarm`] ordered.
+    /// An alarm set with [`World::alarm`].
     Alarm(u64),
 }
 
-/// A disk at some moment.
+/// A snapshot of a disk.
 #[derive(Clone, Debug)]
 pub struct DiskImage(crate::disk::Disk);
 
-/// Bytes that a power loss can no longer take.
+/// A range of a file that became durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DurableRange {
-    /// The file, by the path that it has now.
+    /// The current path of the file.
     pub path: String,
-    /// From which byte.
+    /// The offset of the first byte.
     pub offset: u64,
-    /// How many.
+    /// The length in bytes.
     pub len: usize,
 }
 
@@ -81,7 +81,7 @@ pub struct World {
 }
 
 impl World {
-    /// A world without faults, of common timing.
+    /// Creates a world without faults, with the default timing.
     pub fn new(seed: u64) -> World {
         World::with(seed, WorldConfig::default())
     }
@@ -95,7 +95,7 @@ impl World {
         f(&mut self.state.borrow_mut())
     }
 
-    /// Its seed.
+    /// Returns the world's seed.
     pub fn seed(&self) -> u64 {
         self.with_state(|s| s.seed)
     }
@@ -107,7 +107,7 @@ impl World {
 
     // Nodes.
 
-    /// Boots a node: a new process on the disk that an earlier one left. Its ids are 1 to 2^24 - 1.
+    /// Boots a node: starts a new process on the disk that the previous one left. Node ids are 1 to 2^24 - 1.
     ///
     /// # Panics
     /// If its process still runs.
@@ -131,14 +131,14 @@ impl World {
         self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.life.is_none() && n.lives > 0))
     }
 
-    /// The machine loses power. Of what was not synced, any part survives. Also after a [`World::kill`]: then
-    /// it takes what the kill left in memory.
+    /// Cuts the machine's power. Any part of the unsynced data survives. After a [`World::kill`], this affects the
+    /// unsynced data that the killed process left.
     pub fn crash(&self, id: u64) {
         self.with_state(|s| s.end_life(id, true));
     }
 
-    /// The process dies; the machine goes on. Completed writes stay, of those under way any part; what was
-    /// not synced is still at risk of a later power loss.
+    /// Kills the process; the machine keeps running. Completed writes stay, and any part of those in progress. A later
+    /// power loss can still lose unsynced data.
     pub fn kill(&self, id: u64) {
         self.with_state(|s| {
             if s.nodes.get(&id).is_some_and(|n| n.life.is_some()) {
@@ -147,15 +147,15 @@ impl World {
         });
     }
 
-    /// The machine will lose power at the `boundary`-th (from 0) operation of its current life (or its next,
-    /// if it is down) that changes the disk: writes, syncs, creations, renames, removals, directory creations
-    /// and syncs, in order of submission. [`Step::Down`] reports it.
+    /// Schedules a power loss at the `boundary`-th (from 0) disk-changing operation of the node's current process, or
+    /// of its next one if the node is down. Writes, syncs, creations, renames, removals, directory creations and
+    /// directory syncs count, in order of submission. [`Step::Down`] reports the crash.
     pub fn crash_at(&self, id: u64, boundary: u64, moment: Moment) {
         self.with_state(|s| s.node_mut(id).crash_at = Some((boundary, moment)));
     }
 
-    /// How many operations of its current life (or its last, if it is down) changed the disk: the boundaries
-    /// of [`World::crash_at`] and [`World::fail_at`].
+    /// Returns the number of disk-changing operations of the node's current process, or of its last one if the node is
+    /// down. These are the boundaries of [`World::crash_at`] and [`World::fail_at`].
     pub fn disk_ops(&self, id: u64) -> u64 {
         self.with_state(|s| {
             s.nodes.get(&id).map_or(0, |n| n.life.as_ref().map_or(n.disk_ops_last, |l| l.disk_ops))
@@ -164,17 +164,17 @@ impl World {
 
     // Turns and time.
 
-    /// Runs the world up to the next thing for the driver to do. `None`: nothing will ever happen again.
+    /// Runs the world up to the next event for the driver. Returns `None` if nothing will ever happen again.
     pub fn step(&self) -> Option<Step> {
         self.with_state(|s| s.step(u64::MAX))
     }
 
-    /// The same, no further than to true time `limit_ns`. `None`: that is reached.
+    /// Like `step`, but stops at true time `limit_ns`. Returns `None` when that time is reached.
     pub fn step_until(&self, limit_ns: u64) -> Option<Step> {
         self.with_state(|s| s.step(limit_ns))
     }
 
-    /// When the node wants its next turn if nothing completes before, by its own clock. Each turn forgets it.
+    /// Sets the node's next turn, by its own clock, unless something completes earlier. Each turn clears the deadline.
     pub fn sleep_until(&self, id: u64, deadline: Option<Monotonic>) {
         self.with_state(|s| {
             if let Some(node) = s.nodes.get_mut(&id) {
@@ -183,7 +183,7 @@ impl World {
         });
     }
 
-    /// The node gets a turn now, as a wake-up by another thread would give it one.
+    /// Gives the node a turn now, as a wake-up by another thread would.
     pub fn wake(&self, id: u64) {
         self.with_state(|s| {
             let now = s.now;
@@ -194,12 +194,12 @@ impl World {
         });
     }
 
-    /// [`Step::Alarm`] comes at true time `at_ns`, or at once if that is past.
+    /// Schedules [`Step::Alarm`] for true time `at_ns`, or at once if that is past.
     pub fn alarm(&self, at_ns: u64, tag: u64) {
         self.with_state(|s| s.schedule_world(at_ns, WorldEvent::Alarm { tag }));
     }
 
-    /// What the node's clocks say.
+    /// Reads the node's clocks.
     pub fn clock(&self, id: u64) -> Clock {
         self.with_state(|s| s.clock(id))
     }
@@ -214,7 +214,7 @@ impl World {
         self.with_state(|s| s.node_mut(id).paused_until = 0);
     }
 
-    /// The node's clocks gain so many millionths from now on.
+    /// Makes the node's clocks gain `ppm` parts per million from now on.
     pub fn set_drift(&self, id: u64, ppm: i64) {
         self.with_state(|s| {
             let now = s.local(id);
@@ -223,19 +223,19 @@ impl World {
         });
     }
 
-    /// The node's wall clock jumps.
+    /// Moves the node's wall clock by `ms` milliseconds.
     pub fn jump_wall(&self, id: u64, ms: i64) {
         self.with_state(|s| s.jump_wall(id, ms));
     }
 
     // Network.
 
-    /// Where the node listens for others. 127.0.0.1 leads each node to itself.
+    /// Returns the address at which other nodes reach this one. 127.0.0.1 leads each node to itself.
     pub fn address(&self, id: u64, port: u16) -> SocketAddr {
         SocketAddr::new(ip(id), port)
     }
 
-    /// From now on a host name stands for this node. None: lookups of the name fail.
+    /// Makes a host name resolve to this node. With `None`, lookups of the name fail.
     pub fn name(&self, name: &str, node: Option<u64>) {
         self.with_state(|s| match node {
             Some(node) => _ = s.names.insert(name.to_owned(), node),
@@ -243,8 +243,7 @@ impl World {
         });
     }
 
-    /// Connections between two of `nodes` carry frames: whole ones are dropped and duplicated as the plan
-    /// says.
+    /// Declares that connections among `nodes` carry frames. Whole frames are dropped and duplicated as the plan says.
     pub fn frames(&self, nodes: &[u64], length: FrameLength) {
         self.with_state(|s| {
             s.frame_length = Some(length);
@@ -252,7 +251,7 @@ impl World {
         });
     }
 
-    /// Nothing goes from `from` to `to`. Streams stall; attempts to connect time out.
+    /// Blocks the link from `from` to `to`. Streams stall, and attempts to connect time out.
     pub fn partition_one_way(&self, from: u64, to: u64) {
         self.with_state(|s| {
             s.block(from, to);
@@ -260,7 +259,7 @@ impl World {
         });
     }
 
-    /// Nothing goes between two nodes.
+    /// Blocks both directions between two nodes.
     pub fn partition(&self, a: u64, b: u64) {
         self.with_state(|s| {
             s.block(a, b);
@@ -269,7 +268,7 @@ impl World {
         });
     }
 
-    /// Nothing goes between a node and all others that there are.
+    /// Blocks all links between a node and the other existing nodes.
     pub fn isolate(&self, id: u64) {
         self.with_state(|s| {
             let others: Vec<u64> = s.nodes.keys().copied().filter(|other| *other != id).collect();
@@ -281,7 +280,7 @@ impl World {
         });
     }
 
-    /// Both ways between two nodes carry again. What stalled arrives, or its connection is lost: drawn.
+    /// Restores both directions between two nodes. At random, each connection delivers its stalled data or is lost.
     pub fn heal(&self, a: u64, b: u64) {
         self.with_state(|s| {
             s.unblock(a, b);
@@ -289,12 +288,12 @@ impl World {
         });
     }
 
-    /// Every link carries again.
+    /// Restores every link.
     pub fn heal_all(&self) {
         self.with_state(State::heal_all);
     }
 
-    /// Breaks every connection between two nodes; what is under way is lost.
+    /// Breaks every connection between two nodes. Data in transit is lost.
     pub fn break_connections(&self, a: u64, b: u64) {
         self.with_state(|s| s.break_between(a, b));
     }
@@ -315,8 +314,8 @@ impl World {
         });
     }
 
-    /// Ends all faults: rates, ordered ones, partitions, pauses, full, slow and hung disks. Nodes that are
-    /// down stay so; clocks stay as wrong as they are.
+    /// Ends all faults: random and injected ones, partitions, pauses, and full, slow and hung disks. Nodes that are
+    /// down stay down, and clocks keep their errors.
     pub fn calm(&self) {
         self.with_state(|s| {
             s.plan = FaultPlan::none();
@@ -335,33 +334,34 @@ impl World {
         });
     }
 
-    /// How often one node's disk fails.
+    /// Sets the fault rates of one node's disk.
     pub fn set_disk_faults(&self, id: u64, faults: DiskFaults) {
         self.with_state(|s| s.node_mut(id).faults = faults);
     }
 
-    /// How often the network fails.
+    /// Sets the fault rates of the network.
     pub fn set_net_faults(&self, faults: NetFaults) {
         self.with_state(|s| s.plan.net = faults);
     }
 
-    /// The node's next operation that can fail in this way does; ordered ones add up. They end with its life.
+    /// Injects `fault` into the node's next operation that can fail in this way. Injected faults queue up, and are
+    /// dropped when the process ends.
     pub fn fail_next(&self, id: u64, fault: DiskFault) {
         self.with_state(|s| s.node_mut(id).next_faults.push(fault));
     }
 
-    /// The node's `number`-th operation (from 0, as [`World::crash_at`] counts) fails: in this way, or, if it
-    /// cannot, in its own.
+    /// Injects `fault` into the node's `number`-th operation (from 0, as [`World::crash_at`] counts). An operation that
+    /// cannot fail in this way gets its default fault.
     pub fn fail_at(&self, id: u64, number: u64, fault: DiskFault) {
         self.with_state(|s| s.node_mut(id).faults_at.insert(number, fault));
     }
 
-    /// Bytes that fit the node's disk; `None`: no limit.
+    /// Sets the capacity of the node's disk in bytes. `None` means unlimited.
     pub fn set_capacity(&self, id: u64, bytes: Option<u64>) {
         self.with_state(|s| s.node_mut(id).disk.capacity = bytes);
     }
 
-    /// What the node's file system says of its space.
+    /// Returns the space that the node's file system reports.
     pub fn disk_space(&self, id: u64) -> Option<tidelog_io::Space> {
         self.with_state(|s| s.nodes.get(&id).map(|n| n.disk.space()))
     }
@@ -376,18 +376,18 @@ impl World {
         self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.disk.written))
     }
 
-    /// Files that the node's process has open.
+    /// Returns the number of files that the node's process has open.
     pub fn open_files(&self, id: u64) -> usize {
         let life = |s: &mut crate::state::State| Some(s.nodes.get(&id)?.life.as_ref()?.files.len());
         self.with_state(|s| life(s).unwrap_or(0))
     }
 
-    /// Every operation of the node's disk takes so many times as long.
+    /// Slows every operation of the node's disk by `factor`.
     pub fn slow_disk(&self, id: u64, factor: u64) {
         self.with_state(|s| s.node_mut(id).faults.slow_factor = factor);
     }
 
-    /// The node's disk hangs: for `duration` no operation on it ends, reads included, and none fails.
+    /// Hangs the node's disk. For `duration`, no operation completes or fails, including reads.
     pub fn hang_disk(&self, id: u64, duration: Duration) {
         self.with_state(|s| {
             let until = s.now.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
@@ -398,31 +398,30 @@ impl World {
         });
     }
 
-    /// It takes up its operations again before that.
+    /// Ends the hang of the node's disk early.
     pub fn thaw_disk(&self, id: u64) {
         self.with_state(|s| s.thaw(id));
     }
 
-    /// How often each fault fired, those that never did included.
+    /// Returns how often each fault fired, including faults that never did.
     pub fn fault_counts(&self) -> BTreeMap<&'static str, u64> {
         self.with_state(|s| s.counts.all())
     }
 
     // Disks, from outside.
 
-    /// Makes a directory and its ancestors, durably: what was there before the world began. `/data` always
-    /// is.
+    /// Creates a directory and its ancestors durably, as if they existed before the simulation. `/data` always exists.
     pub fn make_directory(&self, id: u64, path: impl AsRef<Path>) {
         self.with_state(|s| s.node_mut(id).disk.make_durable_directory(path.as_ref()));
     }
 
-    /// The node's disk as it is, to be put back later.
+    /// Takes a snapshot of the node's disk, to be put back later.
     pub fn disk_image(&self, id: u64) -> DiskImage {
         self.with_state(|s| DiskImage(s.node_mut(id).disk.clone()))
     }
 
-    /// Puts a disk into a machine that is down, in the place of its own: the very files that the image was
-    /// taken of, as they were then (a device's snapshot). How much fits stays as it is.
+    /// Replaces the disk of a machine that is down with an image, like a rollback to a device snapshot. The files keep
+    /// their identity, and the disk keeps its capacity.
     ///
     /// # Panics
     /// If the node's process runs.
@@ -430,8 +429,8 @@ impl World {
         self.replace_disk(id, |disk| image.0.clone().with_capacity_of(disk));
     }
 
-    /// Puts a copy of a disk into a machine that is down, in the place of its own: the same names and bytes
-    /// in other files.
+    /// Replaces the disk of a machine that is down with a copy of an image. The copy has the same names and bytes, but
+    /// new inodes.
     ///
     /// # Panics
     /// If the node's process runs.
@@ -456,7 +455,7 @@ impl World {
         });
     }
 
-    /// Whether the node's file system keeps a file's time of birth.
+    /// Sets whether the node's file system records birth times of files.
     pub fn keep_births(&self, id: u64, keep: bool) {
         self.with_state(|s| s.node_mut(id).disk.keeps_births = keep);
     }
@@ -470,7 +469,7 @@ impl World {
         })
     }
 
-    /// A file as a reader sees it now, unreadable parts aside.
+    /// Returns a file's contents as a reader sees them now, except for unreadable parts.
     pub fn read_raw(&self, id: u64, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         self.with_state(|s| {
             let disk = &s.node_mut(id).disk;
@@ -493,22 +492,22 @@ impl World {
         })
     }
 
-    /// Overwrites bytes, durably, behind everyone's back. False: no such file.
+    /// Overwrites bytes durably, without the process noticing. Returns false if the file does not exist.
     pub fn write_raw(&self, id: u64, path: impl AsRef<Path>, offset: u64, bytes: &[u8]) -> bool {
         self.damage(id, path.as_ref(), |file| file.write_raw(offset, bytes))
     }
 
-    /// Flips a bit of a byte, durably. False: no such file.
+    /// Flips a bit of a byte, durably. Returns false if the file does not exist.
     pub fn flip(&self, id: u64, path: impl AsRef<Path>, offset: u64) -> bool {
         self.damage(id, path.as_ref(), |file| file.flip(offset))
     }
 
-    /// Reads of these bytes' pages fail until they are written again. False: no such file.
+    /// Makes reads of these bytes' pages fail until they are written again. Returns false if the file does not exist.
     pub fn make_unreadable(&self, id: u64, path: impl AsRef<Path>, offset: u64, len: u64) -> bool {
         self.damage(id, path.as_ref(), |file| file.make_unreadable(offset, len))
     }
 
-    /// Removes a file of a machine that is down, durably, behind everyone's back. False: no such file.
+    /// Durably removes a file of a machine that is down. Returns false if the file does not exist.
     ///
     /// # Panics
     /// If the node's process runs.
@@ -524,18 +523,18 @@ impl World {
         })
     }
 
-    /// Cuts a file short, durably. False: no such file.
+    /// Truncates a file durably. Returns false if the file does not exist.
     pub fn truncate(&self, id: u64, path: impl AsRef<Path>, bytes: u64) -> bool {
         self.damage(id, path.as_ref(), |file| file.truncate(bytes))
     }
 
-    /// What of a file would surely survive a power loss now, with [`crate::UNCERTAIN`] in each sector that
-    /// may come out either way. `None`: the name itself may be lost, or there is none.
+    /// Returns the contents of a file that are certain to survive a power loss now, with [`crate::UNCERTAIN`] in each
+    /// other sector. Returns `None` if the name does not exist or may be lost.
     pub fn durable_contents(&self, id: u64, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         self.durable_range(id, path, 0, usize::MAX)
     }
 
-    /// The same for a range of the file; shorter at the end of what is durable.
+    /// Like `durable_contents`, for a range of the file. The result stops at the file's durable size.
     pub fn durable_range(&self, id: u64, path: impl AsRef<Path>, offset: u64, len: usize) -> Option<Vec<u8>> {
         self.with_state(|s| {
             let file = s.node_mut(id).disk.durable_lookup(path.as_ref())?;
@@ -544,7 +543,7 @@ impl World {
         })
     }
 
-    /// A number that changes whenever what is durable on the node may have.
+    /// Returns a number that changes whenever the node's durable state may have changed.
     pub fn durable_version(&self, id: u64) -> u64 {
         self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.durable_version))
     }
@@ -556,8 +555,8 @@ impl World {
         });
     }
 
-    /// The ranges that became durable since the last call, in order. Of a file that has no name, nothing.
-    /// Pages that a later write has begun to change are left out: they are reported when that write is durable.
+    /// Returns the ranges that became durable since the last call, in order. Files without a name are left out. So are
+    /// pages that a later write has begun to change; they are reported when that write is durable.
     pub fn take_durable(&self, id: u64) -> Vec<DurableRange> {
         self.with_state(|s| {
             let node = s.node_mut(id);
@@ -593,22 +592,22 @@ impl World {
         self.with_state(|s| s.trace.hash())
     }
 
-    /// How much has happened so far.
+    /// Returns the number of events so far.
     pub fn events(&self) -> u64 {
         self.with_state(|s| s.trace.events())
     }
 
-    /// Adds something of the driver's own to the trace.
+    /// Adds an event of the driver to the trace.
     pub fn note(&self, node: u64, what: &str, words: &[u64]) {
         self.with_state(|s| s.trace.note(s.now, node, what, words));
     }
 
-    /// Keeps the last `lines` of the trace in words. Off (0) at first.
+    /// Keeps the last `lines` events of the trace as text. The default is 0.
     pub fn keep_log(&self, lines: usize) {
         self.with_state(|s| s.trace.keep_lines(lines));
     }
 
-    /// The lines kept.
+    /// Returns the events kept as text.
     pub fn log(&self) -> Vec<String> {
         self.with_state(|s| s.trace.lines())
     }

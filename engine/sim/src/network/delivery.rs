@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use tidelog_io::{Completion, ConnId, IoErrorKind, Output};
 
 impl State {
-    /// A packet comes to a node.
     pub(crate) fn deliver(&mut self, at: u64, to: u64, packet: Packet) {
         let from = packet.from;
         if from != to && self.blocked.contains(&(from, to)) {
@@ -120,7 +119,7 @@ impl State {
         }
     }
 
-    /// Tells the peer that the connection is gone, behind what is under way or ahead of it.
+    /// Sends a reset to the peer. With `in_order` it follows the data in transit; otherwise it may overtake it.
     pub(super) fn reset_peer(&mut self, at: u64, id: u64, conn: ConnId, in_order: bool) {
         if in_order {
             return self.send_in_order(at, id, conn, Body::Reset);
@@ -131,9 +130,9 @@ impl State {
         }
     }
 
-    // What the world does.
+    // Faults that the world injects.
 
-    /// The connections of a process that ends. A machine that loses power may tell nobody.
+    /// Drops the connections of a process that ends. After a power loss, a peer may get no reset.
     pub(crate) fn drop_connections(&mut self, at: u64, id: u64, power_lost: bool) {
         let conns: Vec<ConnId> = self.life(id).map_or_else(Vec::new, |l| l.conns.keys().copied().collect());
         for conn in conns {
@@ -161,7 +160,7 @@ impl State {
         }
     }
 
-    /// A link carries again: of each connection, what stalled arrives now, or the connection is lost.
+    /// Restores a link. Each connection either delivers its stalled packets now or is lost.
     pub(crate) fn unblock(&mut self, from: u64, to: u64) {
         if !self.blocked.remove(&(from, to)) {
             return;

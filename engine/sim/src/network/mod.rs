@@ -1,5 +1,5 @@
-//! Connections: ordered byte streams between processes, cut into pieces anywhere, with bounded room in
-//! transit.
+//! Connections: ordered byte streams between processes. A stream is split into packets anywhere, and the data in
+//! transit is bounded.
 //!
 //! Each end belongs to its node and learns of the other end only by packets. So a node that runs ahead of the
 //! world for a while (see [`crate::World`]) does not change the present of its peers.
@@ -15,12 +15,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use tidelog_io::{AlignedBuf, Completion, ConnId, IoErrorKind, ListenerId, Output, Token};
 use tidelog_types::Address;
 
-/// Most bytes of an unfinished frame before a stream is taken as having none.
+/// The size of an unfinished frame above which a stream is treated as unframed.
 const FRAME_BYTES_MAX: usize = 16 << 20;
-/// Largest piece that travels alone.
+/// The largest payload of a packet.
 const PIECE_BYTES_MAX: u64 = 64 << 10;
 
-/// What travels from node to node.
 #[derive(Debug)]
 pub(crate) struct Packet {
     pub(crate) from: u64,
@@ -40,7 +39,7 @@ pub(crate) enum Body {
     Reset,
 }
 
-/// What a stream's sending end has yet to do.
+/// A pending action of a stream's sending end.
 #[derive(Debug)]
 enum Out {
     Bytes(Bytes),
@@ -55,7 +54,6 @@ struct Receiving {
     filled: usize,
 }
 
-/// A socket that listens.
 #[derive(Debug)]
 pub(crate) struct Listener {
     pub(crate) port: u16,
@@ -75,9 +73,9 @@ pub(crate) struct Endpoint {
     /// An unfinished frame.
     assembly: Vec<u8>,
     framed: bool,
-    /// Sent and not yet taken by the peer's process.
+    /// The bytes sent that the peer's process has not read yet.
     unacked: usize,
-    /// When the last packet arrives at the peer: the next one does not overtake it.
+    /// The arrival time of the last packet at the peer. The next packet does not overtake it.
     arrival: u64,
     inbox: VecDeque<Bytes>,
     receiving: Option<Receiving>,
@@ -90,7 +88,7 @@ impl Endpoint {
         self.sending.iter().copied().chain(self.receiving.iter().map(|r| r.token)).collect()
     }
 
-    /// The connection is gone: everything pending fails.
+    /// Marks the connection as broken and fails its pending operations.
     fn break_up(&mut self, kind: IoErrorKind, message: &str) -> Vec<Completion> {
         self.broken = true;
         self.inbox.clear();
@@ -109,7 +107,7 @@ pub(crate) fn ip(node: u64) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(10, a, b, c))
 }
 
-/// The node of an address, as seen from `own`.
+/// Returns the node at an address, as seen from `own`.
 fn node_of(address: SocketAddr, own: u64) -> Option<u64> {
     match address.ip() {
         ip if ip.is_loopback() || ip.is_unspecified() => Some(own),
@@ -143,13 +141,13 @@ impl State {
         if self.config.uneven_network && self.random.below(64) == 0 { base * 10 } else { base }
     }
 
-    /// Sends without regard to what went before on the connection.
+    /// Sends a packet that may overtake earlier packets of the connection.
     fn send_packet(&mut self, at: u64, to: u64, packet: Packet) {
         let arrival = at + self.latency(packet.from, to);
         self.schedule(to, arrival, Event::Packet(packet));
     }
 
-    /// Sends behind everything that went before on the connection.
+    /// Sends a packet behind all earlier packets of the connection.
     fn send_in_order(&mut self, at: u64, id: u64, conn: ConnId, body: Body) {
         let Some(end) = self.endpoint(id, conn) else { return };
         let (to, to_conn, last) = (end.peer_node, end.peer_conn, end.arrival);
@@ -188,9 +186,9 @@ impl State {
         }
     }
 
-    // What a process asks for.
+    // Operations of a process.
 
-    /// The IP address of an operation. None: its host name is not known, and the operation fails.
+    /// Resolves the address of an operation. If the host name is unknown, fails the operation and returns `None`.
     pub(crate) fn resolve(
         &mut self,
         at: u64,
@@ -329,7 +327,7 @@ impl State {
         self.pump(at, id, conn);
     }
 
-    /// Cuts what is to be sent into frames, where there are any, and draws what befalls each.
+    /// Splits the data into frames, if the stream is framed, and draws the faults of each unit.
     fn fill_outbox(&mut self, id: u64, conn: ConnId, data: Vec<Bytes>) {
         let faults = self.plan.net;
         let frame_length = self.frame_length;
@@ -380,7 +378,7 @@ impl State {
         }
     }
 
-    /// Sends what the window allows.
+    /// Sends as much as the window allows.
     fn pump(&mut self, at: u64, id: u64, conn: ConnId) {
         let window = self.config.window_bytes;
         loop {
@@ -496,7 +494,7 @@ impl State {
             return self.complete_soon(at, id, done);
         };
         if !end.broken {
-            // What an earlier send handed over leaves before the end does.
+            // The data of an earlier send leaves before the FIN.
             let rest = Bytes::from(std::mem::take(&mut end.assembly));
             if !rest.is_empty() && end.outbox.is_empty() {
                 self.send_in_order(at, id, conn, Body::Data(rest));

@@ -1,4 +1,4 @@
-//! Crashes and disk faults, seen through the seam.
+//! Crashes and disk faults, seen through the I/O interface.
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -114,7 +114,7 @@ fn an_old_life_hears_only_that_it_is_over_and_changes_nothing() {
     open(&mut new, "/data/f", OpenMode::Read).unwrap();
 }
 
-/// Two durable pages, one after the other, through a scratch name: safe at every point.
+/// Writes two durable pages in sequence, using a temporary name. The script is crash-safe at every point.
 fn script(io: &mut SimIo) -> Result<(), IoError> {
     let file = open(io, "/data/tmp", OpenMode::Create)?;
     let data = page(io, 1);
@@ -159,7 +159,7 @@ fn a_crash_at_every_boundary() {
                     assert!(log.is_none(), "it was not renamed yet");
                 }
                 outcomes.insert((boundary, moment, log.map(|l| l.len())));
-                // And the disk can be used again.
+                // The disk can be used again.
                 let mut io = world.node(1);
                 prepared(&mut io, "/data/next", 7);
             }
@@ -172,8 +172,7 @@ fn a_crash_at_every_boundary() {
     assert!(outcomes.contains(&(2, Moment::After, None)), "and sometimes does not");
 }
 
-/// Every subset of a page's sectors can be ordered, and is what is there after the power loss; the shape says
-/// which matter.
+/// Any subset of a page's sectors can be chosen to survive a power loss. The write's shape says which sectors matter.
 #[test]
 fn a_write_is_torn_as_ordered() {
     for mask in 0..=0xFFu64 {
@@ -182,7 +181,7 @@ fn a_write_is_torn_as_ordered() {
         let file = prepared(&mut io, "/data/f", 1);
         world.watch_writes(1);
         let number = world.disk_ops(1);
-        // The third sector is what it was.
+        // The third sector keeps its old content.
         let mut buffer = io.buffers().take(PAGE_BYTES);
         buffer.fill(2);
         buffer[2 * SECTOR_BYTES..3 * SECTOR_BYTES].fill(1);
@@ -253,7 +252,7 @@ fn each_ordered_fault_shows_as_its_error() {
     expect(&mut io, DiskFault::SyncError, Op::Sync { file }, IoErrorKind::Device);
     expect(&mut io, DiskFault::ReadError, read, IoErrorKind::Device);
     expect(&mut io, DiskFault::NameError, Op::Remove { path: "/data/f".into() }, IoErrorKind::Device);
-    // The ordered faults are used up.
+    // The injected faults are used up.
     run(&mut io, durable()).unwrap();
     let before = io.clock().now;
     world.fail_next(1, DiskFault::Stall(5_000_000_000));
@@ -365,8 +364,8 @@ fn what_becomes_durable_is_told_once() {
     assert_eq!(world.durable_range(1, "/data/f", PAGE, PAGE_BYTES).unwrap(), [2; PAGE_BYTES]);
 }
 
-/// An opening filled a segment with zeros, synced it, and lost power while it wrote a batch there. The checkers
-/// looked at the synced range only then, and took the torn batch for a durable one.
+/// Regression: recovery zero-filled and synced a segment, then lost power while writing a batch to it. The checkers
+/// read the synced range only afterwards, and took the torn batch for a durable one.
 #[test]
 fn a_torn_write_is_not_reported_with_the_range_that_was_durable_before_it() {
     let world = World::new(1);

@@ -14,7 +14,7 @@ const CONNECT: Token = Token::net(3);
 const SEND: Token = Token::net(4);
 const RECV: Token = Token::net(5);
 
-/// A process that keeps what it gets, and sends it back if it is to echo.
+/// A process that stores the bytes it receives, and optionally echoes them.
 struct Peer {
     io: SimIo,
     conn: Option<ConnId>,
@@ -290,7 +290,7 @@ fn a_close_ends_the_other_sides_stream_behind_its_bytes() {
     assert_eq!(net.peer(1).errors, [(RECV, IoErrorKind::Cancelled)]);
 }
 
-/// A length byte, then so many bytes.
+/// A frame is a length byte followed by that many bytes.
 fn frame_length(stream: &[u8]) -> Option<usize> {
     stream.first().map(|n| usize::from(*n) + 1)
 }

@@ -1,4 +1,4 @@
-//! Turns, time, whole runs: the same seed is the same run.
+//! Tests of turns, time and determinism.
 
 use bytes::Bytes;
 use core::time::Duration;
@@ -11,7 +11,7 @@ use tidelog_types::limits::PAGE_BYTES;
 const SECOND: u64 = 1_000_000_000;
 const NODES: [u64; 3] = [1, 2, 3];
 
-/// A process that writes, talks to the next node, and does not mind any error.
+/// A process that writes, talks to the next node, and ignores all errors.
 struct Worker {
     io: SimIo,
     file: Option<FileId>,
@@ -165,7 +165,7 @@ fn the_same_seed_is_the_same_run_and_another_is_not() {
 
 #[test]
 fn a_campaign_fires_every_fault_that_is_drawn() {
-    // Damage comes only when ordered, and a disk hangs only then.
+    // Damage and hangs happen only when injected.
     let ordered = ["misdirected write", "damage", "disk hang"];
     let mut total: BTreeMap<&str, u64> = BTreeMap::new();
     let mut recovered = 0;
