@@ -1,7 +1,7 @@
-//! The fuzz targets. Each decodes its bytes as they are, and once more with the checksum put right, so that the
-//! fields behind the checksum are reached, too. A decoded value must encode to the same bytes again.
+//! The fuzz targets. Each decodes its input as it is, and again with a corrected checksum, so that the fields behind
+//! the checksum are reached too. A decoded value must encode to the same bytes again.
 //!
-//! A decoder fails its target by a panic, by overflow, or by taking what it would not have written.
+//! A decoder fails its target if it panics, overflows, or accepts bytes that the encoder would not write.
 
 use bytes::Bytes;
 use tidelog::config::Config;
@@ -13,10 +13,10 @@ use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Generation, Index, NodeId, Position, RecordHeader};
 use tidelog_wal::format::{BATCH_HEADER_BYTES, BatchHeader, Footer, SegmentHeader, footer_bytes};
 
-/// A target: its name, and what it does.
+/// A target's name and function.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// All of them.
+/// All targets.
 pub const TARGETS: &[Target] = &[
     ("frame", frame),
     ("record", record),
@@ -28,7 +28,7 @@ pub const TARGETS: &[Target] = &[
     ("consistent_core", consistent_core),
 ];
 
-/// The bytes with the checksum of `covered` at `at`; none if they are too few.
+/// Returns `data` with the checksum of `covered` written at `at`, or `None` if `data` is too short.
 fn mended(data: &[u8], at: usize, covered: std::ops::Range<usize>) -> Option<Vec<u8>> {
     let mut bytes = data.to_vec();
     let crc = crc32c::crc32c(bytes.get(covered)?);
@@ -43,7 +43,7 @@ fn both(data: &[u8], at: usize, covered: std::ops::Range<usize>, decode: impl Fn
     }
 }
 
-/// A frame of the wire: its header, and all decoders of what may follow it, whatever its kind says.
+/// Decodes a wire frame's header, then runs all body decoders regardless of the frame's kind.
 pub fn frame(data: &[u8]) {
     both(data, 0, 4..wire::HEADER_BYTES, |data| {
         let Ok(Some(header)) = FrameHeader::decode(data) else { return };
@@ -132,8 +132,9 @@ pub fn identity(data: &[u8]) {
     });
 }
 
-/// A log of the consistent core. Each entry has a byte for an event, one for its length, and its bytes, which also serve as a
-/// question. A node that restarts from snapshots must agree with one that never does. The whole input is also read as a snapshot.
+/// Applies a log of the consistent core. Each entry has an event byte, a length byte and a payload, which also serves
+/// as a query. A node that restarts from snapshots must agree with one that never does. The whole input is also read as
+/// a snapshot.
 pub fn consistent_core(data: &[u8]) {
     let founded = || Core::founded(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3);
     let _ = founded().restore(&mut &data[..]);
@@ -165,7 +166,7 @@ pub fn consistent_core(data: &[u8]) {
     assert_eq!(steady, restarted);
 }
 
-/// A configuration: what is taken is written as one that says the same.
+/// Parses a configuration. An accepted one must survive a round trip through TOML.
 pub fn config(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match Config::parse(text, "fuzz.toml") {
@@ -178,7 +179,7 @@ pub fn config(data: &[u8]) {
     }
 }
 
-/// Without the remarks at the ends of lines, which say where each value comes from.
+/// Returns the lines without their trailing comments, which say where each value comes from.
 fn values(text: &str) -> Vec<&str> {
     text.lines().map(|line| line.rsplit_once(" # ").map_or(line, |(value, _)| value)).collect()
 }

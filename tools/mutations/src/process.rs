@@ -11,7 +11,7 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// A program that has ended.
 pub(crate) struct Ended {
-    /// Whether its exit code was 0; none if it was killed at the time-out.
+    /// Whether the exit code was 0, or `None` if the program was killed at the time-out.
     pub(crate) passed: Option<bool>,
     /// Its standard output and its standard error.
     pub(crate) output: String,

@@ -22,7 +22,7 @@ const BUILD_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// The result of the build.
 pub(crate) struct Programs {
-    /// Runs seeds.
+    /// The program that runs seeds.
     pub(crate) runner: PathBuf,
     /// Each test program, and the folder of its package.
     pub(crate) tests: Vec<(PathBuf, PathBuf)>,

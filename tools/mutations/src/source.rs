@@ -22,7 +22,7 @@ const NOT_PRODUCT: [&str; 6] = [
 /// All files, by their paths within the repository.
 pub(crate) struct Source {
     pub(crate) files: BTreeMap<PathBuf, Vec<u8>>,
-    /// The words of the product in each of its files.
+    /// The byte ranges of the words in each product file.
     product: BTreeMap<PathBuf, Vec<Range<usize>>>,
     /// The files that define a test of each name.
     tests: BTreeMap<String, Vec<PathBuf>>,
@@ -142,7 +142,7 @@ fn test_names<'a>(path: &'a Path, text: &'a str) -> Vec<&'a str> {
     }
 }
 
-/// The places of the words of a text. A word is a name, a number, or a single sign.
+/// Returns the byte ranges of the words of a text. A word is a name, a number or a single punctuation mark.
 fn words(text: &str) -> Vec<Range<usize>> {
     let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_' || !byte.is_ascii();
     let (bytes, mut words, mut at) = (text.as_bytes(), Vec::<Range<usize>>::new(), 0);

@@ -29,7 +29,7 @@ pub(crate) struct Edit {
 }
 
 impl Bug {
-    /// The name of the test that catches the bug; none if seeds do.
+    /// Returns the name of the test that catches the bug, or `None` if seeds catch it.
     pub(crate) fn test(&self) -> Option<&str> {
         Some(self.caught_by.as_str()).filter(|name| *name != "seeds")
     }

@@ -26,12 +26,12 @@ const HUNT_TIME_MAX: Duration = Duration::from_secs(300);
 pub(crate) struct Hunt {
     pub(crate) first: u64,
     pub(crate) seeds: u64,
-    /// Simulated seconds of each.
+    /// The simulated seconds of each seed.
     pub(crate) seconds: u64,
 }
 
 pub(crate) enum Verdict {
-    /// The catcher, and the processor time of all runs with the bug.
+    /// The test or seed that caught the bug, and the processor time of all runs with the bug.
     Caught(String, Duration),
     Missed(String),
     /// The time budget ended first.
@@ -65,7 +65,7 @@ struct Failure {
 struct Test {
     program: PathBuf,
     package: PathBuf,
-    /// Its name with its modules.
+    /// The test's name with its module path.
     path: String,
 }
 
@@ -166,7 +166,7 @@ impl Trials<'_> {
         ))
     }
 
-    /// Whether the command passes without the bug; none if the time budget ends first.
+    /// Returns whether the command passes without the bug, or `None` if the time budget ends first.
     fn control(&self, command: &mut Command, bug: &Bug) -> Result<Option<bool>> {
         let key = format!("{:?} {:?}", command.get_program(), command.get_args());
         let controls = || self.controls.lock().expect("no job panics");
@@ -178,7 +178,7 @@ impl Trials<'_> {
         Ok(passes)
     }
 
-    /// Runs the command with the bug switched on or off; none if the time budget ends first.
+    /// Runs the command with the bug switched on or off. Returns `None` if the time budget ends first.
     fn run(&self, command: &mut Command, bug: &Bug, on: bool) -> Result<Option<Ended>> {
         let left = self.end.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
         if left.is_zero() {

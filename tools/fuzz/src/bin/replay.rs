@@ -1,8 +1,7 @@
-//! Runs every target over its corpus and over simple changes of it, on any compiler: `replay [ROUNDS]`.
+//! Runs every target over its corpus and over simple mutations of it, on any compiler: `replay [ROUNDS]`.
 //!
-//! No coverage guides it; it is the floor below cargo-fuzz, and the way to run a corpus that cargo-fuzz has
-//! grown. The changes come from a generator with a fixed seed, so that a failure happens again; the input
-//! that was tried last lies in `replay-input.bin`.
+//! The run is not coverage-guided. It is the fallback for cargo-fuzz, and runs a corpus that cargo-fuzz has grown. The
+//! mutations come from a fixed seed, so failures repeat. The failing input is saved in `replay-input.bin`.
 
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
