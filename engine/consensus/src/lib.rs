@@ -2,7 +2,7 @@
 //!
 //! Nothing here can reach a file, a socket or a clock: input goes in by [`Replica`]'s methods, effects come
 //! out as data ([`Effects`]), entries are known by their [`tidelog_types::EntryMeta`] only. The local disk is
-//! one more voter whose durable position is reported by ticket. `docs/protocol.md` has the protocol message
+//! one more voter whose durable position is reported by ticket. `docs/design/replication.md` has the protocol message
 //! by message.
 //!
 //! # Start reading here

@@ -153,7 +153,7 @@ pub struct WaitStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BoundStatus {
-    /// Its name in `docs/limits.md`, which ends with the unit.
+    /// Its name in `docs/guarantees.md`, which ends with the unit.
     pub name: String,
     /// The shard.
     pub shard: u32,

@@ -42,9 +42,14 @@ pub struct WriteShape {
 #[derive(Debug)]
 pub(crate) enum Event {
     /// An operation of a process completes.
-    Slot { life: u64, slot: u64 },
+    Slot {
+        life: u64,
+        slot: u64,
+    },
     Packet(Packet),
-    ConnectTimeout { conn: ConnId },
+    ConnectTimeout {
+        conn: ConnId,
+    },
 }
 
 /// An operation that the process waits for.

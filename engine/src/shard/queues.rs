@@ -1,4 +1,4 @@
-//! How full the shard's queues are. `docs/limits.md` says what happens at each bound.
+//! How full the shard's queues are. `docs/guarantees.md` says what happens at each bound.
 
 use super::Shard;
 use super::reads::{READS_MAX, WAITING_MAX};

@@ -1,4 +1,4 @@
-//! The answer to clients that ask for the leaders of many partitions at once (decision 0107).
+//! The answer to clients that ask for the leaders of many partitions at once (`docs/design/clients.md`).
 //!
 //! The shard names the leaders of its own replicas. For its partitions without a replica on this node, it names a node
 //! from the partition map. It says nothing about the partitions of other shards.

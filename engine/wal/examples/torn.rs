@@ -2,7 +2,7 @@
 //!
 //! Run `cargo run --release -p tidelog-wal --example torn -- [TRIALS [ROW]]`. The WAL writes a batch to the simulated
 //! disk. Then, TRIALS times, some of its sectors are reverted to their old content, and the reader gives its verdict on
-//! the tail. The table is in `docs/decisions/0033`. Only sectors that differ from their old content count. A trial in
+//! the tail. Only sectors that differ from their old content count. A trial in
 //! which all or none of them arrive tears nothing and is drawn again. Batches of over a thousand sectors get a tenth of
 //! the trials. ROW is the first row, counted from 0.
 

@@ -1,7 +1,7 @@
 //! One replica of one partition: its state, and the entry points for all inputs.
 //!
 //! Inputs are messages, WAL completions, proposals, read requests and time. Effects come out as data. The replica
-//! follows the protocol (`docs/protocol.md`) for any order of inputs, provided that the shard does three things: it
+//! follows the protocol (`docs/design/replication.md`) for any order of inputs, provided that the shard does three things: it
 //! makes log steps durable in order and reports them by ticket, it holds asserting messages until their ticket is
 //! durable, and after a restart it puts everything that was reported durable into [`Restored`]. The replica does not
 //! know the entries' bytes, files, sockets or clocks. Peers' messages are not trusted: one that no correct peer sends

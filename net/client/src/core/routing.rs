@@ -1,4 +1,4 @@
-//! The nodes of the cluster and the leaders of many partitions, learned in one answer (decision 0107).
+//! The nodes of the cluster and the leaders of many partitions, learned in one answer (`docs/design/clients.md`).
 //!
 //! A redirect corrects the route of one partition. After a few of them the client asks the shard that sent them for
 //! all its routes. No request waits for that answer.
