@@ -78,7 +78,7 @@ pub(crate) enum Command {
     /// Inspect, verify, compare and repair the WAL in a data directory
     #[command(subcommand, after_help = wal::EXAMPLES)]
     Wal(wal::Command),
-    /// Drain or undrain a node, set its zone, or let it adopt a data directory that was moved
+    /// Drain or undrain a node, or let it adopt a data directory that was moved
     #[command(subcommand, after_help = node::EXAMPLES)]
     Node(node::Command),
     /// Check, show and explain the configuration of a node

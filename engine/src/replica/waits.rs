@@ -3,7 +3,7 @@
 use super::LocalReplica;
 use crate::request::{PartitionStatus, WaitStatus};
 use core::time::Duration;
-use tidelog_types::{Monotonic, filled};
+use tidelog_types::{Monotonic, PartitionId, filled};
 
 /// A leader that commits nothing for this long has a worse problem than a slow disk.
 const COMMIT_WAIT: Duration = Duration::from_secs(10);
@@ -11,11 +11,11 @@ const PLAN: &str = "tidelog recover plan";
 
 /// The wait of a replica, once it has lasted longer than an election or a write explains.
 pub(crate) fn of(local: &LocalReplica, status: &PartitionStatus, now: Monotonic) -> Option<WaitStatus> {
-    let (partition, node) = (status.partition, local.replica.member().node);
+    let (partition, node) = (PartitionId(status.partition), local.replica.member().node);
     let wait = |kind: &str, waited: Duration, waits_for: String, command: String| {
         filled!(WaitStatus {
             kind: kind.into(),
-            partition: Some(partition),
+            partition: Some(status.partition),
             subject: format!("partition {partition}"),
             waits_for,
             waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),

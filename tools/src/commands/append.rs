@@ -613,7 +613,7 @@ impl Report {
             let _ = writeln!(std::io::stderr());
         }
         if self.output == Output::Text {
-            let (records, partition) = (count(self.next - self.first, "record"), self.partition);
+            let (records, partition) = (count(self.next - self.first, "record"), PartitionId(self.partition));
             self.out.line(format!(
                 "{} to partition {partition}: {} acknowledged, {} unknown, {} refused",
                 records, self.acked, self.unknown, self.refused

@@ -155,6 +155,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
     out.flush()?;
     if let Some((partition, [old, new])) = two_logs(&lines) {
+        let partition = PartitionId(partition);
         let why = format!(
             "partition {partition} has two logs that serve clients, led by the nodes {old} and {new}"
         );
@@ -440,7 +441,7 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
     if !p.dismissed_by.is_empty() {
         notes.push(format!(
             "nodes {:?} say that this replica was removed from the partition. If `tidelog member list` does not show this node there: `tidelog partition forget {} NODE`, with this node's id",
-            p.dismissed_by, p.partition
+            p.dismissed_by, PartitionId(p.partition)
         ));
     }
     if p.damaged > 0 {
