@@ -455,7 +455,8 @@ impl Job {
                 self.file = None;
                 Step::Reopen
             }
-            (Step::Reopen, Output::Opened { bytes, .. }) if bytes != self.walk.at() => {
+            (Step::Reopen, Output::Opened { file, bytes, .. }) if bytes != self.walk.at() => {
+                self.file = Some(file); // it is closed with the job
                 return Err(format!("the file has {bytes} bytes, {} came", self.walk.at()));
             }
             (Step::Reopen, Output::Opened { file, .. }) => {
