@@ -26,7 +26,7 @@ struct Cluster {
     world: World,
     nodes: BTreeMap<u64, (SimIo, Node, u64)>,
     client: (SimIo, ClientCore),
-    /// For each version of the map, the times at which nodes got it.
+    /// The times at which nodes received each version of the map.
     arrivals: BTreeMap<u64, Vec<u64>>,
 }
 

@@ -6,15 +6,15 @@ use crate::run::run_seed;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, mpsc};
 
-/// Runs `seeds` with the other settings of `options` on `threads` threads. `told` gets each report as it
-/// comes, and says whether to go on.
+/// Runs `seeds` with the other settings of `options` on `threads` threads. `told` is called with each report and
+/// returns whether to continue.
 pub fn run_campaign(
     options: &SimOptions,
     seeds: RangeInclusive<u64>,
     threads: usize,
     mut told: impl FnMut(&SeedReport) -> bool,
 ) -> Summary {
-    // None once the campaign is stopped.
+    // The remaining seeds, or `None` once the campaign is stopped.
     let left = Mutex::new(Some(seeds));
     let left = || left.lock().expect("no thread panics while it takes a seed");
     let next = || left().as_mut()?.next();
@@ -49,7 +49,7 @@ pub fn run_campaign(
 mod tests {
     use super::*;
 
-    /// The counter of seeds wrapped around, and the campaign went on with seed 0.
+    /// Regression: the seed counter wrapped around, and the campaign continued with seed 0.
     #[test]
     fn a_campaign_ends_with_the_largest_seed() {
         let options = SimOptions { seconds: 1, ..SimOptions::default() };

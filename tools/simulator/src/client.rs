@@ -20,13 +20,13 @@ use tidelog_net::{ClientCore, ClientError, ClientOptions, ClientRequest, Target}
 use tidelog_sim::{Random, SimIo, World};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
-/// Acknowledged sequences of a session that may be asked for again.
+/// The number of a session's acknowledged appends that are kept for repeats.
 const REPEATS_KEPT: usize = 64;
 
-/// What an answer is waited for.
+/// A request that awaits its answer.
 #[derive(Clone, Debug)]
 enum Asked {
-    /// An append, and whether no earlier try of it ended without an answer.
+    /// An append, and whether all its earlier attempts had a definite outcome.
     Append(Appending, bool),
     Open {
         partition: u64,
@@ -35,19 +35,19 @@ enum Asked {
     Read(Reading),
     /// The next records of a tail.
     Tail(tails::Slot),
-    /// Other members.
+    /// A membership change.
     Change,
-    /// Another leader, this one if it is named. The transfer may also fail.
+    /// A leadership transfer, to this node if one is named. The transfer may fail.
     Transfer(Option<NodeId>),
-    /// A node that leads nothing, or may lead again.
+    /// A request to drain or undrain a node.
     Drain,
-    /// A later feature level.
+    /// A request to raise the feature level.
     Raise,
     /// A command to the consistent core.
     Core,
-    /// A lease of the consistent core's.
+    /// A lease request to the consistent core.
     Lease(leases::AskedLease),
-    /// A key of the consistent core's.
+    /// A key operation on the consistent core.
     Key(keys::AskedKey),
 }
 
@@ -60,17 +60,17 @@ pub(crate) struct Client {
     interval_ns: u64,
     in_flight_max: usize,
     only_appends: bool,
-    /// Its payloads are at least so long.
+    /// The minimum payload length.
     pub(crate) payload_min: usize,
-    /// Whether it asks for leaderships to be handed over.
+    /// Whether the client requests leadership transfers.
     pub(crate) hand_overs: bool,
-    /// Whether it tells the consistent core about nodes and moves.
+    /// Whether the client sends operator commands about nodes and moves to the consistent core.
     pub(crate) tells_core: bool,
-    /// The lease that it has.
+    /// The lease that the client holds.
     holding: Option<leases::Holding>,
-    /// Leases that it gave back so far: it never asks again under an earlier name.
+    /// The number of leases revoked so far. It is part of the holder's name, so that no name is reused.
     revoked: u64,
-    /// Whether every second of its linearizable reads may be answered on the strength of a lease.
+    /// Whether every second linearizable read is a lease read.
     pub(crate) leases: bool,
     timeout: Duration,
     next_at: Monotonic,
@@ -78,7 +78,7 @@ pub(crate) struct Client {
     number: u64,
     tag: u64,
     asked: BTreeMap<u64, Asked>,
-    /// What it follows, and how many records came of that.
+    /// The current tail. `tailed` counts the records received from tails.
     tail: Option<tails::Followed>,
     pub(crate) tailed: u64,
     sessions: BTreeMap<u64, Session>,
@@ -117,10 +117,10 @@ impl Client {
         }
     }
 
-    /// One that asks for everything.
+    /// Creates a client with random settings that sends every kind of request.
     pub(crate) fn draw(id: u64, world: &World, addresses: &[SocketAddr], random: &mut Random) -> Client {
         let mut random = Random::new(random.bits());
-        // A client may know one node only, and learns of the others.
+        // A client may know only one node at first, and learns of the others.
         let known = if random.coin() {
             addresses.to_vec()
         } else {
@@ -132,7 +132,7 @@ impl Client {
         Client { in_flight_max, interval_ns, timeout, ..Client::new(id, world, known, random) }
     }
 
-    /// One that only appends, to every partition in turn.
+    /// Creates a client that only appends, to every partition in turn.
     pub(crate) fn appender(
         id: u64,
         world: &World,
@@ -166,33 +166,32 @@ impl Client {
         self.only_appends
     }
 
-    /// Whether nothing is waited for.
+    /// Whether no request other than a tail is pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.asked.values().all(|asked| matches!(asked, Asked::Tail(_)))
             && self.sessions.values().all(|session| session.open.is_empty())
     }
 
-    /// It follows nothing any more.
     pub(crate) fn end_tail(&mut self) {
         self.tail = None;
     }
 
-    /// Whether there is a place for one request more.
+    /// Whether the client may submit one more request.
     pub(crate) fn has_place(&self) -> bool {
         self.core.in_flight() < self.in_flight_max + usize::from(self.tail.is_some())
     }
 
-    /// Its sessions: partition, id, next sequence.
+    /// Returns the partition, id and next sequence of each session.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = (u64, tidelog_types::SessionId, u64)> {
         self.sessions.iter().filter_map(|(partition, session)| Some((*partition, session.id?, session.next)))
     }
 
-    /// Partitions that it has a session of, and can append in now.
+    /// Returns the partitions in which the client has a session that can append now.
     pub(crate) fn usable_sessions(&self) -> Vec<u64> {
         self.sessions.keys().copied().filter(|partition| self.uses_at_once(*partition)).collect()
     }
 
-    /// What it waits for, for reports.
+    /// Describes the pending requests, for reports.
     pub(crate) fn describe(&self) -> String {
         format!(
             "client {}: {} of {}: {:?}",
@@ -203,7 +202,7 @@ impl Client {
         )
     }
 
-    /// Takes what has come. The partition of each append that was acknowledged.
+    /// Processes the answers that have arrived. Returns the partition of each acknowledged append.
     pub(crate) fn take_answers(
         &mut self,
         checkers: &mut Checkers,
@@ -229,7 +228,7 @@ impl Client {
         Ok(acknowledged)
     }
 
-    /// Whether it is time to ask for something. The time of the next request moves on, if so.
+    /// Returns whether the next request is due. If so, schedules the one after it.
     pub(crate) fn is_due(&mut self) -> bool {
         let now = self.io.clock().now;
         let due = now >= self.next_at;
@@ -240,7 +239,8 @@ impl Client {
         due
     }
 
-    /// Sends what was asked. When it wants its next turn, with new requests or without.
+    /// Sends the submitted requests and returns the time of the next turn. `asks` says whether new requests will
+    /// follow.
     pub(crate) fn end_turn(&mut self, asks: bool) -> Option<Monotonic> {
         self.core.flush(&mut self.io);
         let own = asks.then_some(self.next_at);
@@ -272,7 +272,7 @@ impl Client {
         usize::try_from(self.random.between((0, most))).unwrap_or(0).min(payload_max).max(self.payload_min)
     }
 
-    /// An append to the next partition, as a client that only appends sends it.
+    /// Submits a plain append to the next partition in turn.
     pub(crate) fn append(&mut self, partitions: u64, payload_max: usize, checkers: &Checkers) {
         let partition = self.number % partitions;
         let (ident, len) = (self.ident(), self.payload_len(payload_max));
@@ -281,7 +281,7 @@ impl Client {
         self.submit(request, Asked::Append(append, true));
     }
 
-    /// Something new.
+    /// Submits a random new request.
     pub(crate) fn ask(
         &mut self,
         partitions: u64,
@@ -298,7 +298,7 @@ impl Client {
             let drained = self.random.coin();
             self.submit(ClientRequest::drain(NodeId(node), drained), Asked::Drain);
             if !drained {
-                self.raise(node); // all programs are of one version: it changes nothing
+                self.raise(node); // All nodes run the same version, so this changes nothing.
             }
             return;
         }
@@ -318,7 +318,7 @@ impl Client {
         if self.random.below(150) == 0 {
             return self.follow(partition, nodes, checkers);
         }
-        // Nothing but reads, where nothing is to be appended.
+        // A quiet partition gets only reads.
         let kinds = if quiet == Some(partition) { (85, 99) } else { (0, 99) };
         match self.random.between(kinds) {
             0..=49 => {
@@ -337,7 +337,7 @@ impl Client {
         }
     }
 
-    /// An append, asked of any node but one: whoever leads now, or will soon.
+    /// Sends an append to a random node other than `not`, which may lead now or soon.
     pub(crate) fn append_beside(&mut self, partitions: u64, nodes: &[u64], not: u64, checkers: &Checkers) {
         let others: Vec<u64> = nodes.iter().copied().filter(|node| *node != not).collect();
         let Some(node) = self.random.pick(&others).copied() else { return };
@@ -348,7 +348,7 @@ impl Client {
         self.submit(request.at(Target::Node(NodeId(node))), Asked::Append(append, true));
     }
 
-    /// An answer. The partition, if it acknowledged an append.
+    /// Handles an answer. Returns the partition if it acknowledged an append.
     fn done(
         &mut self,
         done: Done,
@@ -403,7 +403,7 @@ impl Client {
                 if let Some(own) = self.sessions.get_mut(&partition) {
                     own.opening = false;
                     match own.id {
-                        // It had expired, and was opened anew by being asked for.
+                        // The session had expired, and this request opened a new one.
                         Some(id) if id.in_log() < session.in_log() => own.restart(Some(session)),
                         Some(_) => {}
                         None => own.id = Some(session),
@@ -458,7 +458,7 @@ impl Client {
         let Some(session) = self.sessions.get_mut(&append.partition) else { return };
         let own = session.open.get(&sequence).is_some_and(|entry| entry.append.ident == append.ident);
         if !session.is(id) || !own {
-            return; // into another client's session, or one that has expired since
+            return; // The append was in another client's session, or in one that has expired since.
         }
         session.parked.remove(&sequence);
         if let Some(entry) = session.open.remove(&sequence) {

@@ -30,20 +30,20 @@ use tidelog_sim::{Moment, Random, World};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Index, Monotonic, NodeId, PartitionId, ShardId};
 
-/// How a node's process came to its end by itself.
+/// The way in which a node's process ended by itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum End {
     /// A clean stop.
     Stopped,
-    /// It gave up: what it would print, with exit code 1.
+    /// The process failed with exit code 1 and this message.
     Failed(String),
-    /// Its machine lost power under it.
+    /// The machine lost power.
     Crashed,
-    /// Its start came to another result than the tools had foretold (invariant 23). No fault excuses that.
+    /// The start had a different result than the tools predicted (invariant 23). No fault excuses that.
     Misjudged(String),
 }
 
-/// A shard beside shard 0.
+/// A shard other than shard 0.
 struct Seat {
     io: TapIo,
     sibling: Sibling,
@@ -55,13 +55,13 @@ pub(crate) struct Process {
     pub(crate) io: TapIo,
     pub(crate) node: tidelog::internal::Node,
     others: Vec<Seat>,
-    /// What connects the shards, if there are several.
+    /// The view that the shards share, if there are several.
     board: Option<Arc<Board>>,
-    /// Shard 0 has stopped.
+    /// Whether shard 0 has stopped.
     stopped: bool,
-    /// The program that it is part of, if that does anything with it.
+    /// The embedding program, if the node has an active one.
     pub(crate) embedder: Option<Embedder>,
-    /// Turns in a row behind each of which the shard wanted the next one at once.
+    /// The number of consecutive turns after which the node requested an immediate next turn.
     pub(crate) hurried: u32,
 }
 
@@ -98,7 +98,7 @@ impl Process {
         }
     }
 
-    /// Operations and their bytes that are under way.
+    /// Returns the number of operations and bytes in flight.
     pub(crate) fn load(&self) -> (usize, u64) {
         let loads = std::iter::once(&self.io).chain(self.others.iter().map(|seat| &seat.io)).map(TapIo::load);
         loads.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1))
@@ -109,14 +109,14 @@ impl Process {
         self.io.explains(message) || self.others.iter().any(|seat| seat.io.explains(message))
     }
 
-    /// What all shards say of their replicas.
+    /// Returns the status of the replicas of all shards.
     pub(crate) fn status(&self) -> Vec<PartitionStatus> {
         let mut all = self.node.status().partitions;
         all.extend(self.others.iter().flat_map(|seat| seat.sibling.status().partitions));
         all
     }
 
-    /// A turn of each shard. None: all have stopped.
+    /// Gives each shard a turn. Returns the next deadline, or `None` if all have stopped.
     fn turn(&mut self) -> Result<Option<Monotonic>, tidelog::Error> {
         let mut wanted = Monotonic(u64::MAX);
         let mut mail = Vec::new();
@@ -139,7 +139,7 @@ impl Process {
         if self.stopped && self.others.iter().all(|seat| seat.stopped) {
             return Ok(None);
         }
-        // No thread wakes another one here: a shard may have something for one that had its turn.
+        // Threads do not wake each other here, and a shard may have a message for one that already had its turn.
         let more = self.shards().zip(&mail).any(|(shard, before)| shard.mail() > *before);
         let news = self.board.as_ref().is_some_and(|board| board.has_news());
         let behind =
@@ -162,19 +162,19 @@ impl Replicas<'_> {
 pub(crate) struct Node {
     pub(crate) id: u64,
     pub(crate) process: Option<Process>,
-    /// Processes so far.
+    /// The number of processes started so far.
     pub(crate) boots: u64,
-    /// Its shards.
+    /// The number of shards.
     pub(crate) shards: u32,
-    /// The life of each shard's log at the last look.
+    /// The process and epoch of each shard's WAL at the last check.
     looked_at: BTreeMap<u32, (u64, u64)>,
     sent: Sent,
-    /// Answers to earlier leaderships that it was told late.
+    /// The number of answers to earlier leaderships that were delivered late.
     late: Rc<Cell<u64>>,
-    /// It loses all messages of this partition.
+    /// The partition whose messages this node drops.
     deaf_to: Rc<Cell<Option<PartitionId>>>,
     journal: Journal,
-    /// What came of the embedders of processes that are gone.
+    /// The totals of the embedders of earlier processes.
     embedded: Embedded,
 }
 
@@ -185,13 +185,13 @@ impl Node {
         self.sent.borrow().clone()
     }
 
-    /// What its shard sent to peers since the last look.
+    /// Takes the messages that the node sent to peers since the last call.
     pub(crate) fn take_sent(&self) -> Vec<(NodeId, PeerMessage)> {
         std::mem::take(&mut self.sent.borrow_mut())
     }
 
-    /// Segments that a shard gave up since the last look, by their bases, and whether its log was opened
-    /// meanwhile.
+    /// Takes the base LSNs of the segments that a shard released since the last call. Each says whether the WAL was
+    /// opened meanwhile.
     pub(crate) fn take_released(&mut self, shard: u32) -> Vec<(u64, GivenUp)> {
         let life = self.life_of(shard);
         let Some(process) = &mut self.process else { return Vec::new() };
@@ -201,12 +201,12 @@ impl Node {
         process.io_of(shard).take_released().into_iter().map(|base| (base, by)).collect()
     }
 
-    /// What its state machines applied since the last look.
+    /// Takes the steps that the node's state machines applied since the last call.
     pub(crate) fn take_applied(&self) -> Vec<Step> {
         self.journal.take()
     }
 
-    /// The life of a shard's log: process and opening.
+    /// Returns the process number and the epoch of a shard's WAL.
     pub(crate) fn life_of(&self, shard: u32) -> (u64, u64) {
         let opened =
             self.process.as_ref().and_then(|p| p.at(shard).recovery()).map_or(0, |report| report.epoch);
@@ -221,7 +221,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<u64, Node>,
     /// Nodes that lost their first disk and start with `--join`.
     pub(crate) joined: BTreeSet<u64>,
-    /// Nodes that run the program of a later version, which speaks one more feature level.
+    /// Nodes that run a later version, which supports one more feature level.
     pub(crate) updated: BTreeSet<u64>,
     pub(crate) statements: Statements,
 }
@@ -250,8 +250,8 @@ impl Cluster {
         Cluster { nodes, world, profile, joined: BTreeSet::new(), updated: BTreeSet::new(), statements }
     }
 
-    /// Starts a node's process; how it ended if it did not get to its feet. `crash`: at that operation of its
-    /// opening, the machine loses power.
+    /// Starts a node's process. Returns how it ended if it failed to start. With `crash`, the machine loses power at
+    /// that disk operation of the start.
     pub(crate) fn boot(&mut self, id: u64, crash: Option<(u64, Moment)>) -> Option<End> {
         let node = self.nodes.get_mut(&id)?;
         let mut options =
@@ -285,8 +285,8 @@ impl Cluster {
             let journal = journal.clone();
             Box::new(move |partition| machines.then(|| journal.machine(partition)))
         };
-        // What the tools say of the log, before it is opened. A device that fails now and then may tell two
-        // readers different things, and an opening also writes.
+        // Get the tools' prediction before the WAL is opened, because opening also writes. A device with intermittent
+        // faults may give two readers different results.
         let errors = |world: &World| -> u64 {
             let counts = world.fault_counts();
             // An opening that lacks space waits, and is not refused.
@@ -355,7 +355,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a process of the node on another machine, whose disk is a copy: how it ended, if it did.
+    /// Starts a second process of the node on another machine, whose disk is a copy. Returns how it ended, if it did.
     pub(crate) fn boot_double(&mut self, id: u64, machine: u64) -> Option<End> {
         let options = self.profile.options(id, &self.world);
         let mut net = NetOptions::new(options.node, options.nodes.clone(), options.heartbeat);
@@ -375,7 +375,7 @@ impl Cluster {
         end
     }
 
-    /// A node's turn.
+    /// Gives a node a turn. Returns how its process ended, if it did.
     pub(crate) fn turn(&mut self, id: u64) -> Option<End> {
         let node = self.nodes.get_mut(&id)?;
         let process = node.process.as_mut()?;
@@ -393,12 +393,12 @@ impl Cluster {
         Some(end)
     }
 
-    /// What a node's process says of itself to its peers.
+    /// Returns the hello that a node's process sends to its peers.
     pub(crate) fn hello(&self, id: u64) -> Option<Hello> {
         Some(self.nodes.get(&id)?.process.as_ref()?.node.hello())
     }
 
-    /// The embedder's turn behind its node's.
+    /// Gives the embedder a turn after its node's turn.
     pub(crate) fn embed(&mut self, id: u64, asks: bool, pins: bool, checkers: &mut Checkers) -> Verdict {
         let Some(Process { io, node, others, embedder: Some(embedder), .. }) =
             self.nodes.get_mut(&id).and_then(|node| node.process.as_mut())
@@ -410,7 +410,7 @@ impl Cluster {
         embedder.turn(io_now(io), asks, pins && self.profile.disk_bytes.is_none(), &replicas, checkers)
     }
 
-    /// What came of all embedders.
+    /// Returns the totals of all embedders.
     pub(crate) fn embedded(&self) -> Embedded {
         let mut all = Embedded::default();
         for node in self.nodes.values() {
@@ -438,13 +438,13 @@ impl Cluster {
         }
     }
 
-    /// A node loses all messages of one partition from now on, or of none.
+    /// Makes a node drop all messages of one partition from now on. `None` ends this.
     #[cfg(test)]
     pub(crate) fn make_deaf(&self, id: u64, partition: Option<PartitionId>) {
         self.nodes[&id].deaf_to.set(partition);
     }
 
-    /// Answers to earlier leaderships that nodes were told late.
+    /// Returns the number of answers to earlier leaderships that were delivered late.
     pub(crate) fn late_answers(&self) -> u64 {
         self.nodes.values().map(|node| node.late.get()).sum()
     }
@@ -463,7 +463,7 @@ impl Cluster {
         self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect()
     }
 
-    /// Replicas that know of damage which can be repaired: node, partition, and how many such entries.
+    /// Returns (node, partition, count) for each replica with known damaged entries that can be repaired.
     pub(crate) fn damaged(&self, partitions: u64) -> Vec<(u64, u64, u64)> {
         let mut out = BTreeMap::new();
         for (id, partition, index) in self.every_damaged(partitions) {
@@ -474,7 +474,7 @@ impl Cluster {
         out.into_iter().map(|((id, partition), count)| (id, partition, count)).collect()
     }
 
-    /// A partition of a node that has more damage than suspects, and its first damaged entry.
+    /// Finds a partition of a node with damaged entries that are not merely suspect, and its first damaged entry.
     pub(crate) fn proven_damage(&self, id: u64, partitions: u64) -> Option<(u64, Index)> {
         (0..partitions).find_map(|partition| {
             let replica = self.replica(id, PartitionId(partition))?;
@@ -483,7 +483,7 @@ impl Cluster {
         })
     }
 
-    /// Entries whose damage replicas know of: by node, partition and index.
+    /// Returns (node, partition, index) for every entry that a replica knows to be damaged.
     pub(crate) fn every_damaged(&self, partitions: u64) -> Vec<(u64, u64, u64)> {
         let mut out = Vec::new();
         for (id, process) in self.nodes.values().filter_map(|node| Some((node.id, node.process.as_ref()?))) {
@@ -499,8 +499,8 @@ impl Cluster {
         out
     }
 
-    /// Whether a replica can come to be without the damage at this entry: another one keeps it, or it may be
-    /// let go here. What no other replica keeps any more only a snapshot brings back.
+    /// Whether a replica can get rid of this damaged entry: another replica keeps it, or it may be removed here. Only a
+    /// snapshot replaces an entry that no other replica keeps.
     pub(crate) fn can_be_whole(&self, id: u64, partition: u64, index: u64) -> bool {
         let (partition, index) = (PartitionId(partition), Index(index));
         self.is_kept_beside(id, partition, index) || self.may_go(id, partition, index)
@@ -512,12 +512,12 @@ impl Cluster {
         replica.map_or_else(Vec::new, |replica| replica.voters().iter().map(|voter| voter.0).collect())
     }
 
-    /// Whom the replica on `id` follows, or itself.
+    /// Returns the leader that the replica on `id` knows, which may be `id` itself.
     pub(crate) fn leader_of(&self, id: u64, partition: u64) -> Option<u64> {
         Some(self.replica(id, PartitionId(partition))?.leader()?.0)
     }
 
-    /// What a node says of itself; none while it is down.
+    /// Returns a node's status, or `None` while it is down.
     pub(crate) fn status(&self, id: u64) -> Option<tidelog::internal::request::NodeStatus> {
         let process = self.nodes.get(&id)?.process.as_ref()?;
         let mut all = process.node.status();
@@ -533,7 +533,7 @@ impl Cluster {
         self.nodes.get(&id)?.process.as_ref()?.replica(partition)
     }
 
-    /// Whether a replica on another node than `id` has the entry whole.
+    /// Whether a replica on another node than `id` has the entry intact.
     fn is_kept_beside(&self, id: u64, partition: PartitionId, index: Index) -> bool {
         let others = self.nodes.keys().filter(|other| **other != id);
         others.filter_map(|other| self.replica(*other, partition)).any(|replica| {
@@ -543,12 +543,11 @@ impl Cluster {
         })
     }
 
-    /// Whether the entry may be let go on `id`: it is covered, and so it goes with all damage before it, if
-    /// what that did is known or will be.
+    /// Whether the entry may be removed on `id`. It must be covered by a snapshot or the log start. Earlier damaged
+    /// entries go with it, so their effects must be known or recoverable.
     fn may_go(&self, id: u64, partition: PartitionId, index: Index) -> bool {
         let Some(replica) = self.replica(id, partition) else { return false };
-        // A state machine needs what it has not applied, also below a log start: only
-        // its snapshot covers that.
+        // A state machine needs its unapplied entries even below the log start. Only its snapshot covers them.
         let start = if self.profile.machines { Index(1) } else { replica.log_start() };
         if replica.snapshot().index.next().max(start) <= index || !replica.knows(index) {
             return false;
@@ -563,7 +562,7 @@ impl Cluster {
         true
     }
 
-    /// Whether a partition has no leader, and every one that has none can have none.
+    /// Whether some partition has no leader, and every such partition is unable to elect one.
     pub(crate) fn waits_rightly(&self, partitions: u64) -> bool {
         let processes: Vec<_> = self.nodes.values().filter_map(|node| node.process.as_ref()).collect();
         let mut waits = false;
@@ -580,7 +579,7 @@ impl Cluster {
         waits
     }
 
-    /// What a node's scrubbing came to, and the marks of a replica there.
+    /// Describes a node's scrubbing results and the marks of one of its replicas.
     pub(crate) fn describe_scrub(&self, id: u64, partition: u64) -> String {
         let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
         let shard = process.map(|process| process.at(process.holder(PartitionId(partition))));
@@ -650,7 +649,7 @@ impl Cluster {
         out
     }
 
-    /// Longest time without a leader that is not a failure once everything works.
+    /// Returns the longest time without a leader that is acceptable once the faults have ended.
     pub(crate) fn patience(&self) -> Duration {
         self.profile.election_timeout_max() * 10
     }

@@ -1,10 +1,8 @@
-//! The program that a node is part of. It appends and reads through the engine's own handles, without a
-//! connection.
+//! The program that embeds a node. It appends and reads through the engine's own handles, without a connection.
 //!
-//! It runs behind the turn of the shard, on the same thread, so nothing here waits: futures are polled, and
-//! many of them are dropped. Its answers are judged like those of clients. It also checks that the entries
-//! behind a pin are still there (invariant 10).
-//! A result may be missing only for a reason (invariant 27).
+//! It runs after the shard's turn, on the same thread, so nothing here waits: futures are polled, and many of them are
+//! dropped. Its answers are checked like those of clients. It also checks that pinned entries are kept (invariant 10),
+//! and that a result is missing only for a valid reason (invariant 27).
 
 mod machines;
 mod permits;
@@ -27,20 +25,20 @@ use tidelog::{Appended, Completed, Level, Partition, Pending, Pin, PinFor, Reque
 use tidelog_sim::Random;
 use tidelog_types::{Generation, Index, Monotonic, PartitionId, Position};
 
-/// The first of them in payloads; a node's process each.
+/// An embedder's client id in payloads is this factor times the node id, plus the process number.
 const EMBEDDERS_FROM: u64 = 1_000;
-/// Of its requests that a future each waits for, at most.
+/// The maximum number of pending futures of one kind.
 const PENDING_MAX: usize = 16;
-/// In a queue.
+/// The capacity of the request queue.
 const QUEUED_MAX: usize = 32;
 const PINS_MAX: usize = 3;
-/// Mean time between two of its operations.
+/// The mean time between two operations.
 const INTERVAL_NS: u64 = 20_000_000;
 const PAYLOAD_MAX: u64 = 4096;
 /// The longest staleness that a read allows.
 const STALENESS_MAX_NS: u64 = 3_000_000_000;
 
-/// What came of all of them.
+/// Counters of embedder operations.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Embedded {
     pub(crate) answers: u64,
@@ -48,7 +46,7 @@ pub(crate) struct Embedded {
     pub(crate) dropped: u64,
     pub(crate) reads: u64,
     pub(crate) barriers: u64,
-    /// Records that tails gave.
+    /// The number of records received from tails.
     pub(crate) tailed: u64,
     pub(crate) pins: u64,
     pub(crate) permits: u64,
@@ -56,7 +54,7 @@ pub(crate) struct Embedded {
     pub(crate) machines: u64,
 }
 
-/// One of a node's process.
+/// The embedder of one process of a node.
 pub(crate) struct Embedder {
     id: u64,
     handles: Handles,
@@ -66,7 +64,7 @@ pub(crate) struct Embedder {
     number: u64,
     pending: VecDeque<(Appending, Pending<Appended>)>,
     reads: VecDeque<(Reading, Pending<tidelog::Read>)>,
-    /// Waits until the state machine shows what a read must reflect.
+    /// Pending read barriers. Each waits until the state machine shows what a read must reflect.
     barriers: VecDeque<(Reading, Pending<Index>)>,
     queue: RequestQueue,
     queued: BTreeMap<u64, Appending>,
@@ -133,7 +131,7 @@ impl Embedder {
         &self.handles
     }
 
-    /// What came of it so far.
+    /// Returns the counters so far.
     pub(crate) fn done(&self) -> Embedded {
         Embedded { tailed: self.tails.records, ..self.done }
     }
@@ -144,13 +142,13 @@ impl Embedder {
         self.handles.partition_by_id(id).expect("the cluster has this partition")
     }
 
-    /// Takes a partition's state machine off now, as it does by itself now and then.
+    /// Detaches a partition's state machine now. The embedder also does this at random.
     #[cfg(test)]
     pub(crate) fn detach(&mut self, id: PartitionId) {
         self.machines.detach(&self.handles, id);
     }
 
-    /// Whether it waits for nothing.
+    /// Whether nothing is pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.pending.is_empty()
             && self.reads.is_empty()
@@ -159,7 +157,7 @@ impl Embedder {
             && self.machines.are_idle()
     }
 
-    /// Behind a turn of `shard`. Whether it asks for anything new, and whether it pins logs.
+    /// Runs after a turn of `shard`. `asks` allows new requests, and `pins` allows pins on logs.
     pub(crate) fn turn(
         &mut self,
         now: Monotonic,
@@ -212,7 +210,7 @@ impl Embedder {
             38 => self.permits.forget_one(),
             39 => self.tails.begin(partition, handle, &mut self.random, checkers),
             40..=49 => {
-                // Nobody learns what became of it.
+                // The future is dropped, so the outcome stays unknown.
                 let (_, payload) = self.append(partition, checkers);
                 drop(handle.append(payload));
                 self.done.dropped += 1;
@@ -243,7 +241,7 @@ impl Embedder {
                     return Ok(());
                 }
                 let read = handle.read(Index(from).., level);
-                // A read that nobody waits for any more.
+                // Some reads are abandoned.
                 if self.random.below(4) == 0 { drop(read) } else { self.reads.push_back((reading, read)) }
             }
             90..=92 if pins && self.pins.len() < PINS_MAX => {
@@ -268,7 +266,7 @@ impl Embedder {
         Ok(())
     }
 
-    /// A level, and what a read at this level must reflect.
+    /// Draws a consistency level, and returns it with the index that a read at this level must reflect.
     fn level(&mut self, partition: u64, handle: &Partition, checkers: &Checkers) -> (Level, u64) {
         let history = &checkers.history;
         match self.random.below(4) {
@@ -374,9 +372,8 @@ impl Embedder {
         }
     }
 
-    /// Whether an entry that was appended once may have been acknowledged without its result: its leader
-    /// leads no more, its log was closed, its state machine was away or had not caught up, or damage kept the
-    /// entry from being applied.
+    /// Whether an append may have been acknowledged without its result. Valid reasons: the leader was deposed, its WAL
+    /// was closed, its state machine was detached or behind, or damage kept the entry from being applied.
     fn may_lack_result(&self, done: &Appended, partition: u64, shard: &Replicas<'_>) -> bool {
         self.machines.is_moving(partition)
             || shard.replica(PartitionId(partition)).is_none_or(|replica| {
@@ -387,7 +384,7 @@ impl Embedder {
             })
     }
 
-    /// The shard keeps what is pinned.
+    /// Checks that the shard keeps the pinned entries.
     fn judge_pins(&self, shard: &Replicas<'_>) -> Verdict {
         self.pins.iter().try_for_each(|(partition, pin)| {
             let Some(replica) = shard.replica(PartitionId(*partition)) else { return Ok(()) };

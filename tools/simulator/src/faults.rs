@@ -1,6 +1,5 @@
-//! The faults of a run: the world's own plan, drawn for each seed with a subset of all faults (swarm
-//! testing), and blows to the whole cluster that the world does not know. The blows give every seed a few
-//! recoveries.
+//! The faults of a run. The world has its own plan, drawn for each seed with a subset of all faults (swarm testing).
+//! The driver injects further faults that need knowledge of the cluster. They give every seed a few recoveries.
 
 use crate::{SimOptions, rot};
 use std::time::Duration;
@@ -8,10 +7,10 @@ use tidelog_sim::{FaultPlan, Moment, Random, Rate, World};
 
 const SECOND: u64 = 1_000_000_000;
 
-/// How long the driver lets a disk stand still: from, to.
+/// The range of the duration of a disk stall that the driver injects.
 pub(crate) const STALL_NS: (u64, u64) = (2 * SECOND, 6 * SECOND);
 
-/// A blow that the driver deals.
+/// A fault that the driver injects.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Blow {
     /// Power loss of one node.
@@ -24,18 +23,18 @@ pub(crate) enum Blow {
     KillAll,
     /// Power loss of a leader.
     CrashLeader,
-    /// A leader's machine stands still for a few election time-outs, and wakes up.
+    /// A leader's machine pauses for a few election time-outs, and resumes.
     PauseLeader,
     /// A leader is cut off.
     IsolateLeader,
-    /// A follower is cut off for so long that its leader may let go of what it lacks.
+    /// A follower is cut off for so long that its leader may remove the entries that it lacks.
     IsolateFollower,
-    /// A follower's disk stands still under entries that only it got, and the leader
-    /// that sent them is deposed.
+    /// A follower's disk stalls while it writes entries that no other follower got, and the leader that sent them is
+    /// deposed.
     StallAndDepose,
     /// A disk hangs for long, without an error.
     HangDisk,
-    /// A leader's disk does.
+    /// A leader's disk hangs.
     HangLeaderDisk,
     /// A disk becomes so slow that each write takes about a stall time-out, for long.
     CrawlingDisk,
@@ -43,14 +42,14 @@ pub(crate) enum Blow {
     Stop,
     /// Power loss of one node before, inside or after one of its next operations on the disk.
     CrashAtOperation,
-    /// Bytes of disks go bad, as far as the atlas lets them: see [`crate::rot`].
+    /// Bytes on disks are corrupted, within the limits of the fault atlas. See [`crate::rot`].
     Damage,
-    /// The end of a log that few nodes have, on a disk that loses it: see [`crate::tail`].
+    /// A disk loses the end of a log that few nodes have. See [`crate::tail`].
     LoneTail,
-    /// A disk is full, its process dies, and comes back while it is still full; later there is a little
-    /// space, then enough.
+    /// A process dies on a full disk and restarts while the disk is still full. Later there is a little space, then
+    /// enough.
     RestartWhileFull,
-    /// Power loss of a node while it opens its log again; dealt at boots, not by the schedule.
+    /// Power loss of a node while it reopens its WAL. Injected at boots, not by the schedule.
     CrashInOpening,
     /// A node is started on a copy of its directory: see [`crate::run`]'s `identity`.
     CopyDirectory,
@@ -58,19 +57,19 @@ pub(crate) enum Blow {
     DoubleDirectory,
     /// A node comes back with an empty disk, for a while.
     WipeDirectory,
-    /// A segment of a log is gone when its node starts: see [`crate::run`]'s `segments`.
+    /// A WAL segment is missing when its node starts. See [`crate::run`]'s `segments`.
     LoseSegment,
     /// A segment's file is shorter than it was when its node starts.
     CutSegment,
-    /// Power loss of a founder on its way to formation; dealt at the first boots.
+    /// Power loss of an initial member during the bootstrap. Injected at the first boots.
     CrashInFormation,
-    /// A founder's disk is emptied before formation; dealt after the first boots.
+    /// An initial member's disk is emptied before the bootstrap. Injected after the first boots.
     WipeFounder,
-    /// A disk is as it was earlier; dealt in the calm.
+    /// A disk is rolled back to an earlier state. Injected after the other faults have ended.
     RollBackDisk,
 }
 
-/// Not dealt by the schedule.
+/// The faults that the schedule does not inject.
 const ELSEWHERE: [Blow; 4] =
     [Blow::CrashInOpening, Blow::CrashInFormation, Blow::WipeFounder, Blow::RollBackDisk];
 
@@ -109,7 +108,7 @@ impl Blow {
         BLOWS.iter().find(|(blow, _)| *blow == self).map_or("", |(_, name)| name)
     }
 
-    /// All that may be dealt.
+    /// Returns the names of all faults that the driver may inject.
     pub(crate) fn names() -> impl Iterator<Item = &'static str> {
         BLOWS.iter().map(|(_, name)| *name).chain(rot::names())
     }
@@ -119,24 +118,24 @@ impl Blow {
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule {
     pub(crate) plan: FaultPlan,
-    /// When the plan begins.
+    /// The time at which the plan begins.
     pub(crate) plan_from_ns: u64,
-    /// When, and what.
+    /// The driver's faults and their times.
     pub(crate) blows: Vec<(u64, Blow)>,
-    /// How long a node stays down: from, to.
+    /// The range of the time for which a node stays down.
     pub(crate) down_ns: (u64, u64),
     /// Whether some boots end in a crash.
     crashes_in_opening: bool,
 }
 
 impl Schedule {
-    /// Draws one.
+    /// Draws a random schedule.
     pub(crate) fn draw(options: &SimOptions, nodes: &[u64], random: &mut Random) -> Schedule {
         let SimOptions { seed, seconds, damage, .. } = *options;
         let mut blows = Vec::new();
         // The first three end processes. Two more give the other kinds a place in short runs too.
         let count = random.between((3, 3 + seconds / 10)) + 2;
-        // A subset of the kinds: what is absent lets others go further.
+        // Use a subset of the kinds. The absence of some faults lets others go further.
         let mut kinds: Vec<Blow> = BLOWS.iter().map(|(blow, _)| *blow).filter(|_| random.coin()).collect();
         let crashes_in_opening = kinds.contains(&Blow::CrashInOpening);
         kinds.retain(|blow| !ELSEWHERE.contains(blow));
@@ -180,13 +179,13 @@ impl Schedule {
             }
         }
         if kinds.contains(&Blow::LoneTail) {
-            // A few more: each needs a moment at which all is well.
+            // Add a few more, because each needs a moment without other faults.
             for _ in 0..random.between((1, 3)) {
                 blows
                     .push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), Blow::LoneTail));
             }
         }
-        // Everywhere, or what rests on a leader's leases and rounds would hardly be tried.
+        // Every run pauses a leader. Otherwise leader leases and read rounds would hardly be tested.
         blows.push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), Blow::PauseLeader));
         for blow in [
             Blow::CopyDirectory,
@@ -206,7 +205,7 @@ impl Schedule {
             }
         }
         if nodes.len() >= 5 {
-            // Only there can a leader and one follower be on their own while the rest is a quorum.
+            // Only with five nodes can a leader and one follower be cut off while the rest is a quorum.
             blows.push((
                 random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
                 Blow::StallAndDepose,
@@ -222,7 +221,7 @@ impl Schedule {
         }
     }
 
-    /// Adds blows to the first half of a run, so that their consequences still meet other faults.
+    /// Adds faults to the first half of a run, so that their consequences still meet other faults.
     pub(crate) fn add_early(&mut self, blows: &[Blow], seconds: u64, random: &mut Random) {
         for blow in blows {
             let at = random.between((2 * SECOND, (seconds * SECOND / 2).max(3 * SECOND)));
@@ -231,7 +230,8 @@ impl Schedule {
         self.blows.sort_unstable();
     }
 
-    /// Begins the run with a lost end of a log. It takes seconds and any other fault spoils it, so those come later.
+    /// Begins the run with a lost log tail. That takes seconds and any other fault spoils it, so the others are
+    /// delayed.
     pub(crate) fn begin_with_tail(&mut self) {
         const TAIL_AT_NS: u64 = 3 * SECOND / 2;
         const OTHERS_FROM_NS: u64 = 6 * SECOND;
@@ -245,7 +245,7 @@ impl Schedule {
         random.between((2 * SECOND, 8 * SECOND))
     }
 
-    /// Nothing befalls a run by itself.
+    /// A schedule without faults.
     #[cfg(test)]
     pub(crate) fn none() -> Schedule {
         Schedule {
@@ -257,26 +257,26 @@ impl Schedule {
         }
     }
 
-    /// Puts the alarms for it into the world. `tag` of blow `n`: `n`.
+    /// Sets an alarm in the world for each fault. Fault `n` gets the tag `n`.
     pub(crate) fn arm(&self, world: &World) {
         for (n, (at, _)) in (0u64..).zip(&self.blows) {
             world.alarm(*at, n);
         }
     }
 
-    /// One of the next `within` operations, and a moment of it.
+    /// Draws one of the next `within` disk operations, and the moment of the crash.
     pub(crate) fn crash_point(random: &mut Random, within: u64) -> (u64, Moment) {
         let moment =
             *random.pick(&[Moment::Before, Moment::Inside, Moment::After]).unwrap_or(&Moment::Inside);
         (random.below(within), moment)
     }
 
-    /// Where a boot ends in a crash, if it does.
+    /// Draws whether a boot ends in a crash, and where.
     pub(crate) fn crash_in_opening(&self, random: &mut Random) -> Option<(u64, Moment)> {
         (self.crashes_in_opening && random.below(3) == 0).then(|| Schedule::crash_point(random, 24))
     }
 
-    /// Longest that an operation may still stand still when the faults end.
+    /// Returns the longest time for which an operation may still stall after the faults end.
     pub(crate) fn stall_max_ns(&self) -> u64 {
         let drawn = if self.plan.disk.stall == Rate::NEVER { 0 } else { self.plan.disk.stall_ns.1 };
         let dealt = self.blows.iter().any(|(_, blow)| *blow == Blow::StallAndDepose);
@@ -289,13 +289,13 @@ impl Schedule {
         Duration::from_nanos(random.between((5 * SECOND, most)))
     }
 
-    /// How many times slower than a good disk one is whose writes take about a stall time-out.
+    /// Draws a slowdown factor with which a write takes about a stall time-out.
     pub(crate) fn crawl(random: &mut Random) -> u64 {
         random.between((200, 1_500))
     }
 
-    /// How long a leader is out of touch: for some, long enough that clients gave it up and another one has
-    /// committed for them.
+    /// Draws how long a leader is unreachable. Sometimes this is long enough for clients to switch to a new leader and
+    /// commit there.
     pub(crate) fn pause(random: &mut Random, election_timeout: Duration) -> Duration {
         let timeout = u64::try_from(election_timeout.as_nanos()).unwrap_or(SECOND);
         let most = if random.coin() { 6 } else { 24 };

@@ -1,29 +1,29 @@
-//! What a tail may say: every committed record from its beginning on, once and in order, and once that it has caught
-//! up, when it has given what was acknowledged before it began (invariant 14).
+//! Checks tails (invariant 14). A tail delivers every committed record from its start on, once and in order. It reports
+//! once that it has caught up, after it has delivered everything that was acknowledged before it began.
 
 use crate::checkers::{Checkers, Violation, broken, ensure};
 use crate::payload::Ident;
 use tidelog::{From, TailError, Tailed};
 
-/// The judge of one tail.
+/// The checker of one tail.
 #[derive(Debug)]
 pub(crate) struct Following {
     partition: u64,
-    /// The next record is here or behind. None: it has not begun, and the log may begin anywhere.
+    /// The lowest index that the next record may have. `None` before the first record, when the log may begin anywhere.
     next: Option<u64>,
-    /// The highest index that was acknowledged when it began.
+    /// The highest index that was acknowledged when the tail began.
     acknowledged: u64,
     caught_up: bool,
 }
 
 impl Following {
-    /// Of a tail that begins there.
+    /// Creates the checker of a tail that starts at `from`.
     pub(crate) fn from(partition: u64, from: From, checkers: &Checkers) -> Following {
         let next = if let From::Index(index) = from { Some(index.0) } else { None };
         Following { partition, next, acknowledged: checkers.history.floor(partition), caught_up: false }
     }
 
-    /// The tail said this. Whether it was a record.
+    /// Checks one item of the tail. Returns whether it was a record.
     pub(crate) fn said<E>(
         &mut self,
         said: Result<Tailed, TailError<E>>,
@@ -58,7 +58,7 @@ impl Following {
                 );
             }
             Ok(Tailed::CaughtUp { high_water }) => {
-                // A recovery may have given records up since.
+                // A recovery from a lost quorum may have discarded records since.
                 let acknowledged = self.acknowledged.min(checkers.history.floor(partition));
                 ensure(14, high_water.0 >= acknowledged, || {
                     format!(

@@ -8,18 +8,18 @@ use tidelog_types::{PartitionId, ShardId};
 use tidelog_wal::OpenError;
 use tidelog_wal::inspect::{self, Eyes, PartitionEnd};
 
-/// What the tools say of a node's log before it is opened.
+/// The tools' prediction for the opening of a node's WAL.
 pub(crate) enum Foretold {
-    /// It is opened with these logs.
+    /// The WAL opens with these partition logs.
     Opens(BTreeMap<PartitionId, PartitionEnd>),
-    /// It is refused, for this reason.
+    /// The WAL is refused, for this reason.
     Refused(String),
-    /// There is none yet, or it could not be read.
+    /// There is no WAL yet, or it could not be read.
     Nothing,
 }
 
 impl Foretold {
-    /// `epoch_min`: the epoch of the log that the directory's identity knows of.
+    /// `epoch_min` is the WAL epoch recorded in the directory's identity.
     pub(crate) fn of(io: &mut dyn Io, options: &Options, epoch_min: u64) -> Foretold {
         let dir = tidelog::internal::wal_dir(&options.data_dir, ShardId(0));
         let eyes = Eyes { single_voter: options.nodes.len() == 1, epoch_min, ..Eyes::default() };
@@ -33,7 +33,7 @@ impl Foretold {
         }
     }
 
-    /// In which way the opening came to something else; none if it did not, or if it never came to the log.
+    /// Describes how the opening differed from the prediction. Returns `None` if it did not, or never reached the WAL.
     pub(crate) fn disagrees(&self, opened: &Result<Node, Error>) -> Option<String> {
         match (self, opened) {
             (Foretold::Refused(why), Ok(node)) if node.shard().wal().is_some() => {

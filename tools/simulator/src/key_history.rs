@@ -1,20 +1,20 @@
-//! What programs asked of keys of the key space and what they were told, judged by a linearizability checker that others
-//! have written (`todc-utils`, after Wing and Gong, with the cache of Lowe).
+//! Histories of operations on the key space, checked by an external linearizability checker (`todc-utils`, after Wing
+//! and Gong, with the cache of Lowe).
 //!
-//! The search takes exponential time in the operations that overlap. So a history is short and has few changes of an
-//! unknown outcome: then another key is used.
+//! The search takes exponential time in the number of overlapping operations. So a history is short and has few changes
+//! of unknown outcome. When it is full, another key is used.
 
 use std::collections::BTreeMap;
 use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
 
-/// Operations of a history.
+/// The maximum number of operations in a history.
 const OPERATIONS_MAX: usize = 60;
-/// Changes of an unknown outcome in a history: each overlaps everything that comes later.
+/// The maximum number of changes of unknown outcome in a history. Each overlaps all later operations.
 const UNKNOWN_MAX: usize = 5;
 
-/// A value, by a number that no other change writes; 0: the key is not there.
+/// A value, as a number that no other change writes. 0 means that the key is absent.
 pub(crate) type Value = u64;
 
 /// An operation that was called.
@@ -24,30 +24,30 @@ pub(crate) struct Call {
     at: usize,
 }
 
-/// What was asked of the key.
+/// A request on a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Asked {
-    /// Its value.
+    /// Reads the value.
     Get,
-    /// To have this value from now on, if it has the expected version.
+    /// Sets the value if the key has the expected version.
     Change {
         /// The new value.
         to: Value,
-        /// The version that the key must have; 0: it must not be there; none: any.
+        /// The version that the key must have. 0 requires an absent key, and `None` accepts any version.
         expected: Option<u64>,
     },
 }
 
-/// What came of it.
+/// The outcome of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Told {
-    /// The key has this value, of this version; 0 and 0: it is not there.
+    /// The key has this value and version. Both are 0 if it is absent.
     Found(Value, u64),
-    /// The change was made. The key's version from then on; none: it was deleted.
+    /// The change was made. Holds the key's new version, or `None` if it was deleted.
     Changed(Option<u64>),
     /// The change was not made: the key has this version.
     Conflict(u64),
-    /// The change was made or will be, or not.
+    /// The change may take effect at any time, or never.
     Unknown,
     /// Nothing was done, and will not be.
     Failed,
@@ -58,7 +58,7 @@ pub(crate) enum Told {
 pub(crate) struct KeyHistories(Vec<KeyHistory>);
 
 impl KeyHistories {
-    /// The number of the key to use, and the newest version that anybody was told of.
+    /// Returns the number of the key to use, and its newest version that any client has seen.
     pub(crate) fn key(&mut self) -> (usize, Option<u64>) {
         if self.0.last().is_none_or(KeyHistory::is_full) {
             self.0.push(KeyHistory::default());
@@ -67,12 +67,12 @@ impl KeyHistories {
         (self.0.len() - 1, newest.map(|(version, _)| *version))
     }
 
-    /// Somebody calls an operation on a key now.
+    /// Records the call of an operation on a key.
     pub(crate) fn call(&mut self, key: usize, asked: Asked) -> Call {
         Call { key, at: self.0[key].call(asked) }
     }
 
-    /// Somebody is told now what came of it. An operation of which nothing is told has an unknown outcome.
+    /// Records the answer to a call. A call without an answer has an unknown outcome.
     pub(crate) fn answer(&mut self, call: Call, told: Told) {
         self.0[call.key].answer(call.at, told);
     }
@@ -98,9 +98,9 @@ impl KeyHistories {
 struct KeyHistory {
     asked: Vec<Asked>,
     told: BTreeMap<usize, Told>,
-    /// Calls, and answers if so, in the order of time.
+    /// Calls and answers in time order, as (operation, is an answer).
     events: Vec<(usize, bool)>,
-    /// The values of the versions that somebody was told of.
+    /// The value of each version that a client has seen.
     versions: BTreeMap<u64, Value>,
 }
 
@@ -139,7 +139,7 @@ impl KeyHistory {
                 (_, Told::Failed) | (Asked::Get, Told::Unknown) => None,
                 (Asked::Get, Told::Found(found, _)) => Some(Operation::Got(found)),
                 (Asked::Change { to, expected }, told) => {
-                    // A version that nobody was told of is of a value that nobody else knows either.
+                    // A version that no client has seen stands for a value that no operation uses.
                     let expected = expected.map(|version| value(version).unwrap_or(Value::MAX));
                     Some(match told {
                         Told::Conflict(now) => Operation::Conflicted { expected, now: value(now) },
@@ -153,7 +153,7 @@ impl KeyHistory {
         let operations: Vec<Option<Operation>> = (0..self.asked.len()).map(operation).collect();
         let ends = |at: usize| !matches!(self.told.get(&at), None | Some(Told::Unknown));
         let within = self.events.iter().filter(|(at, answer)| !answer || ends(*at)).copied();
-        // What may take effect at any later time has its answer behind all others.
+        // An operation that may take effect at any later time gets its answer after all others.
         let open = (0..self.asked.len()).filter(|at| !ends(*at)).map(|at| (at, true));
         let actions: Vec<_> = within
             .chain(open)
@@ -176,7 +176,7 @@ enum Operation {
     Impossible,
 }
 
-/// One key, as if operations came one after the other.
+/// The sequential specification of one key.
 struct Key;
 
 impl Specification for Key {
@@ -209,7 +209,7 @@ mod tests {
 
     const PUT: fn(Value) -> Asked = |to| Asked::Change { to, expected: None };
 
-    /// Operations one after the other.
+    /// Builds a history of operations that do not overlap.
     fn in_turn(steps: &[(Asked, Told)]) -> KeyHistory {
         let mut history = KeyHistory::default();
         for (asked, told) in steps {

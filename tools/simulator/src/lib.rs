@@ -1,11 +1,10 @@
 //! The simulator: whole clusters of production code in a simulated world, with checkers.
 //!
-//! Each node is the engine's own node with its log, its replicas and the transport of the network crate. It
-//! runs over the disk, network, clock and randomness of `tidelog-sim`. The clients are production code as
-//! well. A seed determines the shape of the cluster, the load, and a subset of all faults. After every turn
-//! of a node, checkers outside the product compare disks, messages and answers with the invariants of
-//! `docs/INVARIANTS.md`. In the end all faults stop. Then the cluster must make progress, and all replicas
-//! must become equal.
+//! Each node is the engine's own node with its WAL, its replicas and the transport of the network crate. It runs over
+//! the disk, network, clock and randomness of `tidelog-sim`. The clients are production code as well. A seed determines
+//! the shape of the cluster, the load, and a subset of all faults. After every turn of a node, checkers outside the
+//! product compare disks, messages and answers with the invariants of `docs/INVARIANTS.md`. In the end all faults stop.
+//! Then the cluster must make progress, and all replicas must become equal.
 //!
 //! - **Promises.** The same seed and the same build give the same trace hash. A failure names the invariant,
 //!   the event, and the command that repeats it.
@@ -53,14 +52,14 @@ pub use campaign::run_campaign;
 pub use report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, Reached, SeedReport, Summary};
 pub use run::run_seed;
 
-/// What to run.
+/// The options of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SimOptions {
-    /// Decides everything.
+    /// The seed that determines the whole run.
     pub seed: u64,
     /// Simulated seconds under faults; healing and checking come after them.
     pub seconds: u64,
-    /// Whether bytes of disks go bad in any case; otherwise the seed decides, as for other faults.
+    /// Forces disk corruption. Otherwise the seed decides, as for other faults.
     pub damage: bool,
     /// Lines of the trace to report with a failure.
     pub trace_lines: usize,

@@ -1,5 +1,4 @@
-//! Appends and linearizable reads of one partition, judged by a linearizability checker that others have written
-//! (`todc-utils`).
+//! Appends and linearizable reads of one partition, checked by an external linearizability checker (`todc-utils`).
 //!
 //! The model is a log: an append adds the next entry, and a read says where the log ends. Any part of a linearizable
 //! history is linearizable. So the history is judged in windows, and of many reads at the same time only a few are
@@ -10,9 +9,9 @@ use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
 
-/// Operations of a window. Each window shares half of them with the next one.
+/// The number of operations in a window. Each window shares half of them with the next one.
 const WINDOW: usize = 128;
-/// Most reads that overlap in a window. The search may try every subset of them.
+/// The maximum number of overlapping reads in a window. The search may try every subset of them.
 const READS_MAX: usize = 5;
 
 /// An operation with the times of its call and of its answer, by one clock for all.
@@ -31,7 +30,7 @@ enum Operation {
     Read(u64),
 }
 
-/// See the module. Operations that failed, or whose outcome is unknown, are left out.
+/// The history of one partition. Operations that failed, or whose outcome is unknown, are left out.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct LogHistory(Vec<Timed>);
 
@@ -101,7 +100,7 @@ fn is_linearizable(window: &[Timed]) -> bool {
     ))
 }
 
-/// A log, as if operations came one after the other. Its state is its length.
+/// The sequential specification of a log. Its state is its length.
 struct Log;
 
 impl Specification for Log {

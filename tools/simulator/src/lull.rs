@@ -3,11 +3,11 @@
 
 use tidelog_sim::Random;
 
-/// Longer lives would leave too little of a run.
+/// The longest session expiry with which lulls happen. Longer lulls would leave too little of a run.
 const EXPIRY_MAX_NS: u64 = 3_000_000_000;
-/// How long the first use may take to come, and to be answered, before others append.
+/// The time allowed for the first use of a session and its answer, before other appends resume.
 const FIRST_NS: u64 = 500_000_000;
-/// One client's request in so many begins a lull, if one may begin.
+/// One in this many client requests begins a lull, if one may begin.
 const ONE_IN: u64 = 50;
 
 #[derive(Debug)]
@@ -17,25 +17,25 @@ struct Lull {
     used: bool,
 }
 
-/// What clients leave alone for a while.
+/// Schedules the lulls of a run.
 #[derive(Debug)]
 pub(crate) struct Lulls {
     expiry_ns: u64,
     lull: Option<Lull>,
-    /// None before that.
+    /// The earliest time of the next lull.
     next_ns: u64,
     /// Sessions used first after a lull.
     used: u64,
 }
 
 impl Lulls {
-    /// For sessions that live so long.
+    /// Creates the schedule for sessions that expire after `expiry_ns`.
     pub(crate) fn new(expiry_ns: u64) -> Lulls {
         let next_ns = if expiry_ns <= EXPIRY_MAX_NS { 0 } else { u64::MAX };
         Lulls { expiry_ns, lull: None, next_ns, used: 0 }
     }
 
-    /// No more of them.
+    /// Ends the current lull and prevents further ones.
     pub(crate) fn end(&mut self) {
         (self.lull, self.next_ns) = (None, u64::MAX);
     }
@@ -51,12 +51,12 @@ impl Lulls {
         self.lull.as_ref().map(|lull| lull.partition)
     }
 
-    /// The partition whose lull has lasted long enough, until a session of it was used.
+    /// Returns the partition whose lull has lasted long enough, until one of its sessions is used.
     pub(crate) fn awaits(&self, now_ns: u64) -> Option<u64> {
         self.lull.as_ref().filter(|lull| !lull.used && now_ns >= lull.until_ns).map(|lull| lull.partition)
     }
 
-    /// A session of that partition is used. Others wait for what becomes of it.
+    /// Records the first use of a session after the lull. Other appends wait for its outcome.
     pub(crate) fn use_first(&mut self, now_ns: u64) {
         if let Some(lull) = &mut self.lull {
             (lull.used, lull.until_ns) = (true, now_ns);
@@ -64,7 +64,7 @@ impl Lulls {
         }
     }
 
-    /// A client with sessions in `partitions` is about to ask for something: a lull may begin.
+    /// May begin a lull. Called before a request of a client with sessions in `partitions`.
     pub(crate) fn draw(&mut self, now_ns: u64, partitions: &[u64], random: &mut Random) {
         if self.lull.is_some() || now_ns < self.next_ns || random.below(ONE_IN) != 0 {
             return;

@@ -13,19 +13,19 @@ pub(crate) struct Step {
     pub(crate) partition: u64,
     pub(crate) index: u64,
     pub(crate) generation: u64,
-    /// CRC32C of the payload; of what was restored: the hash over all payloads so far.
+    /// The CRC32C of the payload. For a restore, the hash over all payloads so far.
     pub(crate) payload_crc: u32,
-    /// Not an entry, but everything up to it, from a snapshot.
+    /// Whether this step restored everything up to `index` from a snapshot.
     pub(crate) restored: bool,
 }
 
-/// The hash over all payloads, with one more.
+/// Extends the hash over all payloads by one payload.
 pub(crate) fn hashed(hash: u32, payload_crc: u32) -> u32 {
     crc32c::crc32c_append(hash, &payload_crc.to_le_bytes())
 }
 
-/// The result of the entry that made the hash this: no other entry has the same. Now and then it is empty, as
-/// long as a result may be, or longer.
+/// Writes the result of the entry that produced `hash`, which identifies that entry. Some results are empty, have the
+/// maximum length, or exceed it.
 pub(crate) fn result_of(hash: u32, out: &mut Vec<u8>) {
     let len = match hash % 256 {
         0..=7 => 0,
@@ -42,14 +42,14 @@ pub(crate) struct Journal(Arc<Mutex<Noted>>);
 
 #[derive(Debug, Default)]
 struct Noted {
-    /// Applied since the last look.
+    /// The steps applied since the last `take`.
     steps: Vec<Step>,
-    /// State machines that the node has asked for, by partition.
+    /// The number of state machines that the node has requested, by partition.
     made: BTreeMap<PartitionId, u64>,
 }
 
 impl Journal {
-    /// Everything new.
+    /// Takes the steps applied since the last call.
     pub(crate) fn take(&self) -> Vec<Step> {
         std::mem::take(&mut self.lock().steps)
     }
@@ -59,7 +59,7 @@ impl Journal {
         self.lock().made.get(&partition).copied().unwrap_or(0)
     }
 
-    /// A state machine that reports here.
+    /// Creates a state machine that reports to this journal.
     pub(crate) fn machine(&self, partition: PartitionId) -> Box<dyn StateMachine> {
         *self.lock().made.entry(partition).or_default() += 1;
         Box::new(Reporter { partition: partition.0, last: Index::ZERO, hash: 0, journal: self.clone() })
@@ -94,7 +94,7 @@ impl StateMachine for Reporter {
     }
 
     fn snapshot(&mut self) -> std::io::Result<SnapshotView> {
-        // Some bytes besides, so that it takes more than one piece.
+        // Pad the snapshot, so that its transfer takes more than one piece.
         let mut bytes = self.last.0.to_le_bytes().to_vec();
         bytes.extend_from_slice(&self.hash.to_le_bytes());
         bytes.resize(200_000, self.hash as u8);

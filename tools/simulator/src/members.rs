@@ -5,13 +5,12 @@
 use tidelog_consensus::Configuration;
 use tidelog_types::{NodeId, Position};
 
-/// A replica by its number: index and generation of the entry that added it, zeros for those that the
-/// partition was formed with.
+/// A replica's number: the index and generation of the entry that added it, or zeros for an initial member.
 pub(crate) type Added = (u64, u64);
 /// A replica: its node and its number.
 pub(crate) type Member = (u64, Added);
 
-/// The number of a replica as the product has it.
+/// Converts the product's form of a replica's number.
 pub(crate) const fn number(added: Position) -> Added {
     (added.index.0, added.generation.0)
 }
@@ -20,10 +19,10 @@ pub(crate) const fn number(added: Position) -> Added {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Members {
     pub(crate) voters: Vec<Member>,
-    /// While the voters change: those that there were.
+    /// The old voters of a joint configuration.
     pub(crate) outgoing: Vec<Member>,
     pub(crate) learners: Vec<Member>,
-    /// The partition goes on without its majority, as an operator said.
+    /// Whether an operator forced this configuration after the partition lost its quorum.
     pub(crate) recovers: bool,
 }
 
@@ -38,7 +37,7 @@ fn is_most(of: &[Member], has: &dyn Fn(&Member) -> bool) -> bool {
 }
 
 impl Members {
-    /// The payload of an entry that changes the members.
+    /// Decodes the payload of a membership change.
     pub(crate) fn decode(payload: &[u8]) -> Option<Members> {
         let (numbers, rest) = payload.as_chunks::<8>();
         let mut numbers = numbers.iter().map(|number| u64::from_le_bytes(*number));
@@ -63,7 +62,7 @@ impl Members {
         })
     }
 
-    /// The same of what a replica believes.
+    /// Converts a replica's own view of its configuration.
     pub(crate) fn of(configuration: &Configuration) -> Members {
         let named = |nodes: &[NodeId]| {
             let member = |node: &NodeId| configuration.member(*node).map(|m| (m.node.0, number(m.added)));
@@ -77,17 +76,17 @@ impl Members {
         }
     }
 
-    /// Whether a replica is one of them.
+    /// Whether a replica is a member.
     pub(crate) fn has(&self, member: &Member) -> bool {
         [&self.voters, &self.outgoing, &self.learners].iter().any(|list| list.contains(member))
     }
 
-    /// Whether these decide together: most of the voters, and most of the outgoing ones.
+    /// Whether the members that satisfy `has` are a quorum: a majority of the voters and of the outgoing voters.
     pub(crate) fn decide(&self, has: &dyn Fn(&Member) -> bool) -> bool {
         self.is_incoming(has) && (self.outgoing.is_empty() || is_most(&self.outgoing, has))
     }
 
-    /// Whether these are most of the voters, whatever the outgoing ones say.
+    /// Whether the members that satisfy `has` are a majority of the voters, ignoring the outgoing ones.
     pub(crate) fn is_incoming(&self, has: &dyn Fn(&Member) -> bool) -> bool {
         is_most(&self.voters, has)
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tidelog_sim::Random;
 
-/// Bytes at the start of every payload.
+/// The length of the identifying header of every payload.
 pub(crate) const IDENT_BYTES: usize = 32;
 const MAGIC: u64 = 0x7469_6465_7369_6d31;
 
@@ -16,7 +16,7 @@ pub(crate) struct Ident {
 }
 
 impl Ident {
-    /// Reads it back.
+    /// Decodes the header of a payload.
     pub(crate) fn of(payload: &[u8]) -> Option<Ident> {
         let word = |at: usize| payload.get(at..)?.first_chunk().map(|b| u64::from_le_bytes(*b));
         (word(0)? == MAGIC).then_some(())?;

@@ -1,5 +1,5 @@
-//! A small reader of the log's format. It is written from `docs/formats` and shares no code with the log. The
-//! checkers see disks only through it.
+//! A small reader of the WAL's format. It is written from `docs/formats` and shares no code with the WAL. The checkers
+//! see disks only through it.
 //!
 //! It gets bytes that became durable, and reports the batches and segment headers in them. Other bytes are
 //! skipped. An incomplete batch is reported as such, because only whole batches should ever become durable.
@@ -35,32 +35,32 @@ pub(crate) mod kind {
     pub(crate) const PADDING: u8 = 73;
     /// `count` entries from `index` on are in the log, and their bytes are lost.
     pub(crate) const LOST: u8 = 74;
-    /// Of `count` entries from `index` on no copy is left.
+    /// No copy is left of the `count` entries from `index` on.
     pub(crate) const LOST_COPIES: u8 = 75;
-    /// The same as `LOST`, of one entry that changed the members.
+    /// Like `LOST`, for one entry that changed the members.
     pub(crate) const LOST_MEMBERS: u8 = 76;
-    /// A replica begins anew, and one has left: nothing that came before counts, but promises.
+    /// A new replica begins (`JOINED`) or a replica has left (`LEFT`). Of earlier records, only the hard state counts.
     pub(crate) const JOINED: u8 = 77;
     pub(crate) const LEFT: u8 = 78;
-    /// The log begins behind an entry: anew, or one that it has.
+    /// A base. With `BASE` the log restarts after the entry; with `KNOWN_BASE` the log already has that entry.
     pub(crate) const BASE: u8 = 79;
     pub(crate) const KNOWN_BASE: u8 = 80;
-    /// Entries are below.
+    /// Kinds below this value are entries.
     pub(crate) const ENTRIES: u8 = 64;
 
-    /// Whether it says that entries are there without their bytes.
+    /// Whether the record stands for entries whose bytes are lost.
     pub(crate) const fn is_lost(kind: u8) -> bool {
         matches!(kind, LOST | LOST_MEMBERS)
     }
 
-    /// Whether it repeats what other records say, or changes nothing of them: a move's marker, a checkpoint,
-    /// a summary, copies that are lost.
+    /// Whether the record only repeats other records or leaves their meaning unchanged: a move marker, a checkpoint, a
+    /// summary, or a note of lost copies.
     pub(crate) const fn is_derived(kind: u8) -> bool {
         matches!(kind, CHECKPOINT_CHUNK | CHECKPOINT_END | MOVED | SUMMARY | LOST_COPIES)
     }
 }
 
-/// A record's facts.
+/// A decoded record.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) kind: u8,
@@ -72,19 +72,19 @@ pub(crate) struct Record {
     pub(crate) stamp: u64,
     /// (session, sequence) of a data entry.
     pub(crate) session: Option<(u64, u64)>,
-    /// Of a data entry.
+    /// The fence of a data entry.
     pub(crate) fence: Option<Fence>,
-    /// The first index kept, of a log start; 0: it is none.
+    /// The first index kept if the record is a log start, otherwise 0.
     pub(crate) log_start: u64,
-    /// Of an entry that changes the members: what it makes them.
+    /// The new members, if the entry is a membership change.
     pub(crate) members: Option<Arc<Members>>,
-    /// How many entries it tells of, if it tells of lost ones.
+    /// The number of lost entries, if the record reports any.
     pub(crate) count: u64,
-    /// Stands for all bytes of the record.
+    /// The hash of the whole record.
     pub(crate) hash: u64,
-    /// Its length.
+    /// The record's length.
     pub(crate) bytes: u64,
-    /// Who wrote the payload, if it is one of the simulated clients'.
+    /// The append that wrote the payload, if it came from a simulated client.
     pub(crate) ident: Option<Ident>,
 }
 
@@ -95,16 +95,16 @@ pub(crate) struct Batch {
     pub(crate) lsn: u64,
     pub(crate) prev: u64,
     pub(crate) end: u64,
-    /// What was durable of its epoch when it was submitted.
+    /// The durable LSN of the epoch when the batch was submitted.
     pub(crate) durable: u64,
-    /// The two newest checkpoints as it names them, by the batches that end them; 0: none.
+    /// The LSNs of the batches that end the two newest checkpoints, or 0 for none.
     pub(crate) named: (u64, u64),
-    /// Offset of the footer in it, and of the zeros between the records and it.
+    /// The offset of the footer. The zeros before it begin at `records_end`.
     pub(crate) footer: u64,
     pub(crate) records_end: u64,
-    /// The last one of an opening.
+    /// Whether this is the last batch of an opening.
     pub(crate) done: bool,
-    /// Its epoch is in use: it is that last one, or was written later.
+    /// Whether the epoch is in use: the batch is the last one of the opening, or a later one.
     pub(crate) in_use: bool,
     pub(crate) records: Vec<Record>,
 }
@@ -118,12 +118,12 @@ pub(crate) struct Segment {
     pub(crate) prev_epoch_end: u64,
 }
 
-/// What lies at some page.
+/// An item that begins at a page.
 #[derive(Clone, Debug)]
 pub(crate) enum Item {
     Batch(Batch),
     Segment(Segment),
-    /// It begins like a batch and is not a whole one.
+    /// Bytes that begin like a batch but are not an intact one.
     Broken(String),
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn files_of(world: &World, node: u64, shard: u32) -> Vec<(String, u64
     files
 }
 
-/// The base that a segment's name says; none of any other file.
+/// Returns the base LSN in a segment's file name, or `None` for any other file.
 pub(crate) fn segment_base(path: &str) -> Option<u64> {
     let stem = path.rsplit('/').next()?.strip_suffix(".wal")?;
     if stem.len() == 16 { u64::from_str_radix(stem, 16).ok() } else { None }
@@ -158,21 +158,21 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |b| u64::from_le_bytes(*b))
 }
 
-/// Everything in a range of pages.
+/// Returns all items in a range of pages.
 pub(crate) fn items(bytes: &[u8]) -> Vec<Item> {
     items_at(bytes).into_iter().map(|(_, item)| item).collect()
 }
 
-/// The same, each with its offset.
+/// Returns all items in a range of pages, each with its offset.
 pub(crate) fn items_at(bytes: &[u8]) -> Vec<(usize, Item)> {
     let mut out = Vec::new();
     let mut at = 0;
-    // Of a whole segment.
+    // Known only if the range includes the segment's header.
     let mut base = None;
     while let Some(rest) = bytes.get(at..).filter(|rest| rest.len() >= PAGE) {
         match &rest[..4] {
             b"TLba" => match batch(rest) {
-                // A misdirected write: what its header says of its length is not of what lies here.
+                // A misdirected write. The length in its header does not describe the bytes here.
                 Ok(batch) if base.is_some_and(|base| batch.lsn != base + at as u64) => {
                     out.push((at, Item::Broken(format!("batch at LSN {} lies elsewhere", batch.lsn))));
                 }
@@ -243,7 +243,7 @@ pub(crate) fn record(bytes: &[u8]) -> Result<(Record, usize), String> {
     let payload = bytes.get(head_len..head_len + payload_len).ok_or("payload is cut short")?;
     let payload_crc = crc32c::crc32c(payload);
     let kind = head[12];
-    // The payload of filler is whatever lies there.
+    // The payload of padding is arbitrary.
     if payload_crc != u32_at(head, 4) && kind < kind::ENTRIES {
         return Err("payload checksum".into());
     }

@@ -12,7 +12,7 @@ use tidelog_net::internal::Limits;
 use tidelog_sim::{Random, World};
 use tidelog_types::{NodeId, ShardId};
 
-/// Where nodes listen.
+/// The port on which nodes listen.
 pub(crate) const PORT: u16 = 7101;
 /// The first client's id in the world.
 pub(crate) const CLIENTS_FROM: u64 = 101;
@@ -21,14 +21,14 @@ pub(crate) const CLIENTS_FROM: u64 = 101;
 const CHECKPOINT_EVERY: u64 = 256 << 10;
 const LOG_BYTES_TARGET: u64 = 4 << 20;
 
-/// A receive buffer of a connection at most.
+/// The maximum receive buffer of a connection.
 const CONNECTION_BYTES: usize = 1 << 20;
-/// Requests and answers of all clients under way.
+/// The budget for all clients' requests and answers in flight.
 const CLIENT_BYTES: usize = 16 << 20;
-/// Reads of the log under way, scrubbing and checkpoints among them.
+/// The budget for WAL reads in flight, including scrubbing and checkpoints.
 const READ_BYTES: usize = 8 << 20;
 
-/// The drift of clocks that is declared, in millionths. The world's clocks run wrong by half as much at most.
+/// The declared clock drift in parts per million. The world's clocks drift by at most half as much.
 const DRIFT_PPM: u32 = 1000;
 
 /// The largest step of a wall clock that nodes adopt. The world's clocks jump by up to an hour, and by a year.
@@ -42,12 +42,12 @@ fn fail_at_poison(command: &[u8]) {
     assert!(!command.windows(6).any(|word| word == b"poison"), "{INJECTED}");
 }
 
-/// The same at one of 64 commands. Those that are always the same are spared: the node would never catch up.
+/// Panics at one in 64 commands. Short, constant commands are spared, or the node would never catch up.
 fn fail_now_and_then(command: &[u8]) {
     assert!(command.len() < 8 || !crc32c::crc32c(command).is_multiple_of(64), "{INJECTED}");
 }
 
-/// What a seed's cluster is like.
+/// The configuration of a seed's cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Profile {
     pub(crate) nodes: Vec<u64>,
@@ -55,12 +55,12 @@ pub(crate) struct Profile {
     pub(crate) replication: usize,
     pub(crate) election_timeout: Duration,
     pub(crate) heartbeat: Duration,
-    /// By how many hundredths each node's election time-out is longer than that.
+    /// The percentage by which each node's election time-out exceeds `election_timeout`.
     patience: Vec<u32>,
     /// Whether replicas have state machines.
     pub(crate) machines: bool,
     pub(crate) payload_max: usize,
-    /// So long are payloads at least: 0, but where a script is to fill disks.
+    /// The minimum payload length. It is 0 unless a script needs to fill disks.
     pub(crate) payload_min: usize,
     batches_in_flight: usize,
     large: bool,
@@ -75,12 +75,12 @@ pub(crate) struct Profile {
     catch_up_rate: u64,
     scrub_every: Duration,
     retention: Retention,
-    /// Bytes and time for which a log is held back for a replica that is behind; none: for ever.
+    /// The bytes and time for which a log is retained for a lagging replica. `None` means without limit.
     patience_with_peers: Option<(u64, Duration)>,
     /// Time for which the logs of removed replicas stay.
     pub(crate) removed_age: Duration,
     pub(crate) session_expiry: Duration,
-    /// Resources whose tokens partitions remember.
+    /// The number of resources whose fencing tokens a partition remembers.
     fences_kept: usize,
     /// Whether clients write into each other's sessions.
     pub(crate) rivals: bool,
@@ -89,7 +89,7 @@ pub(crate) struct Profile {
     log_bytes_target: u64,
     /// Whether the members of partitions change.
     pub(crate) moves: bool,
-    /// A node that joins after the faults. It is none of the nodes until then.
+    /// A node that joins after the faults. It is not in `nodes` until then.
     pub(crate) newcomer: Option<u64>,
     /// Nodes that a scenario lets join. No other node's configuration names them.
     pub(crate) later_nodes: Vec<u64>,
@@ -99,28 +99,28 @@ pub(crate) struct Profile {
     pub(crate) hand_overs: bool,
     /// Whether one of three or more nodes becomes a member that lies, in the end.
     pub(crate) liar: bool,
-    /// Whether each node is part of a program that appends and reads through the engine's handles.
+    /// Whether each node is embedded in a program that appends and reads through the engine's handles.
     pub(crate) embedded: bool,
-    /// The drift of clocks that is declared, in millionths, if leaders have leases.
+    /// The declared clock drift in parts per million, if leaders have leases.
     pub(crate) leases: Option<u32>,
-    /// By how much clocks run wrong, in millionths, if that is beyond all bounds.
+    /// The clock drift in parts per million, if it exceeds all bounds.
     pub(crate) wild_clocks: Option<u64>,
     /// Nodes whose consistent core panics at the commands that `core_fault` picks.
     pub(crate) failing_cores: Vec<u64>,
     core_fault: fn(&[u8]),
-    /// Shards of each node, if any has several.
+    /// The number of shards of each node, if any has several.
     shards: Vec<u32>,
-    /// Bytes of each node's disk, if they are few: what its configuration says that it needs, and a little.
+    /// The capacity of each node's disk, if it is small: slightly more than the configuration needs.
     pub(crate) disk_bytes: Option<u64>,
 }
 
-/// The ids of so many partitions, and then that of the consistent core.
+/// Returns the ids of `partitions` partitions, followed by that of the consistent core.
 pub(crate) fn with_core(partitions: u64) -> impl Iterator<Item = u64> {
     (0..partitions).chain([tidelog_types::PartitionId::CORE.get()])
 }
 
 impl Profile {
-    /// Draws one.
+    /// Draws a random profile.
     pub(crate) fn draw(random: &mut Random) -> Profile {
         let count = Profile::draw_nodes(random);
         let nodes: Vec<u64> = (1..=count).collect();
@@ -146,7 +146,7 @@ impl Profile {
             clients: random.between((2, 4)),
             programs: Programs::default(),
             scrub_rate: random.between((16 << 20, 128 << 20)),
-            // In half of the runs it counts: peers are behind by some hundred kilobytes.
+            // Half of the runs limit the rate. The limit matters, because peers lag by some hundred kilobytes.
             catch_up_rate: if random.coin() { random.between((4 << 20, 32 << 20)) } else { 0 },
             scrub_every: Duration::from_millis(random.between((1_000, 8_000))),
             retention: Profile::draw_retention(random),
@@ -156,8 +156,8 @@ impl Profile {
             failing_cores: Vec::new(),
             core_fault: fail_at_poison,
             patience_with_peers: Profile::draw_patience_with_peers(random, replication),
-            // Short enough that idle sessions expire within a run, in every third one; in half of these
-            // within a fail-over, between two tries of an append.
+            // In every third run, idle sessions expire within the run. In half of these they expire within a fail-over,
+            // between two attempts of an append.
             session_expiry: Duration::from_millis(match random.below(6) {
                 0 => random.between((300, 1_000)),
                 1 => random.between((300, 6_000)),
@@ -168,7 +168,7 @@ impl Profile {
                 0 => usize::try_from(random.between((1, 3))).unwrap_or(1),
                 _ => 256,
             },
-            // Always over it, or never: then space comes back all the same.
+            // The WAL is either always over its target or never. Space must be reclaimed in both cases.
             log_bytes_target: if random.coin() { LOG_BYTES_TARGET } else { u64::MAX },
             embedded: random.below(3) == 0,
             disk_bytes: None,
@@ -183,7 +183,7 @@ impl Profile {
             liar: replication >= 3 && random.below(5) == 0,
             nodes,
         };
-        // One replica that is left behind and one that lies are no minority of three.
+        // One replica that is left behind and one that lies would be a majority of three.
         profile.liar &= profile.patience_with_peers.is_none();
         if profile.retention.bytes.is_some() && random.coin() {
             profile.disk_bytes =
@@ -192,7 +192,7 @@ impl Profile {
         profile.moves = !profile.liar && replication >= 2 && random.coin();
         profile.hand_overs = random.coin();
         profile.newcomer = (profile.takes_new_nodes() && random.coin()).then_some(count + 1);
-        // From numbers of its own: the other draws do not depend on it.
+        // Use a separate random stream, so that the other draws do not depend on these.
         let mut random = Random::new(random.clone().bits() ^ 0x5AAD);
         if !profile.liar && random.below(4) == 0 {
             profile.shards = (0..=count).map(|_| [1, 2, 3, 4][random.below(4) as usize]).collect();
@@ -200,7 +200,7 @@ impl Profile {
             profile.disk_bytes = profile.disk_bytes.map(|bytes| bytes * u64::from(most));
         }
         profile.leases = random.coin().then_some(DRIFT_PPM);
-        // Leaders that have leases rely on their clocks. Holders of the core's leases do too, and have fences.
+        // Leader leases rely on clocks. The core's leases do too, but their holders have fencing tokens.
         let wild = profile.leases.is_none() && random.below(4) == 0;
         profile.wild_clocks = wild.then(|| random.between((10_000, 100_000)));
         profile.fences_kept = [0, 1, 1024][random.below(3) as usize];
@@ -228,8 +228,8 @@ impl Profile {
         self.patience_with_peers.is_some()
     }
 
-    /// Whether a node can be added at any time, and one be missed: nothing shortens a log, retention and
-    /// snapshots included.
+    /// Whether a node can be added or lost at any time. This requires that neither retention nor snapshots shorten a
+    /// log.
     pub(crate) fn takes_new_nodes(&self) -> bool {
         let whole = self.retention == Retention { age: None, bytes: None } && !self.leaves_behind();
         let snapshots = self.machines && (!self.moves || self.log_bytes_target != u64::MAX);
@@ -246,14 +246,15 @@ impl Profile {
         self.retention.bytes.is_some_and(|bytes| bytes <= 256 << 10)
     }
 
-    /// What a replica keeps at most: what retention asks for, or what it holds back for others if that is
-    /// more; none: everything.
+    /// Returns the most bytes that a replica keeps, for retention or for lagging replicas, or `None` if it keeps
+    /// everything.
     pub(crate) fn kept_bytes_max(&self) -> Option<u64> {
         let held_back = Some(self.keep().follower_bytes).filter(|bytes| *bytes < u64::MAX)?;
         self.retention.bytes.map(|bytes| bytes.max(held_back))
     }
 
-    /// What a node says that it needs, with room for snapshots and for what is held back for others.
+    /// Returns the disk space that a node says it needs, with room for snapshots and for entries retained for other
+    /// replicas.
     const fn needed_bytes(&self) -> u64 {
         let kept = match self.retention.bytes {
             Some(bytes) => bytes * self.partitions,
@@ -272,7 +273,7 @@ impl Profile {
             machines: false,
             large: false,
             payload_max: 80 << 10,
-            // Disks are read, or a strike would not be noticed.
+            // A small cache forces disk reads. Otherwise injected damage would not be noticed.
             cache_bytes: 64 << 10,
             batches_in_flight: 1,
             retention: Retention { age: None, bytes: None },
@@ -316,21 +317,21 @@ impl Profile {
         }
     }
 
-    /// Nodes of so many shards, with a partition in each.
+    /// Gives every node `shards` shards, with one partition in each.
     #[cfg(test)]
     pub(crate) fn use_shards(&mut self, shards: u32) {
         self.shards = vec![shards; self.nodes.len()];
         self.partitions = shards.into();
     }
 
-    /// Lets go early of what a replica lacks that is away.
+    /// Removes entries early, even if an absent replica lacks them.
     #[cfg(test)]
     pub(crate) fn leave_behind(&mut self) {
         self.retention.bytes = Some(64 << 10);
         self.patience_with_peers = Some((16 << 10, Duration::from_millis(100)));
     }
 
-    /// Lets go of all but so many bytes of each log, by later log starts.
+    /// Sets retention by size to `bytes` for each log.
     #[cfg(test)]
     pub(crate) fn retain(&mut self, bytes: u64) {
         self.retention.bytes = Some(bytes);
@@ -345,8 +346,8 @@ impl Profile {
         self.payload_min = 16 << 10;
     }
 
-    /// Mostly three or five; one, which is its own quorum, and two and four, where one more than half is more
-    /// than it seems.
+    /// Draws the number of nodes, mostly three or five. One node is its own quorum. With two and four, a majority is
+    /// easy to get wrong.
     fn draw_nodes(random: &mut Random) -> u64 {
         match random.below(20) {
             0 => 1,
@@ -370,7 +371,7 @@ impl Profile {
         (replication >= 3 && random.below(3) == 0).then_some(drawn)
     }
 
-    /// Every third seed lets go of what is too old or too much, whatever snapshots cover.
+    /// Draws a retention policy. Every third seed removes entries by age or size, regardless of snapshots.
     fn draw_retention(random: &mut Random) -> Retention {
         let (bytes, age) = (random.between((64 << 10, 2 << 20)), random.between((2_000, 30_000)));
         match random.below(6) {
@@ -391,12 +392,12 @@ impl Profile {
         self.nodes.iter().map(|node| (NodeId(*node), world.address(*node, PORT))).collect()
     }
 
-    /// Largest batch of a node's log.
+    /// Returns the size of the largest WAL batch.
     const fn batch_bytes_max(&self) -> usize {
         if self.large { 4 << 20 } else { 512 << 10 }
     }
 
-    /// Length of a segment of a node's log.
+    /// Returns the size of a WAL segment.
     pub(crate) const fn segment_bytes(&self) -> u64 {
         8192 + if self.large { 12 << 20 } else { 5 * (self.batch_bytes_max() as u64) / 2 }
     }
@@ -406,11 +407,11 @@ impl Profile {
         if self.large { 4 << 20 } else { 512 << 10 }
     }
 
-    /// Bytes of buffers that a node's bounds come to: see docs/limits.md.
+    /// Returns the buffer memory that a node's limits add up to. See docs/limits.md.
     pub(crate) fn memory_max(&self) -> usize {
         let peers = self.all_nodes().count() - 1;
         let batch = self.batch_bytes_max().next_power_of_two();
-        // One more, which only appends, comes while a disk stalls.
+        // One more client, which only appends, joins while a disk stalls.
         let clients = usize::try_from(self.clients + self.programs.count + 1).unwrap_or(5);
         self.cache_bytes
             + self.peer_bytes()
@@ -442,7 +443,7 @@ impl Profile {
         self.uncommitted_entries
     }
 
-    /// What its nodes keep.
+    /// Returns the nodes' retention settings.
     fn keep(&self) -> Keep {
         let (follower_bytes, follower_age) = self.patience_with_peers.unwrap_or((u64::MAX, Duration::MAX));
         Keep {
@@ -463,7 +464,7 @@ impl Profile {
         self.election_timeout + self.election_timeout * self.patience.get(at).copied().unwrap_or(0) / 100
     }
 
-    /// The longest of them.
+    /// Returns the longest election time-out of any node.
     pub(crate) fn election_timeout_max(&self) -> Duration {
         self.nodes.iter().map(|node| self.election_timeout_of(*node)).max().unwrap_or(self.election_timeout)
     }
@@ -508,7 +509,7 @@ impl Profile {
             heartbeat: self.heartbeat,
             election_timeout: self.election_timeout_of(node),
             stall_timeout: self.election_timeout_of(node) * 2,
-            // So soon that the short times without faults see it.
+            // Short enough to trigger within the brief periods without faults.
             balance_after: if self.hand_overs { self.election_timeout * 2 } else { Duration::ZERO },
             lease_drift_ppm: self.leases,
             time_step_max: TIME_STEP_MAX,

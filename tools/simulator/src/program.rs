@@ -1,7 +1,7 @@
 //! A program that relies on the consistent core: it takes part in a group of tasks, owns keys, and watches the key space.
 //!
-//! It has a production client of its own. Each of its parts has one request under way at most. The client library's
-//! `Membership` and `Watch` do not run here: the parts send the same requests by code of their own.
+//! It has a production client of its own. Each of its parts has at most one request in flight. The client library's
+//! `Membership` and `Watch` do not run here; the parts send the same requests with their own code.
 
 mod member;
 mod owner;
@@ -23,16 +23,16 @@ use watcher::Watcher;
 /// The first program's id in the world.
 const PROGRAMS_FROM: u64 = 151;
 const MILLI: u64 = 1_000_000;
-/// Time between two moments at which the parts ask for something: from, to.
+/// The range of the pause between two rounds of requests.
 const PAUSE_NS: (u64, u64) = (20 * MILLI, 200 * MILLI);
-/// Longest that a question waits for a change.
+/// The longest time for which a query waits for a change.
 const WAIT: Duration = Duration::from_secs(1);
 
 /// The programs of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Programs {
     pub(crate) count: u64,
-    /// Tasks of their group.
+    /// The number of tasks in their group.
     pub(crate) tasks: u32,
     /// Whether they write more than the history of the key space keeps.
     pub(crate) flood: bool,
@@ -41,16 +41,16 @@ pub(crate) struct Programs {
 /// A request of a part.
 enum Ask {
     Command(Command),
-    /// A linearizable question.
+    /// A linearizable query.
     Query(Query),
-    /// A question that waits for a change. Any state may answer it, also an old one.
+    /// A query that waits for a change. Any state may answer it, even a stale one.
     Await(Query),
 }
 
-/// The answer to it.
+/// The answer to a part's request.
 #[derive(Debug)]
 enum Told {
-    /// With the generation of the command's entry.
+    /// The outcome of a command, and the generation of its entry.
     Outcome(Outcome, Generation),
     Answer(Answer),
     /// An error, an unknown outcome, or no change in time.
@@ -77,10 +77,10 @@ const MEMBER: usize = 0;
 const HOLDER: usize = 1;
 const OWNER: usize = 2;
 const WATCHER: usize = 3;
-/// The holder asks for the group while it gives tasks back.
+/// The holder's query of the group, which runs concurrently with its requests to give tasks back.
 const GROUP: usize = 4;
 
-/// See the module.
+/// One program, with its client and its parts.
 pub(crate) struct Program {
     io: SimIo,
     core: ClientCore,
@@ -88,7 +88,7 @@ pub(crate) struct Program {
     random: Random,
     timeout: Duration,
     next_at: Monotonic,
-    /// The request under way of each part, and the true time at which it was sent.
+    /// Each part's request in flight, and the true time at which it was sent.
     asked: [Option<(Ask, u64)>; 5],
     member: Member,
     holder: Holder,
@@ -97,7 +97,7 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// The program of this number, with its id in the world.
+    /// Draws the program with this number. Returns it with its id in the world.
     pub(crate) fn draw(
         number: u64,
         all: Programs,
@@ -123,7 +123,7 @@ impl Program {
         (id, program)
     }
 
-    /// Whether it waits for no answer.
+    /// Whether no request is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.asked.iter().all(Option::is_none)
     }
@@ -210,7 +210,7 @@ impl Program {
     }
 }
 
-/// Whether the core has gone on without its majority between the grant of a lease and an entry of this generation. The
+/// Whether the core recovered from a lost quorum between the grant of a lease and an entry of this generation. The
 /// lease is refused then, although it has not ended yet (`docs/leases.md`).
 const fn is_from_before_recovery(lease: u64, generation: Generation) -> bool {
     lease >> 48 < generation.0 >> 16

@@ -3,9 +3,9 @@
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Fewer commits than this, and a seed does not count.
+/// The minimum number of commits for a seed to count.
 pub const COMMITS_MIN: u64 = 1_000;
-/// Fewer recoveries than this, and a seed does not count.
+/// The minimum number of recoveries for a seed to count.
 pub const RECOVERIES_MIN: u64 = 3;
 
 /// How a seed ended.
@@ -16,14 +16,14 @@ pub enum Outcome {
     Ok,
     /// Nothing was wrong, but too little happened: it does not count.
     Thin,
-    /// Nothing was wrong, but in the end a partition rightly waits: nobody can tell whether an entry was
-    /// committed, and progress could not be asked for.
+    /// Nothing was wrong, but a partition is rightly blocked at the end. No replica can tell whether an entry was
+    /// committed, so progress could not be required.
     Undecided,
     /// An invariant was broken.
     Failed,
 }
 
-/// Who noticed a failure.
+/// The component that noticed a failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NoticedBy {
@@ -33,22 +33,22 @@ pub enum NoticedBy {
     Panic,
 }
 
-/// What went wrong.
+/// The description of a failure.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Failure {
     /// Number in `docs/INVARIANTS.md`; a panic counts as 17.
     pub invariant: u8,
-    /// Who noticed.
+    /// The component that noticed the failure.
     pub noticed_by: NoticedBy,
     /// Number of the world's event at which it was noticed.
     pub event: u64,
     /// Simulated time.
     pub at_ms: u64,
-    /// What, in words.
+    /// The failure in words.
     pub message: String,
     /// The command that replays it.
     pub replay: String,
-    /// Every node and replica at that moment.
+    /// The state of every node and replica at that moment.
     pub state: Vec<String>,
     /// The last lines of the trace, if they were asked for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -62,7 +62,7 @@ pub struct SeedReport {
     pub seed: u64,
     /// How it ended.
     pub outcome: Outcome,
-    /// Of every operation, completion, time and payload: equal for equal seeds of one build.
+    /// The hash of every operation, completion, time and payload. It is equal for equal seeds of one build.
     pub trace_hash: String,
     /// Events of the world.
     pub events: u64,
@@ -78,7 +78,7 @@ pub struct SeedReport {
     pub elections: u64,
     /// Power losses and deaths of processes.
     pub crashes: u64,
-    /// Logs opened again.
+    /// WALs reopened.
     pub recoveries: u64,
     /// Appends acknowledged.
     pub acked: u64,
@@ -92,7 +92,7 @@ pub struct SeedReport {
     pub faults: BTreeMap<String, u64>,
     /// How often each coverage mark was reached: see [`tidelog_types::Branch`].
     pub marks: BTreeMap<String, u64>,
-    /// What went wrong.
+    /// The failure, if the seed failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
 }
@@ -100,7 +100,7 @@ pub struct SeedReport {
 /// How often a campaign has reached a coverage mark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Reached {
-    /// Times in all.
+    /// The total count.
     pub times: u64,
     /// Seeds that reached it at least once.
     pub seeds: u64,
@@ -111,15 +111,15 @@ pub struct Reached {
 pub struct Summary {
     /// Seeds run.
     pub seeds: u64,
-    /// Nothing wrong, and enough happened.
+    /// The number of seeds that passed and count.
     pub ok: u64,
-    /// Too little happened.
+    /// Seeds in which too little happened.
     pub thin: Vec<u64>,
-    /// A partition rightly waited in the end.
+    /// Seeds that ended with a partition rightly blocked.
     pub undecided: Vec<u64>,
     /// Seeds that failed.
     pub failed: Vec<u64>,
-    /// Sums over all seeds.
+    /// See `SeedReport::commits`. This and the following counters are sums over all seeds.
     pub commits: u64,
     /// See [`SeedReport::elections`].
     pub elections: u64,
@@ -142,17 +142,17 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// From so many seeds on, each fault must have fired.
+    /// In a campaign of at least this many seeds, each fault must have fired.
     pub const FAULTS_EXPECTED_FROM: u64 = 200;
-    /// Of so many seeds one may end undecided; with more, a campaign proves too little.
+    /// One in this many seeds may end undecided. With more, a campaign proves too little.
     pub const UNDECIDED_ONE_IN: u64 = 50;
-    /// Faults that a campaign may miss. The driver deals its own misdirected writes, where the
-    /// atlas lets it. Damage below every other log is rare here; the random runs of the consensus
-    /// crate have it all the time.
+    /// Faults that a campaign may miss. The driver injects its own misdirected writes, where the fault atlas allows.
+    /// Damage below the start of every other replica's log is rare here, but common in the random runs of the consensus
+    /// crate.
     pub const FAULTS_NOT_DRAWN: &'static [&'static str] =
         &["misdirected write", "retention: a base makes a log whole"];
 
-    /// Takes in one seed.
+    /// Adds one seed's report.
     pub fn add(&mut self, report: &SeedReport) {
         self.seeds += 1;
         match report.outcome {
@@ -177,7 +177,7 @@ impl Summary {
         }
     }
 
-    /// After the last seed.
+    /// Finishes the summary after the last seed.
     pub fn close(&mut self) {
         self.thin.sort_unstable();
         self.undecided.sort_unstable();
@@ -193,7 +193,7 @@ impl Summary {
         }
     }
 
-    /// Whether more seeds end undecided than a few.
+    /// Whether too many seeds ended undecided.
     pub fn too_undecided(&self) -> bool {
         let undecided = u64::try_from(self.undecided.len()).unwrap_or(u64::MAX);
         undecided > 1 + self.seeds / Summary::UNDECIDED_ONE_IN

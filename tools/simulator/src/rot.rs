@@ -1,8 +1,8 @@
-//! Damage to disks that no node is told about.
+//! Silent corruption of disks.
 //!
-//! An atlas makes sure that the damage can be healed. Of every entry, one good copy remains on some node. Of
-//! the spans of every batch, one copy remains on its own disk. So the simulator can demand that nothing
-//! damaged is ever taken for correct or for missing, and that everything heals.
+//! A fault atlas makes sure that the damage can be repaired. One good copy of every entry remains on some node. One
+//! copy of every batch's spans remains on its own disk. So the simulator can demand that damaged data is never taken
+//! for correct or for missing, and that all of it is repaired.
 //!
 //! A checkpoint is damaged only if no other damaged one could be used by an opening, until two newer ones are
 //! named, and only if no entry is damaged in the part of the log that an opening without the checkpoint would
@@ -20,32 +20,32 @@ use crate::platter;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_sim::{Random, World};
 
-/// A node, and the number of one of its shards: each has a log.
+/// A node and the number of one of its shards. Each shard has its own WAL.
 pub(crate) type ShardOf = (u64, u32);
 
 const PAGE: u64 = 4096;
 const BATCH_HEAD: u64 = 128;
-/// Batches at the end of a log that are left alone: they prove what lies before them.
+/// The number of batches at the end of a WAL that are left alone, because they prove the earlier ones.
 const TAIL: usize = 4;
-/// Batches looked at for one strike.
+/// The number of batches tried for one injection.
 const TRIES: usize = 24;
-/// Newest files of segments, that which is ready among them, that may be without a summary.
+/// The number of newest segment files, including the prepared one, that may lack a summary.
 const NEWEST: usize = 4;
 
-/// A way in which bytes go bad.
+/// A kind of corruption.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Rot {
     /// One byte of a batch's header.
     Header,
-    /// One byte of its records.
+    /// One byte of a batch's records.
     Record,
-    /// One byte of its footer.
+    /// One byte of a batch's footer.
     Footer,
-    /// A page of it cannot be read.
+    /// A page of a batch cannot be read.
     Unreadable,
-    /// Its write never reached the disk, and nobody was told.
+    /// A batch's write was silently lost.
     LostWrite,
-    /// Another batch's write landed on it.
+    /// Another batch's write landed on a batch.
     Misdirected,
     /// One copy of a segment's header.
     SegmentHeader,
@@ -61,7 +61,7 @@ const ROTS: [(Rot, &str); 7] = [
     (Rot::SegmentHeader, "damage: segment header copy"),
 ];
 
-/// What a batch holds beside the traffic's records. It is rare, and each kind has its own way back.
+/// Special contents of a batch. They are rare, and each kind is repaired in its own way.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Holds {
     Moved,
@@ -85,36 +85,35 @@ impl Holds {
     }
 }
 
-/// The last batch of a log.
+/// The report name of damage to the last batch of a WAL.
 pub(crate) const TAIL_STRUCK: &str = "damage: unproven tail";
 
-/// Names of all ways, and of what is struck, for reports.
+/// Returns the report names of all kinds and targets of damage.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     ROTS.iter().map(|(_, name)| *name).chain(HOLDS.iter().map(|(_, name)| *name)).chain([TAIL_STRUCK])
 }
 
-/// What is damaged where.
+/// The record of all injected damage.
 #[derive(Debug, Default)]
 pub(crate) struct Atlas {
-    /// Batches that are not whole any more, by shard and LSN.
+    /// Damaged batches, by shard and LSN.
     bad: BTreeMap<ShardOf, BTreeSet<u64>>,
     /// Batches with a bad footer only.
     footers: BTreeMap<ShardOf, BTreeSet<u64>>,
-    /// Segments whose header has lost a copy, and is not known to have it again, by shard and base.
+    /// Segments with a damaged header copy that is not known to be repaired, by shard and base LSN.
     headers: BTreeSet<(ShardOf, u64)>,
-    /// Batches with a piece of a summary that were struck: by shard and LSN, the segment's base.
+    /// The summarized segment's base LSN for each damaged batch with a piece of a summary, by shard and LSN.
     summaries: BTreeMap<(ShardOf, u64), u64>,
     /// Batches with a page that cannot be read, by shard and LSN.
     unreadable: BTreeSet<(ShardOf, u64)>,
-    /// Last batches that were struck in logs that were not opened since: by shard, the batch, and how often
-    /// the log had been opened.
+    /// The damaged last batch of each WAL that was not opened since, as (LSN, number of openings).
     tails: BTreeMap<ShardOf, (u64, u64)>,
-    /// Something was, at some time.
+    /// Whether any damage was ever injected.
     struck: bool,
 }
 
 impl Atlas {
-    /// Strikes a disk once, if the atlas finds a place where it may. Says in which way, and what.
+    /// Damages a disk once, if the atlas finds a permitted place. Returns the report names of the kind and the target.
     pub(crate) fn strike(
         &mut self,
         world: &World,
@@ -127,7 +126,7 @@ impl Atlas {
         let Some(disk) = checkers.disk(shard) else { return Vec::new() };
         let Some((rot, name)) = random.pick(&ROTS).copied() else { return Vec::new() };
         let places = disk.places();
-        // Every other time one of what is rare.
+        // Half of the time, aim at a batch with special contents.
         let rare = if random.coin() { random.pick(&HOLDS).copied() } else { None };
         let mut from: Vec<usize> =
             (0..places.len()).filter(|at| rare.is_some_and(|(holds, _)| holds.is_in(&places[*at]))).collect();
@@ -148,7 +147,7 @@ impl Atlas {
         Vec::new()
     }
 
-    /// Strikes the last batch of a disk whose node is down, if the atlas lets it. Whether it did.
+    /// Damages the last batch of a disk whose node is down, if the atlas permits. Returns whether it did.
     pub(crate) fn strike_tail(
         &mut self,
         world: &World,
@@ -180,19 +179,19 @@ impl Atlas {
         true
     }
 
-    /// A script struck a batch itself.
+    /// Records a batch that a script damaged itself.
     #[cfg(test)]
     pub(crate) fn note(&mut self, shard: ShardOf, batch: u64) {
         self.bad.entry(shard).or_default().insert(batch);
         self.struck = true;
     }
 
-    /// Whether nothing was ever struck.
+    /// Whether no damage was ever injected.
     pub(crate) const fn is_untouched(&self) -> bool {
         !self.struck
     }
 
-    /// Entries that are wanted and whose newest copy on a disk is bad: (node, partition, index).
+    /// Returns the live entries whose newest copy on a disk is damaged, as (node, partition, index).
     pub(crate) fn unhealed(&self, checkers: &Checkers) -> Vec<(u64, u64, u64)> {
         let mut out = Vec::new();
         if self.bad.is_empty() {
@@ -207,7 +206,7 @@ impl Atlas {
         out
     }
 
-    /// Checkpoints that a log names and that are bad: (shard, position that it is of).
+    /// Returns the damaged checkpoints that a WAL still names, as (shard, position).
     pub(crate) fn bad_checkpoints(&self, checkers: &Checkers) -> Vec<(ShardOf, u64)> {
         let mut out = BTreeSet::new();
         for (shard, disk) in checkers.disks() {
@@ -221,11 +220,10 @@ impl Atlas {
         out.into_iter().collect()
     }
 
-    /// Segments of which a copy of the header is bad, or the summary: (shard, base, which).
+    /// Returns the segments with a damaged header copy or summary, as (shard, base LSN, which of the two).
     ///
-    /// A summary that was struck is bad as long as no later one of the segment is good, where entries are
-    /// wanted. One of the newest segments need not have any: an opening may have all of it in memory. Nor one
-    /// that cannot be read whole.
+    /// A damaged summary counts while its segment has live entries and no later good summary. The newest segments need
+    /// none, because an opening may hold them in memory. Nor does a segment that is partly unreadable.
     pub(crate) fn not_rewritten(
         &self,
         world: &World,
@@ -264,9 +262,9 @@ impl Atlas {
         self.is_bad(shard, place.lsn) || self.footers.get(&shard).is_some_and(|f| f.contains(&place.lsn))
     }
 
-    /// What lies in a segment that is given up is no concern any more.
+    /// Forgets damage in released segments.
     pub(crate) fn forget(&mut self, checkers: &Checkers) {
-        // An opening that found the tail bad wrote down what it lost, and begins again at its position.
+        // An opening that found the tail damaged recorded the loss, and continues at the tail's position.
         self.tails.retain(|shard, (_, openings)| {
             checkers.disk(*shard).is_some_and(|disk| disk.openings == *openings)
         });
@@ -280,7 +278,7 @@ impl Atlas {
         }
     }
 
-    /// Where an opening begins to read if the newer of the two named checkpoints is bad.
+    /// Returns where an opening begins to read if the newer of the two named checkpoints is damaged.
     fn read_from(disk: &Disk) -> u64 {
         match disk.named() {
             (Some(newer), Some(older)) => newer.min(older),
@@ -288,8 +286,8 @@ impl Atlas {
         }
     }
 
-    /// Whether a checkpoint, or entries, may be lost beside what is bad already. A checkpoint and the log
-    /// behind the one before it say the same: of what was let go since, nobody else may have a copy.
+    /// Whether a checkpoint or entries may be lost in addition to the existing damage. A checkpoint and the WAL after
+    /// the previous checkpoint hold the same information. No other node may have a copy of entries removed since.
     fn may_lose(&self, disk: &Disk, shard: ShardOf, place: &Place) -> bool {
         let low = Atlas::read_from(disk);
         let mut bad = disk.places().iter().filter(|place| self.is_bad(shard, place.lsn));
@@ -303,8 +301,7 @@ impl Atlas {
         })
     }
 
-    /// Whether the batch may be lost: it is proven, its neighbours keep its spans,
-    /// and others have its entries.
+    /// Whether the batch may be lost: it is proven, its neighbours keep its spans, and other nodes have its entries.
     fn may_strike(&self, checkers: &Checkers, disk: &Disk, shard: ShardOf, at: usize) -> bool {
         let places = disk.places();
         let (Some(place), Some(next)) = (places.get(at), places.get(at + 1)) else { return false };
@@ -320,7 +317,7 @@ impl Atlas {
             && self.others_can_tell(checkers, disk, shard, place.lsn, false)
     }
 
-    /// Whether each entry in a batch has a good copy on another disk, or, if it `may` be, is on none.
+    /// Whether each entry in a batch has a good copy on another disk or, with `may_be_alone`, is on no other disk.
     fn others_can_tell(
         &self,
         checkers: &Checkers,
@@ -403,7 +400,7 @@ impl Atlas {
     }
 }
 
-/// Whether a copy of the header is not as it should be; false if the segment is gone.
+/// Whether a copy of a segment's header is damaged. Returns false if the segment is gone.
 fn header_is_bad(world: &World, shard: ShardOf, base: u64) -> bool {
     let Some((path, of)) = file(world, shard, base).filter(|(_, of)| *of == base) else { return false };
     let copy = |at: u64| world.durable_range(shard.0, &path, at, 4096);
@@ -411,7 +408,7 @@ fn header_is_bad(world: &World, shard: ShardOf, base: u64) -> bool {
     !copy(0).is_some_and(|bytes| whole(&bytes)) || copy(0) != copy(PAGE)
 }
 
-/// The segment's file that holds a position, and its base.
+/// Returns the path and base LSN of the segment file that holds a position.
 pub(crate) fn file(world: &World, shard: ShardOf, lsn: u64) -> Option<(String, u64)> {
     platter::files_of(world, shard.0, shard.1)
         .into_iter()

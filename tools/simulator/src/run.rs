@@ -1,5 +1,5 @@
-//! The run of one seed: a cluster and its clients under faults, then a calm period, and the proof that
-//! everything is there again.
+//! The run of one seed: a cluster and its clients under faults, then a period without faults (the *calm*) in which the
+//! cluster must recover completely.
 
 mod addresses;
 mod ambush;
@@ -42,23 +42,23 @@ use tidelog_sim::{DiskFault, Random, Step, World};
 use tidelog_types::Branch;
 
 const SECOND: u64 = 1_000_000_000;
-/// Alarms: a number below this is a blow's.
+/// Alarm tags. A tag below `BOOT` is the index of a scheduled fault.
 const BOOT: u64 = 1 << 20;
 const HEAL: u64 = 2 << 20;
 const LOSE: u64 = 3 << 20;
 const PLAN: u64 = 4 << 20;
 const TAIL: u64 = 5 << 20;
-/// A full disk gets a little space, and then what it had.
+/// A full disk first gets a little space, and then its former capacity.
 const SOME_SPACE: u64 = 6 << 20;
 const SPACE_BACK: u64 = 7 << 20;
 const SPEED_UP: u64 = 8 << 20;
 const WIPE: u64 = 9 << 20;
 const MEMBERS: u64 = 10 << 20;
-/// How often a blow that needs a moment at which all is well may be put off.
+/// How often a fault that needs a healthy cluster may be postponed.
 const TAIL_TRIES: u64 = 40;
-/// A run with so many seconds under faults has all trials of the calm.
+/// A run with at least this many seconds under faults has all trials of the calm.
 const ALL_TRIALS_FROM_SECONDS: u64 = 60;
-/// Faults that explain that a process gives up.
+/// The faults that excuse a failed process.
 pub(crate) const DISK_TROUBLE: [&str; 8] = [
     "write error",
     "short write",
@@ -70,7 +70,7 @@ pub(crate) const DISK_TROUBLE: [&str; 8] = [
     "name error",
 ];
 
-/// A run under way.
+/// A run in progress.
 struct Run {
     world: World,
     profile: Profile,
@@ -81,42 +81,42 @@ struct Run {
     checkers: Checkers,
     atlas: Atlas,
     ambush: Ambush,
-    /// Entries that went bad, and that no other replica keeps any more: by node, partition and index.
+    /// Damaged entries that no other replica keeps any more, as (node, partition, index).
     lost: Vec<(u64, u64, u64)>,
-    /// The end of a log that few have: a blow under way.
+    /// The lone-tail fault in progress.
     tail: Option<Tail>,
-    /// How often such a blow was put off.
+    /// How often a lone-tail fault was postponed.
     tail_tries: u64,
-    /// Blows dealt, by name.
+    /// The counts of the driver's faults, by name.
     dealt: BTreeMap<&'static str, u64>,
-    /// Ends of processes that nobody asked for.
+    /// The number of processes that crashed or were killed.
     crashes: u64,
     /// Nodes that had a turn since this was emptied.
     turned: BTreeSet<u64>,
-    /// Faults are over: no operation fails any more.
+    /// Whether the faults are over. No operation fails any more.
     calm: bool,
-    /// Nodes that stop stay down.
+    /// Whether nodes that stop stay down.
     closing: bool,
-    /// Processes, by node and boot, whose disk was seen to know of the formed cluster.
+    /// The processes, as (node, boot), whose disk was seen to record the bootstrap.
     formed: BTreeSet<(u64, u64)>,
     /// Machines whose disk is not their node's own.
     impostors: BTreeMap<u64, identity::Impostor>,
-    /// A member that lies, while it does.
+    /// The hostile member, while it is active.
     hostile: Option<Hostile>,
-    /// Of the hostile member, if they are not to be drawn.
+    /// Fixed behaviours of the hostile member, instead of random ones.
     habits: Option<Habits>,
     outlived: hostile::Outlived,
-    /// A partition can have no leader without a recovery: see [`crate::undecided`].
+    /// Whether a partition cannot have a leader without an operator's recovery. See [`crate::undecided`].
     undecided: bool,
-    /// Stalls in the calm.
+    /// The number of disk stalls survived in the calm.
     stalls_outlived: u64,
-    /// Starts on logs that lack a segment, or its end.
+    /// Counts starts on WALs with a missing or truncated segment.
     segments: segments::Segments,
 }
 
 /// Runs one seed from its beginning to its end.
 pub fn run_seed(options: &SimOptions) -> SeedReport {
-    take_marks(); // of whatever ran on this thread before
+    take_marks(); // Discard the marks of earlier runs on this thread.
     let world = World::new(options.seed);
     world.keep_log(options.trace_lines);
     let mut random = Random::new(options.seed ^ 0x5EED_0F7E_5713_0001);
@@ -158,7 +158,7 @@ fn take_marks() -> BTreeMap<String, u64> {
     Branch::ALL.iter().map(|branch| (branch.name().to_owned(), branch.take())).collect()
 }
 
-/// Randomised tests run so many times as long as usual.
+/// Returns the factor by which randomised tests run longer than usual.
 #[cfg(test)]
 fn rounds() -> u64 {
     std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1)
@@ -196,7 +196,7 @@ impl Run {
         }
     }
 
-    /// A plain cluster of a changed shape that has worked for two seconds without a fault.
+    /// Returns a plain cluster, adjusted by `change`, that has run for two seconds without a fault.
     #[cfg(test)]
     fn calmed(seed: u64, change: impl FnOnce(&mut Profile)) -> Run {
         let mut random = Random::new(seed);
@@ -323,7 +323,7 @@ impl Run {
             self.sometimes(seconds, Run::stay_small)?;
             self.sometimes(seconds, Run::roll_back_a_disk)?;
         }
-        // The others may have lost power while they wrote the same entries.
+        // The other nodes may have lost power while they wrote the same entries.
         if self.undecided {
             self.checkers.judge_histories()?;
             self.recover()?;
@@ -351,7 +351,7 @@ impl Run {
         if self.random.below(ALL_TRIALS_FROM_SECONDS) < seconds { trial(self) } else { Ok(()) }
     }
 
-    /// Runs the world to `limit`, or until `done`. Whether `done` was the reason.
+    /// Runs the world to `limit`, or until `done`. Returns whether `done` ended it.
     fn until(&mut self, limit: u64, mut done: impl FnMut(&mut Run) -> bool) -> Result<bool, Violation> {
         while let Some(step) = self.world.step_until(limit) {
             self.step(step)?;
@@ -370,7 +370,7 @@ impl Run {
                 if self.outlived.runs == 0 {
                     return verdict;
                 }
-                // Nothing that clients are told can be held to anything when a member lies.
+                // Answers to clients cannot be checked once a member lies.
                 if verdict.is_err() {
                     self.world.wake(id);
                 }
@@ -437,7 +437,7 @@ impl Run {
             Step::Alarm(tag) if tag >= SOME_SPACE => {
                 let (id, segment) = (tag - SOME_SPACE, self.profile.segment_bytes());
                 if !self.calm {
-                    // Not always as much as the next segment takes.
+                    // Sometimes less than the next segment needs.
                     let some = self.world.disk_used(id) + self.random.between((0, 2 * segment));
                     self.world.set_capacity(id, Some(some));
                 }
@@ -473,13 +473,13 @@ impl Run {
         self.world.fault_counts().get("read error").copied().unwrap_or(0)
     }
 
-    // Lives.
+    // Starts and ends of processes.
 
     fn boot(&mut self, id: u64) -> Verdict {
         if self.world.is_up(id) {
             return Ok(());
         }
-        // What a crash made durable on its way down belongs to the life before.
+        // Data that became durable during a crash belongs to the previous process.
         self.checkers.read_disk(id)?;
         self.draw_statement(id);
         let crash = if self.calm { None } else { self.schedule.crash_in_opening(&mut self.random) };
@@ -495,7 +495,7 @@ impl Run {
         self.cluster.boot(id, crash)
     }
 
-    /// The process is gone without a word.
+    /// Handles a process that crashed or was killed.
     fn lost(&mut self, id: u64) {
         self.crashes += 1;
         self.cluster.bury(id);
@@ -508,7 +508,7 @@ impl Run {
         self.world.alarm(planned.unwrap_or(self.world.now() + after), BOOT + id);
     }
 
-    /// The process ended by itself.
+    /// Handles a process that ended by itself.
     fn ended(&mut self, id: u64, end: End) -> Verdict {
         if let End::Misjudged(why) = end {
             return broken(23, format!("node {id}: {why}"));
@@ -524,7 +524,7 @@ impl Run {
             matches!((&end, process), (End::Failed(why), Some(process)) if process.explains(why));
         self.cluster.bury(id);
         if end == End::Crashed {
-            // The world tells it once more; that changes nothing.
+            // The world reports this crash again later, which is harmless.
             *self.dealt.entry(Blow::CrashInOpening.name()).or_insert(0) += 1;
             self.lost(id);
             return Ok(());
@@ -535,7 +535,7 @@ impl Run {
             })?;
         }
         if !self.closing {
-            // Also one that was asked to stop before the calm, and came to it late.
+            // This includes a node that was asked to stop before the calm and stopped late.
             let after = if self.calm { 0 } else { self.random.between(self.schedule.down_ns) };
             self.world.alarm(self.world.now() + after, BOOT + id);
         }
@@ -551,7 +551,7 @@ impl Run {
         self.lost(id);
     }
 
-    // Blows.
+    // Faults of the driver.
 
     fn strike(&mut self, n: u64) -> Verdict {
         let Some((_, blow)) = usize::try_from(n).ok().and_then(|n| self.schedule.blows.get(n)).copied()
@@ -635,14 +635,14 @@ impl Run {
         Ok(())
     }
 
-    /// Clients go on to ask a leader that fell out of touch, and for a moment after that.
+    /// Makes clients keep asking an unreachable leader, until shortly after it is back.
     fn leader_lost(&mut self, leader: u64, pause: Duration) {
         let time = pause + self.profile.election_timeout;
         self.workload
             .leader_lost(leader, self.world.now() + u64::try_from(time.as_nanos()).unwrap_or(SECOND));
     }
 
-    /// A few places on all disks go bad at once.
+    /// Corrupts a few places on random disks at once.
     fn damage(&mut self) {
         for _ in 0..self.random.between((1, 2 * self.profile.nodes.len() as u64)) {
             let Some(node) = self.random.pick(&self.profile.nodes).copied() else { return };
@@ -657,14 +657,15 @@ impl Run {
         }
     }
 
-    /// Only `leader` and one stalled follower stay together, until the rest has another leader.
+    /// Partitions `leader` and one stalled follower from the rest, until the rest has another leader.
     fn stall_and_depose(&mut self, leader: u64, up: &[u64]) {
         let followers: Vec<u64> = up.iter().copied().filter(|id| *id != leader).collect();
         let Some(follower) = self.random.pick(&followers).copied() else { return };
         let stall = self.random.between(STALL_NS);
         self.world.fail_next(follower, DiskFault::Stall(stall));
         if self.profile.nodes.len() < 5 {
-            // Of three, the rest is no quorum: the leader comes back without what only the follower got.
+            // With fewer than five nodes the rest is no quorum. The leader crashes instead, and returns without the
+            // entries that only the follower got.
             let after = self.random.between((1_000_000, 30_000_000));
             self.world.alarm(self.world.now() + after, LOSE + leader);
             return;

@@ -14,7 +14,7 @@ use tidelog_types::{Clock, Monotonic};
 #[derive(Debug)]
 struct Hub {
     io: SimIo,
-    /// Operations of further shards under way, by the names that they have in the world.
+    /// The shard and original token of each operation in flight of shards other than 0, by its token in the world.
     renamed: BTreeMap<Token, (u32, Token)>,
     names: u64,
     /// Completions that a shard has not polled yet.
@@ -22,7 +22,7 @@ struct Hub {
     out: Vec<Completion>,
 }
 
-/// See the module.
+/// One shard's view of the process's I/O.
 #[derive(Debug)]
 pub(crate) struct SharedIo {
     hub: Rc<RefCell<Hub>>,
@@ -30,14 +30,14 @@ pub(crate) struct SharedIo {
 }
 
 impl SharedIo {
-    /// That of shard 0.
+    /// Creates the I/O of shard 0.
     pub(crate) fn new(io: SimIo) -> SharedIo {
         let (renamed, ready) = (BTreeMap::new(), BTreeMap::new());
         let hub = Hub { io, renamed, names: 0, ready, out: Vec::new() };
         SharedIo { hub: Rc::new(RefCell::new(hub)), shard: 0 }
     }
 
-    /// That of another shard of the same process.
+    /// Returns the I/O of another shard of the same process.
     pub(crate) fn of(&self, shard: u32) -> SharedIo {
         SharedIo { hub: Rc::clone(&self.hub), shard }
     }
@@ -47,14 +47,14 @@ impl SharedIo {
         self.hub.borrow().io.is_alive()
     }
 
-    /// Whether completions wait for this shard that another one has received.
+    /// Whether another shard's poll has queued completions for this shard.
     pub(crate) fn has_completions(&self) -> bool {
         self.hub.borrow().ready.get(&self.shard).is_some_and(|ready| !ready.is_empty())
     }
 }
 
 impl Hub {
-    /// Polls the world, and sorts what has completed.
+    /// Polls the world, and sorts the completions by shard.
     fn poll(&mut self, wait: Wait) {
         self.io.poll(wait, &mut self.out);
         for mut completion in self.out.drain(..) {
@@ -64,7 +64,7 @@ impl Hub {
         }
     }
 
-    /// Gives a shard what is there for it.
+    /// Takes a shard's queued completions.
     fn take(&mut self, shard: u32, out: &mut Vec<Completion>) -> usize {
         let ready = self.ready.entry(shard).or_default();
         let count = ready.len();
@@ -100,7 +100,7 @@ impl Io for SharedIo {
                 Wait::Until(deadline) | Wait::Briefly(deadline) => deadline,
                 Wait::Forever => Monotonic(u64::MAX),
             };
-            // What another shard has waited for ends a wait in the world, and not this one.
+            // A completion for another shard ends the world's wait, but must not end this shard's.
             if count > 0 || hub.io.clock().now >= until || !hub.io.is_alive() {
                 return count;
             }

@@ -9,7 +9,7 @@ use tidelog::internal::Options;
 use tidelog_sim::World;
 use tidelog_types::Address;
 
-/// See the module.
+/// The configured addresses, zones and seeds of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Statements {
     /// Whether nodes have host names. It is set before the first start.
@@ -18,7 +18,7 @@ pub(crate) struct Statements {
     pub(crate) are_drawn: bool,
     /// How often each node has changed its name.
     moves: BTreeMap<u64, u64>,
-    /// The same as of the last time that an operator corrected the lists of nodes.
+    /// The value of `moves` when an operator last corrected the lists of nodes.
     listed: BTreeMap<u64, u64>,
     /// The zones of the nodes that have one.
     pub(crate) zones: BTreeMap<u64, String>,
@@ -43,7 +43,7 @@ impl Statements {
         }
     }
 
-    /// A node that is down gets another name.
+    /// Gives a node that is down another name.
     pub(crate) fn rename(&mut self, world: &World, node: u64) {
         world.name(&name(node, &self.moves), None);
         *self.moves.entry(node).or_default() += 1;

@@ -11,21 +11,21 @@ use std::time::Duration;
 use tidelog_sim::Random;
 
 const MILLI: u64 = 1_000_000;
-/// Nodes that lost each other try again within about this time.
+/// Disconnected nodes try to reconnect within about this time.
 const CONNECT_NS: u64 = 2_000 * MILLI;
-/// How often it is looked whether the leader's log ends as it should.
+/// The interval between two checks whether the leader's WAL ends with a suitable batch.
 pub(crate) const LOOK_NS: u64 = MILLI / 2;
 
-/// A step of it.
+/// A step of the fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
     /// The leader loses power.
     Lead,
-    /// Those that were with it do.
+    /// The followers that stayed with the leader lose power.
     Follow,
-    /// The leader meets the others.
+    /// The leader reaches the other voters again.
     Meet,
-    /// Everyone meets everyone.
+    /// All links are restored.
     End,
 }
 
@@ -33,17 +33,18 @@ impl Step {
     pub(crate) const ALL: [Step; 4] = [Step::Lead, Step::Follow, Step::Meet, Step::End];
 }
 
-/// Such a blow under way.
+/// A lone-tail fault in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Tail {
     pub(crate) leader: u64,
-    /// Who gets what the leader appends.
+    /// The followers that still receive the leader's entries.
     pub(crate) with_it: Vec<u64>,
     /// All other voters.
     pub(crate) others: Vec<u64>,
-    /// It loses power inside one of its next so many operations; none: at once, and its last batch goes bad.
+    /// The number of disk operations ahead at which the leader loses power. With `None` it does so at once, and its
+    /// last batch is corrupted.
     pub(crate) torn_within: Option<u64>,
-    /// When each step comes.
+    /// The time of each step.
     at_ns: [u64; 4],
     lead_until_ns: u64,
     leader_back_ns: u64,
@@ -51,7 +52,7 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    /// Draws one that begins now.
+    /// Draws a fault that begins now.
     pub(crate) fn draw(
         random: &mut Random,
         now_ns: u64,
@@ -61,15 +62,15 @@ impl Tail {
     ) -> Tail {
         let timeout = u64::try_from(election_timeout.as_nanos()).unwrap_or(1000 * MILLI);
         let mut others: Vec<u64> = voters.iter().copied().filter(|id| *id != leader).collect();
-        // Enough to commit, in every other case.
+        // In half of the cases, enough followers stay with the leader to commit.
         let committed = random.coin();
         let count = if committed { voters.len() / 2 } else { 0 };
         let first = usize::try_from(random.below(others.len().max(1) as u64)).unwrap_or(0);
         others.rotate_left(first);
         let with_it = others.split_off(others.len().saturating_sub(count));
-        // What is torn and was committed lies in two unfinished writes, and may not be to be decided at all.
+        // A committed entry is never torn here. It would lie in two unfinished writes, and might be undecidable.
         let torn_within = (!committed && random.coin()).then(|| 1 + random.below(4));
-        // Nobody gives the leader up, nor it its lead.
+        // Too early for the followers to give the leader up, or for it to step down.
         let lead = now_ns + random.between((timeout / 8, timeout / 2));
         let follow = lead + timeout / 4 + 20 * MILLI;
         let leader_back_ns = follow + random.between((10 * MILLI, 200 * MILLI));
@@ -100,7 +101,7 @@ impl Tail {
         Step::ALL.into_iter().zip(self.at_ns)
     }
 
-    /// The pairs of voters that do not reach each other from its beginning on.
+    /// Returns the pairs of voters that are partitioned from the beginning.
     pub(crate) fn cuts(&self) -> Vec<(u64, u64)> {
         let mut out = Vec::new();
         for (n, other) in self.others.iter().enumerate() {
@@ -110,7 +111,7 @@ impl Tail {
         out
     }
 
-    /// When a node comes back that is down because of it.
+    /// Returns the restart time of a node that this fault crashed.
     pub(crate) fn back_at(&self, id: u64) -> Option<u64> {
         match id {
             id if id == self.leader => Some(self.leader_back_ns),

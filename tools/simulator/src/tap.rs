@@ -20,7 +20,7 @@ use tidelog_io::{
 };
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
-/// Operations in flight, and what became of batches.
+/// An `Io` wrapper that tracks operations in flight and failures of batches.
 #[derive(Debug)]
 pub(crate) struct TapIo {
     inner: SharedIo,
@@ -28,11 +28,11 @@ pub(crate) struct TapIo {
     bytes_in_flight: u64,
     /// Files that batches were written to.
     logs: BTreeSet<FileId>,
-    /// A batch's write or sync failed since the last look.
+    /// The error of a failed write or sync of a batch, until it is taken.
     failed: Option<String>,
     /// The errors of the device for operations other than reads.
     device_errors: BTreeSet<String>,
-    /// Bases of segments whose names were given up since the last look.
+    /// The base LSNs of segments that were renamed or removed, until they are taken.
     released: Vec<u64>,
     out: Vec<Completion>,
 }
@@ -63,22 +63,22 @@ impl TapIo {
         self.inner.is_alive()
     }
 
-    /// That of another shard of the same process.
+    /// Returns the tap of another shard of the same process.
     pub(crate) fn of(&self, shard: u32) -> TapIo {
         TapIo::new(self.inner.of(shard))
     }
 
-    /// Whether completions wait that another shard has received.
+    /// Whether another shard's poll has queued completions for this shard.
     pub(crate) fn has_completions(&self) -> bool {
         self.inner.has_completions()
     }
 
-    /// Operations and their bytes that are under way.
+    /// Returns the number of operations and bytes in flight.
     pub(crate) fn load(&self) -> (usize, u64) {
         (self.in_flight.len(), self.bytes_in_flight)
     }
 
-    /// The failure of a batch that the node was told of since the last look.
+    /// Takes the failure of a batch that the node has seen since the last call.
     pub(crate) fn take_failure(&mut self) -> Option<String> {
         self.failed.take()
     }
@@ -88,7 +88,7 @@ impl TapIo {
         self.device_errors.iter().any(|error| message.contains(error))
     }
 
-    /// Segments that were given up since the last look, by their bases.
+    /// Takes the base LSNs of the segments released since the last call.
     pub(crate) fn take_released(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.released)
     }
@@ -163,17 +163,17 @@ impl Io for TapIo {
 /// Peer messages that a shard handed to its transport, in order.
 pub(crate) type Sent = Rc<RefCell<Vec<(NodeId, PeerMessage)>>>;
 
-/// Answers to leaders that are kept back, at most.
+/// The maximum number of answers to leaders that are kept for late delivery.
 const LATE_MAX: usize = 64;
 
-/// Answers to earlier leaderships of the same node, told once more when it leads again: a network may hold a
-/// message for as long as it likes.
+/// Answers to earlier leaderships of a node, delivered once more when it leads again. A network may delay a message for
+/// any time.
 #[derive(Debug, Default)]
 struct Late {
     answers: Vec<(PeerShard, PeerMessage)>,
     /// Answers seen.
     seen: u64,
-    /// The generation that the node leads, as it says itself, by partition.
+    /// The generation in the node's own heartbeats, by partition.
     leads: BTreeMap<PartitionId, Generation>,
     told: Rc<Cell<u64>>,
     /// The node loses all messages of this partition.
@@ -187,8 +187,8 @@ impl Late {
         }
     }
 
-    /// Keeps a copy of some of the answers among `events`, those behind the first `before`, and adds those
-    /// that are late by now.
+    /// Keeps a copy of some answers in `events` from index `before` on, and adds the kept answers that are stale by
+    /// now.
     fn received(&mut self, events: &mut Vec<Event>, before: usize) {
         use Asserting::{AppendRefused, AppendReply, HeartbeatReply};
         if let Some(deaf_to) = self.deaf_to.get() {
@@ -224,7 +224,7 @@ impl Late {
     }
 }
 
-/// A transport that remembers what was sent by it.
+/// A transport wrapper that records the messages sent.
 pub(crate) struct TapTransport {
     inner: Box<dyn Transport>,
     sent: Sent,

@@ -13,8 +13,7 @@ use crate::members::{Member, Members, number};
 use tidelog_consensus::Replica;
 use tidelog_types::{Index, Position};
 
-/// An entry that keeps every replica that could be elected from leading; none if
-/// something else does, or nothing.
+/// Returns an entry that keeps every electable replica from leading, or `None` if that is not the obstacle.
 pub(crate) fn undecided(replicas: &[&Replica]) -> Option<Position> {
     let electable = |candidate: &&&Replica| {
         let votes = replicas.iter().filter(|voter| voter.last() <= candidate.last());
@@ -32,7 +31,7 @@ fn member(replica: &Replica) -> Member {
     (replica.member().node.0, number(replica.member().added))
 }
 
-/// The first entry that `candidate` lost, and that nobody can give it, or deny for certain.
+/// Returns the first entry that `candidate` lost, that no replica can supply, and that too few replicas deny.
 fn in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Position> {
     let mut from = candidate.marks().high_water.next();
     while let Some(index) = candidate.damaged_from(from) {

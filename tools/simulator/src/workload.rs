@@ -22,16 +22,16 @@ pub(crate) struct Workload {
     acked: Vec<u64>,
     acked_to_appenders: Vec<u64>,
     stopping: bool,
-    /// Clients ask for nothing for a while.
+    /// Whether clients are paused.
     resting: bool,
-    /// After how long without use a session expires.
+    /// The idle time after which a session expires.
     session_expiry: Duration,
     /// Whether clients write into each other's sessions.
     rivals: bool,
-    /// Definite refusals of session appends: expired, reused, gaps.
+    /// Definite refusals of appends: expired session, reused sequence, sequence gap, unexpected log end, stale token.
     refusals: [u64; 5],
-    /// A node that led when it fell out of touch, and until when clients read from it in particular: whoever
-    /// leads meanwhile commits what it does not know of.
+    /// An unreachable former leader, and the time until which clients prefer it for reads. A new leader commits entries
+    /// meanwhile that it does not know.
     stale: Option<(u64, u64)>,
     lulls: Lulls,
 }
@@ -69,7 +69,7 @@ impl Workload {
         }
     }
 
-    /// A leader falls out of touch for so long: clients go on to ask it.
+    /// Makes clients keep asking an unreachable leader until `until_ns`.
     pub(crate) fn leader_lost(&mut self, node: u64, until_ns: u64) {
         self.stale = Some((node, until_ns));
     }
@@ -90,40 +90,39 @@ impl Workload {
         &self.acked
     }
 
-    /// Clients tell the consistent core nothing more about nodes and moves.
+    /// Stops the clients' operator commands about nodes and moves.
     pub(crate) fn leave_core_alone(&mut self) {
         self.clients.values_mut().for_each(|client| client.tells_core = false);
     }
 
-    /// Whether clients ask for anything new.
+    /// Whether clients send new requests.
     pub(crate) fn asks(&self) -> bool {
         !self.stopping && !self.resting
     }
 
-    /// Clients ask for nothing new from now on, or go on.
+    /// Pauses or resumes new requests.
     pub(crate) fn rest(&mut self, rest: bool) {
         if std::mem::replace(&mut self.resting, rest) && !rest {
             self.start();
         }
     }
 
-    /// Nothing new is asked from now on; what a session has begun is brought to its end.
+    /// Stops new requests for good. Sessions still complete their pending appends.
     pub(crate) fn stop(&mut self) {
         self.stopping = true;
         self.clients.values_mut().for_each(Client::end_tail);
     }
 
-    /// Records that tails gave.
+    /// Returns the number of records received from tails.
     pub(crate) fn tailed(&self) -> u64 {
         self.clients.values().map(|client| client.tailed).sum()
     }
 
-    /// Whether nothing is waited for.
+    /// Whether no request is pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.clients.values().all(Client::is_idle) && self.programs.values().all(Program::is_idle)
     }
 
-    /// Clients leave no partition alone from now on.
     pub(crate) fn end_lulls(&mut self) {
         self.lulls.end();
     }
@@ -133,20 +132,18 @@ impl Workload {
         self.lulls.used()
     }
 
-    /// Definite refusals of session appends so far: for an expired session, a
-    /// sequence used by another, a gap.
     pub(crate) fn refusals(&self) -> [u64; 5] {
         self.refusals
     }
 
-    /// A session of another client: partition, id, next sequence.
+    /// Returns the partition, id and next sequence of a session of another client.
     fn rival_of(&self, id: u64) -> Option<(u64, tidelog_types::SessionId, u64)> {
         let others = self.clients.values().filter(|client| client.id() != id);
         others.flat_map(Client::sessions).next()
     }
 
-    /// One more client, which appends and does nothing else: a slow node that readers wait for does not hold
-    /// it up. Of the cluster it knows one node.
+    /// Adds a client that only appends, so that a slow node that readers wait for does not hold it up. It knows only
+    /// one node.
     pub(crate) fn add_appender(&mut self, known: u64, timeout: Duration, random: &mut Random) {
         let id = CLIENTS_FROM + self.clients.len() as u64;
         let known = self.world.address(known, PORT);
@@ -155,17 +152,17 @@ impl Workload {
         self.world.wake(id);
     }
 
-    /// Appends of such clients acknowledged so far, by partition.
+    /// Returns the acknowledged appends of the append-only clients, by partition.
     pub(crate) fn acked_to_appenders(&self) -> &[u64] {
         &self.acked_to_appenders
     }
 
-    /// Clients that only append ask for nothing more.
+    /// Stops the append-only clients.
     pub(crate) fn rest_appenders(&mut self) {
         self.clients.values_mut().for_each(Client::rest_if_appender);
     }
 
-    /// A client asks for other members of a partition.
+    /// Makes a client request a membership change.
     pub(crate) fn change_members(&mut self, partition: u64, expect: u64, voters: &[u64], learners: &[u64]) {
         if let Some((id, client)) = self
             .clients
@@ -211,12 +208,12 @@ impl Workload {
         }
     }
 
-    /// Whether such a request is under way.
+    /// Whether a membership request is pending.
     pub(crate) fn changes_members(&self) -> bool {
         self.clients.values().any(Client::changes_members)
     }
 
-    /// What clients wait for, for reports.
+    /// Describes the clients' pending requests, for reports.
     pub(crate) fn describe(&self) -> Vec<String> {
         self.clients.values().map(Client::describe).collect()
     }
@@ -247,7 +244,7 @@ impl Workload {
         Ok(())
     }
 
-    /// A client asks for one thing more, if it has a place for it.
+    /// Makes a client send one more request, if it is below its limit.
     fn ask(&mut self, id: u64, rival: Option<(u64, tidelog_types::SessionId, u64)>, checkers: &mut Checkers) {
         let Workload { world, partitions, nodes, payload_max, clients, stale, lulls, .. } = self;
         let Some(client) = clients.get_mut(&id).filter(|client| client.has_place()) else { return };

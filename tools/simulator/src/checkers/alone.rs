@@ -1,14 +1,12 @@
 //! The rules that one node must keep by itself, while a member sends false messages.
 //!
-//! Such a member can vote twice, confirm entries that it does not have, and lead without being elected. So no
-//! rule that compares nodes can be checked: neither one leader for each generation, nor one history, nor the
-//! permanence of answers to clients. These rules still hold for each node: its entries at or below its own
-//! commit index do not change (invariant 8), its marks are in order and do not go back (2), and it applies
-//! entries in order (5). The durable facts behind its messages, the entries that it keeps, and its bounds are
-//! checked elsewhere, as in any run.
+//! Such a member can vote twice, acknowledge entries that it does not have, and lead without being elected. So no rule
+//! that compares nodes can be checked: neither one leader for each generation, nor one history, nor the permanence of
+//! answers to clients. These rules still hold for each node: its entries at or below its own commit index do not change
+//! (invariant 8), its marks are in order and do not go back (2), and it applies entries in order (5). The durable facts
+//! behind its messages, the entries that it keeps, and its bounds are checked elsewhere, as in any run.
 //!
-//! A log that is opened again begins with its durable hint of the commit index. Entries above that may be
-//! replaced then.
+//! A reopened WAL starts from its durable hint of the commit index. Entries above the hint may then be replaced.
 
 use super::disk::Disk;
 use super::durable_log::DurableLog;
@@ -19,10 +17,10 @@ use tidelog_consensus::Replica;
 use tidelog_sim::World;
 use tidelog_types::{Index, Position};
 
-/// Stands for bytes that are lost here and were never known to be durable.
+/// The hash for bytes that are lost on this node and were never known to be durable.
 const LOST: u64 = 0;
 
-/// A replica, as its node had it.
+/// The last observed state of one replica.
 #[derive(Debug, Default)]
 struct Own {
     life: (u64, u64),
@@ -30,18 +28,17 @@ struct Own {
     low_water: u64,
     snapshot: Position,
     log_start: Index,
-    /// Mark, last batch and epoch at the last look.
+    /// The high-water mark, last batch and epoch at the last check.
     looked: (u64, u64, u64),
-    /// The generation and the hash of each entry at or below the mark, as far as the disk has it, from the
-    /// first one on.
+    /// The generation and hash of each durable entry at or below the high-water mark, from index 1 on.
     fixed: Vec<(u64, u64)>,
 }
 
-/// All honest nodes, each by itself.
+/// Checks each honest node in isolation.
 #[derive(Debug, Default)]
 pub(crate) struct Alone {
     own: BTreeMap<(u64, u64), Own>,
-    /// Entries at or below a node's own mark that were compared with what they had been.
+    /// The number of comparisons of an entry at or below a node's high-water mark with its earlier value.
     pub(crate) compared: u64,
 }
 
@@ -50,7 +47,7 @@ fn entry(log: &DurableLog, index: u64) -> Option<(u64, u64)> {
 }
 
 impl Alone {
-    /// What a replica says of itself after a turn, and what its disk has.
+    /// Checks a replica's state after a turn, and compares it with its disk.
     pub(crate) fn observe(
         &mut self,
         world: &World,
@@ -85,7 +82,7 @@ impl Alone {
         (own.low_water, own.snapshot) = (marks.low_water.0, snapshot);
         let mark = marks.high_water.0;
         if own.life != life {
-            // Its mark begins anew, with what its disk had of it.
+            // The high-water mark restarts from the value on disk.
             own.life = life;
             own.fixed.truncate(usize::try_from(mark).unwrap_or(usize::MAX));
             own.high_water = 0;
@@ -94,7 +91,7 @@ impl Alone {
             format!("{}: high-water mark went from {} to {mark}", here(), own.high_water)
         })?;
         own.high_water = mark;
-        // Nothing changes where nothing was written.
+        // Entries cannot have changed if nothing was written.
         let looked = (mark, disk.last_batch(), disk.epoch());
         if std::mem::replace(&mut own.looked, looked) == looked {
             return Ok(());
@@ -123,8 +120,8 @@ impl Alone {
             );
         }
         let mut next = own.fixed.len() as u64 + 1;
-        // What it takes for durable its disk has; what it still writes may stand in
-        // another entry's place there.
+        // Only entries that the replica considers durable are on its disk. An entry still being written may replace
+        // another one there.
         let known = mark.min(marks.durable.0);
         while next <= known
             && let Some(found) = entry(log, next)
@@ -144,7 +141,7 @@ impl Alone {
     }
 }
 
-/// Whether a log holds what another replica has committed, by names.
+/// Whether `log` holds the entries of `of` up to `mark`, compared by index and generation.
 pub(crate) fn holds(log: &DurableLog, of: &DurableLog, mark: u64) -> bool {
     mark <= log.last() && (1..=mark).all(|index| log.generation_at(index) == of.generation_at(index))
 }

@@ -1,24 +1,25 @@
-//! Invariant 29: no follower waits for no message though it has no leader.
+//! Invariant 29: no follower stays quiesced without a leader.
 //!
-//! A follower need not hear its leader while that one's shard sends beats. It must not sleep on when the
-//! leadership has ended. The checker knows which nodes lead, from their own turns.
+//! A quiesced follower needs no messages from its leader while the leader's shard sends shard heartbeats. It must wake
+//! up when the leadership has ended. The checker learns which nodes lead from their own turns.
 
 use super::{Verdict, ensure};
 use std::collections::BTreeMap;
 use tidelog_consensus::Replica;
 
-/// Longest time for which a follower may be vouched for without a leader, in election time-outs: one until the
-/// beats are missed, and the same again for messages under way and for pauses.
+/// The longest time for which a follower may stay quiesced without a leader, in election time-outs. It takes one to
+/// miss the shard heartbeats. The rest allows for messages in transit and for pauses.
 const ALONE_TIMEOUTS: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Asleep {
     timeout: u64,
-    /// By node and partition: the generation that the node leads, and its last turn.
+    /// The generation that a node leads and the time of its last turn, by node and partition.
     leads: BTreeMap<(u64, u64), (u64, u64)>,
-    /// By node and partition: since when it is vouched for and nobody leads it, and its last turn.
+    /// The time since which a follower is quiesced without a leader and the time of its last turn, by node and
+    /// partition.
     alone: BTreeMap<(u64, u64), (u64, u64)>,
-    /// Followers that were seen to sleep with a leader.
+    /// The number of observations of a quiesced follower that has a leader.
     pub(super) slept: u64,
 }
 
@@ -28,7 +29,7 @@ impl Asleep {
         Asleep { timeout, ..Asleep::default() }
     }
 
-    /// After a turn of a node at the true time `now`.
+    /// Checks a replica after a turn of its node at the true time `now`.
     pub(super) fn observe(&mut self, now: u64, node: u64, partition: u64, replica: &Replica) -> Verdict {
         let key = (node, partition);
         if replica.is_leader() {
@@ -48,7 +49,7 @@ impl Asleep {
             self.alone.remove(&key);
             return Ok(());
         }
-        // The node itself may have been paused, and has yet to notice what it missed.
+        // The node may have been paused, and has not yet noticed the missing shard heartbeats.
         let (since, last) = self.alone.get(&key).copied().unwrap_or((now, now));
         let since = if now - last > self.timeout / 2 { now } else { since };
         self.alone.insert(key, (since, now));

@@ -1,4 +1,4 @@
-//! Keys that go with a lease (invariant 34).
+//! Checks keys that are attached to a lease (invariant 34).
 //!
 //! Each value begins with the lease that it was put with. The checker follows the changes that watches of all keys
 //! deliver, so it knows which keys each lease has. A deletion that no program asked for is the end of a lease: it must
@@ -9,15 +9,15 @@ use super::{Verdict, Violation, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::{Change, KeyView};
 
-/// Keys with this prefix may go with a lease.
+/// Keys with this prefix may be attached to a lease.
 pub(crate) const OWNED: &str = "owned/";
 
-/// See the module.
+/// Tracks which keys are attached to which lease.
 #[derive(Debug, Default)]
 pub(crate) struct Attached {
     /// The last version that was followed.
     version: u64,
-    /// The lease of each key at that version; 0: none. Keys from before a gap in the history are missing.
+    /// The lease of each key at that version, or 0 for none. Keys from before a gap in the history are missing.
     keys: BTreeMap<Vec<u8>, u64>,
     /// Keys that programs have asked to delete.
     deleted: BTreeSet<Vec<u8>>,
@@ -38,12 +38,12 @@ impl Attached {
         self.version
     }
 
-    /// A program is about to delete a key.
+    /// Records that a program is about to delete a key.
     pub(crate) fn deletes(&mut self, key: &[u8]) {
         self.deleted.insert(key.to_vec());
     }
 
-    /// A watch of all keys has delivered these changes.
+    /// Applies and checks the changes that a watch of all keys delivered.
     pub(crate) fn follow(&mut self, changes: &[Change], tenures: &mut Tenures, now: u64) -> Verdict {
         for together in changes.chunk_by(|one, next| one.version == next.version) {
             let Change { version, key, value } = &together[0];
@@ -78,7 +78,7 @@ impl Attached {
         tenures.ended(*lease, now, "its keys were deleted").map_err(|why| about(key, &why))
     }
 
-    /// The linearizable answer to a request that was sent at `asked` lists all keys with the prefix [`OWNED`].
+    /// Checks a linearizable list of all keys with the prefix [`OWNED`]. The request was sent at `asked`.
     pub(crate) fn listed(&self, version: u64, listed: &[KeyView], tenures: &Tenures, asked: u64) -> Verdict {
         for KeyView { key, value, .. } in listed {
             tenures.lives(lease_of(value), asked, "its key was found").map_err(|why| about(key, &why))?;

@@ -1,6 +1,6 @@
-//! Replicas that lack what their leader does not keep any more. They begin behind a base or a peer's
-//! snapshot, and must have caught up when all is well. The disks tell which replicas have not,
-//! whatever their leader says.
+//! Checks replicas that lack entries which their leader no longer keeps. They restart their log from a base or a peer's
+//! snapshot, and must have caught up once the faults have ended. The disks show which replicas have not, regardless of
+//! what their leader reports.
 
 use super::Checkers;
 use crate::cluster::{Node, Process};
@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use tidelog_types::PartitionId;
 
 impl Checkers {
-    /// Whether nobody is left behind.
+    /// Checks that no replica is left behind.
     ///
     /// # Errors
-    /// Who is, or whom a leader takes for such a one.
+    /// Names the replicas that are behind, and those that the leader reports as needing a snapshot.
     pub(crate) fn left_behind<'a>(
         &self,
         nodes: impl Iterator<Item = &'a Node> + Clone,
@@ -45,7 +45,7 @@ impl Checkers {
         Ok(())
     }
 
-    /// The last entry up to which the log on a node's disk is the committed one.
+    /// Returns the last index up to which the log on a node's disk matches the committed log.
     fn agreed(&self, node: u64, partition: u64) -> u64 {
         let Some(log) = self.log(node, partition) else { return 0 };
         let mut last = log.last().min(self.commits.len(partition));

@@ -1,5 +1,5 @@
-//! Committed entries (invariants 4, 5, 6, 12, 21). A mark of a node counts only if the simulator's own model
-//! of the disks agrees.
+//! Checks committed entries (invariants 4, 5, 6, 12, 21). A node's high-water mark counts only if the simulator's own
+//! model of the disks agrees.
 
 use super::content::{Content, Contents};
 use super::history::Appending;
@@ -34,15 +34,16 @@ struct Log {
     /// Sessions that a client was told have expired.
     expired: BTreeSet<u64>,
     entries: Vec<Committed>,
-    /// (last index committed, under a leader of this generation or an older one), both rising.
+    /// Pairs of (commit index, generation): a leader of that generation or an older one committed up to that index.
+    /// Both values rise.
     under: Vec<(u64, u64)>,
     sessions: BTreeMap<(u64, u64), u64>,
     /// The fences of all entries.
     fences: BTreeSet<Fence>,
     idents: BTreeMap<Ident, u64>,
-    /// (index of a log start, the first index kept once it is committed), both rising.
+    /// Pairs of (index of a log-start entry, first index kept once it is committed). Both values rise.
     starts: Vec<(u64, u64)>,
-    /// Changes of the members, by index.
+    /// The membership changes, by index.
     members: BTreeMap<u64, Arc<Members>>,
     /// Appends that clients were told are not in the log.
     denied: BTreeSet<Ident>,
@@ -68,20 +69,21 @@ impl Commits {
         Commits { contents: Contents::new(replication, nodes), logs: BTreeMap::new() }
     }
 
-    /// Changes of the members that are committed, in all partitions.
+    /// Returns the number of committed membership changes in all partitions.
     pub(crate) fn changes(&self) -> u64 {
         self.logs.values().map(|log| log.members.len() as u64).sum()
     }
 
-    /// A replica was told that its partition does not have it any more, by the entry `by` (invariant 15). The
-    /// leader that committed the entry may have left by it, too, and its mark with it.
+    /// Checks a replica that was told that the entry `by` removed it from its partition (invariant 15). The same entry
+    /// may have removed the leader that committed it, so that leader's high-water mark may be gone.
     pub(crate) fn told_to_leave(&mut self, partition: u64, member: &Member, by: (u64, u64)) -> Verdict {
         self.shown(partition, by.0, by.1, &|| {
             format!("partition {partition}: replica {member:?} was told that it left")
         })?;
         let committed = self.get(partition, by.0).is_some_and(|entry| entry.generation == by.1);
         let members = self.logs.get(&partition).and_then(|log| log.members.range(..=by.0).next_back());
-        // Without a change, the members are those of formation. The entry that added the replica was cut then.
+        // Without a change, the members are those of the bootstrap. The entry that added the replica was then
+        // truncated.
         let is_gone = members.map_or(member.1 != (0, 0), |(_, members)| !members.has(member));
         ensure(15, committed && is_gone, || {
             format!(
@@ -99,17 +101,16 @@ impl Commits {
         self.logs.get(&partition).map_or(0, |log| log.entries.len() as u64)
     }
 
-    /// In all partitions.
+    /// Returns the number of committed entries in all partitions.
     pub(crate) fn total(&self) -> u64 {
         self.logs.values().map(|log| log.entries.len() as u64).sum()
     }
 
-    /// A committed entry.
     pub(crate) fn get(&self, partition: u64, index: u64) -> Option<&Committed> {
         self.logs.get(&partition)?.entries.get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
-    /// The same as a position; zero where there is none.
+    /// Returns the position of a committed entry, or zero if there is none.
     pub(crate) fn position(&self, partition: u64, index: u64) -> Position {
         let generation = self.get(partition, index).map(|entry| Generation(entry.generation));
         generation.map_or(Position::ZERO, |generation| Position::new(Index(index), generation))
@@ -121,7 +122,7 @@ impl Commits {
         log.map_or(0, |log| Log::token(&log.fences, resource))
     }
 
-    /// A client was told that an append was not admitted, because the log ends here, or has this token.
+    /// Checks the refusal of a conditional append: the reported log end or fencing token must be true.
     pub(crate) fn conditions(&mut self, append: &Appending, error: &RequestError) -> Verdict {
         let Appending { partition, expected, fence, .. } = *append;
         match error {
@@ -157,20 +158,19 @@ impl Commits {
         (from..to).find(|index| self.get(partition, *index).is_some_and(|entry| entry.kind == kind::DATA))
     }
 
-    /// Where an append of a client is committed.
+    /// Returns the index at which a client's append is committed.
     pub(crate) fn find(&self, partition: u64, ident: &Ident) -> Option<u64> {
         self.logs.get(&partition)?.idents.get(ident).copied()
     }
 
-    /// Where the log begins for who knows that everything up to `mark` is committed, by the log starts among
-    /// it; 1: it is whole.
+    /// Returns the log start that follows from the committed entries up to `mark`, or 1 if none sets it.
     pub(crate) fn log_start(&self, partition: u64, mark: u64) -> u64 {
         let Some(log) = self.logs.get(&partition) else { return 1 };
         let behind = log.starts.partition_point(|(index, _)| *index <= mark);
         behind.checked_sub(1).and_then(|at| log.starts.get(at)).map_or(1, |(_, first)| *first)
     }
 
-    /// A client was told that an append is not in the log.
+    /// Records and checks that a client was told that an append is not in the log.
     pub(crate) fn denied(&mut self, partition: u64, ident: Ident, why: &str) -> Verdict {
         let log = self.logs.entry(partition).or_default();
         log.denied.insert(ident);
@@ -181,16 +181,16 @@ impl Commits {
         })
     }
 
-    /// How long a session was not used before `until`, by the stamps of what is committed;
-    /// none if it was never opened.
+    /// Returns how long a session was unused before `until`, by the timestamps of committed entries. Returns `None` if
+    /// it was never opened.
     pub(crate) fn unused(&self, partition: u64, session: u64, until: u64) -> Option<u64> {
         let used = *self.logs.get(&partition)?.used.get(&session)?;
         let stamp = |index| self.get(partition, index).map(|entry| entry.stamp);
         Some(stamp(until)?.saturating_sub(stamp(used)?))
     }
 
-    /// A client was told that its session has expired, which it does when it is unused for `expiry_ms`: what
-    /// is committed must prove it, and nothing of the session may come any more.
+    /// Checks a report that a session has expired. The committed entries must show that it was unused for `expiry_ms`,
+    /// and no later entry may belong to it.
     pub(crate) fn expired(&mut self, partition: u64, session: u64, expiry_ms: u64) -> Verdict {
         let unused = self.unused(partition, session, self.len(partition));
         ensure(21, unused.is_some_and(|ms| ms >= expiry_ms), || {
@@ -202,7 +202,7 @@ impl Commits {
         Ok(())
     }
 
-    /// A client was told that a session's next sequence is `expected`: all before it are committed.
+    /// Checks a report that a session's next sequence is `expected`. The sequences before it must be committed.
     pub(crate) fn gap(&self, partition: u64, session: u64, expected: u64) -> Verdict {
         let log = self.logs.get(&partition);
         let before =
@@ -214,7 +214,7 @@ impl Commits {
         })
     }
 
-    /// A client was told that its sequence is at `index` with another payload than its own.
+    /// Checks a report that a client's sequence is at `index` with a different payload.
     pub(crate) fn reused(&self, partition: u64, of: (u64, u64), own: Ident, index: u64) -> Verdict {
         let found = self.get(partition, index);
         let so = found.is_some_and(|entry| entry.session == Some(of) && entry.ident != Some(own));
@@ -223,7 +223,8 @@ impl Commits {
         })
     }
 
-    /// `node`'s high-water mark rose from `from`. `leading`: it was and is the leader of its generation.
+    /// Checks a rise of `node`'s high-water mark from `from`. `leading` says that it was and is the leader of its
+    /// generation.
     pub(crate) fn raised(
         &mut self,
         node: u64,
@@ -234,7 +235,7 @@ impl Commits {
     ) -> Verdict {
         let (mark, under) = (replica.marks().high_water.0, replica.generation().0);
         let here = || format!("node {node} partition {partition}: high-water mark {mark}");
-        // The mark rose, and in the same turn a base replaced the log. Only the mark is left to be judged.
+        // The mark rose, and a base replaced the log in the same turn. Only the mark can be checked.
         if replica.is_raising() && replica.generation_at(Index(mark)).is_none() {
             return ensure(5, mark <= self.len(partition), || format!("{} is not committed", here()));
         }
@@ -259,8 +260,8 @@ impl Commits {
         })
     }
 
-    /// A node let it be seen, by what it did for a client or a state machine, that an entry is committed. Its
-    /// mark said so within a turn, and may be gone since: it is judged by the disks.
+    /// Checks an entry that a node showed as committed to a client or a state machine. The high-water mark that covered
+    /// it within the turn may be gone, so the entry is checked against the disks.
     pub(crate) fn shown(
         &mut self,
         partition: u64,
@@ -286,7 +287,7 @@ impl Commits {
             .try_for_each(|(index, generation)| self.claim(partition, index, generation, here))
     }
 
-    /// Entry `index` is said to be committed, and to be of `generation`.
+    /// Checks the claim that entry `index` is committed and has `generation`.
     fn claim(&mut self, partition: u64, index: u64, generation: u64, here: &dyn Fn() -> String) -> Verdict {
         let Commits { contents, logs } = self;
         let log = logs.entry(partition).or_default();
@@ -387,7 +388,7 @@ impl Commits {
         Ok(())
     }
 
-    /// A leader of `generation` was elected with a log up to `last`.
+    /// Checks that a leader of `generation`, elected with a log up to `last`, has all earlier committed entries.
     pub(crate) fn held_by(
         &self,
         partition: u64,
@@ -414,7 +415,7 @@ impl Commits {
         Ok(())
     }
 
-    /// A cut removed `index` of `generation` and what follows from a disk.
+    /// Checks a truncation that removed `index` of `generation`, and all later entries, from a disk.
     pub(crate) fn removed(&self, node: u64, partition: u64, index: u64, generation: u64) -> Verdict {
         let committed = self.get(partition, index).is_some_and(|e| e.generation == generation);
         ensure(8, !committed, || {
@@ -424,7 +425,7 @@ impl Commits {
         })
     }
 
-    /// A state machine was given everything up to `index` from a snapshot; it had applied `previous`.
+    /// Checks a state machine that had applied `previous` and was restored from a snapshot up to `index`.
     pub(crate) fn restored(
         &self,
         node: u64,
@@ -442,7 +443,7 @@ impl Commits {
         ensure(11, committed == Some(hash), || format!("{}: they are not the committed ones", here()))
     }
 
-    /// A state machine applied `index`; the entry before it was `previous`. `hash` is of its payload.
+    /// Checks that a state machine applied the committed entry `index` directly after `previous`.
     pub(crate) fn applied(
         &mut self,
         node: u64,

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidelog_types::{Fence, FixedMap, NodeId};
 
-/// An entry's facts.
+/// The known properties of an entry.
 #[derive(Clone, Debug)]
 pub(crate) struct Content {
     pub(crate) kind: u8,
@@ -19,14 +19,14 @@ pub(crate) struct Content {
     pub(crate) stamp: u64,
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) fence: Option<Fence>,
-    /// 0: it is no log start.
+    /// The log start that the entry sets, or 0 if it sets none.
     pub(crate) log_start: u64,
     pub(crate) ident: Option<Ident>,
-    /// What it makes the members, if it changes them.
+    /// The new members, if the entry is a membership change.
     pub(crate) members: Option<Arc<Members>>,
-    /// Bit n: it was durable at the replica that the partition was formed with on node n.
+    /// Bit n is set if the entry was durable at the partition's initial replica on node n.
     founders: u64,
-    /// Other replicas at which it was durable.
+    /// The other replicas at which the entry was durable.
     later: Vec<Member>,
 }
 
@@ -39,7 +39,7 @@ impl Content {
         }
     }
 
-    /// At how many replicas that the partition was formed with it was durable.
+    /// Returns the number of initial replicas at which the entry was durable.
     fn founders(&self) -> usize {
         self.founders.count_ones() as usize
     }
@@ -48,33 +48,33 @@ impl Content {
 /// All entries that were ever durable anywhere.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
-    /// Voters that a partition is formed with; 0: nothing is counted.
+    /// The number of initial voters of a partition. With 0, nothing is counted.
     replication: usize,
-    /// Voters that the consistent core is formed with.
+    /// The number of initial voters of the consistent core.
     core: usize,
     entries: FixedMap<(u64, u64, u64), Content>,
-    /// Members that went on without a majority, by partition.
+    /// The members that continued without a majority, by partition.
     alone: BTreeSet<(u64, Member)>,
 }
 
 impl Contents {
-    /// `nodes`: those that the cluster is formed with.
+    /// `nodes` are the cluster's initial members.
     pub(crate) fn new(replication: usize, nodes: &[u64]) -> Contents {
         let nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
         let core = if replication == 1 { 1 } else { tidelog_metadata::first_voters(&nodes).len() };
         Contents { replication, core, ..Contents::default() }
     }
 
-    /// The number of voters that a partition is formed with.
+    /// Returns the number of initial voters of a partition.
     fn formed(&self, partition: u64) -> usize {
         if partition == tidelog_types::PartitionId::CORE.get() { self.core } else { self.replication }
     }
 
-    /// Whether enough replicas had an entry for it to be committed. `members`: in force at the entry; none:
-    /// those that the partition was formed with.
+    /// Whether enough replicas had an entry for it to be committed. `members` is the configuration at the entry; `None`
+    /// means the initial one.
     ///
-    /// An entry of a joint configuration may have been counted by a leader that had ended it already; the one
-    /// that made it joint was not.
+    /// A leader may count an entry of a joint configuration after it has left that configuration. This does not apply
+    /// to the entry that began the joint configuration.
     pub(crate) fn is_decided(&self, partition: u64, content: &Content, members: Option<&Members>) -> bool {
         let had = |member: &Member| content.was_on(member);
         match members {
@@ -84,7 +84,7 @@ impl Contents {
         }
     }
 
-    /// Whether a member that went on alone later had the entry: that committed it.
+    /// Whether a member that later continued alone had the entry. That commits it.
     pub(crate) fn went_on(&self, partition: u64, index: u64, content: &Content) -> bool {
         let had =
             |(of, member): &(u64, Member)| *of == partition && index < member.1.0 && content.was_on(member);
@@ -103,14 +103,14 @@ impl Contents {
         }
     }
 
-    /// The members in force at `index` of a log; none: those that the partition was formed with.
+    /// Returns the members in force at `index` of a log, or `None` for the initial members.
     pub(crate) fn members_at(&self, partition: u64, log: &DurableLog, index: u64) -> Option<Arc<Members>> {
         let (at, generation) = log.configured_at(index)?;
         self.get(partition, generation, at)?.members.clone()
     }
 
-    /// An entry that changes the members has become durable in `log` (invariant 15): the change before it was
-    /// committed, and something of its leader's own generation too.
+    /// Checks a membership change that became durable in `log` (invariant 15). The previous change must be committed,
+    /// and so must an entry of the leader's own generation.
     pub(crate) fn judge_change(&self, node: u64, log: &DurableLog, record: &Record) -> Verdict {
         if self.replication == 0 {
             return Ok(());
@@ -122,7 +122,7 @@ impl Contents {
             )
         };
         if let Some(next) = record.members.as_ref().filter(|members| members.recovers) {
-            // An operator says that the majority is lost. One new member is left.
+            // An operator declared the quorum lost. One new member remains.
             let alone = next.voters.iter().all(|(_, added)| *added == (index, generation));
             return ensure(15, alone && next.voters.len() == 1, || format!("{}: to {next:?}", here()));
         }
@@ -157,12 +157,12 @@ impl Contents {
         ensure(15, follows, || format!("{} from {before:?} to {next:?}", here()))
     }
 
-    /// A replica goes on as this member, the only one.
+    /// Records that a replica continues as this member, the only one.
     pub(crate) fn goes_on(&mut self, partition: u64, member: Member) {
         self.alone.insert((partition, member));
     }
 
-    /// An entry that is there already was durable at another replica as well.
+    /// Records that a known entry was durable at another replica as well.
     pub(crate) fn also_on(&mut self, partition: u64, generation: u64, index: u64, member: Member) {
         if let Some(content) = self.entries.get_mut(&(partition, generation, index))
             && !content.was_on(&member)
@@ -171,7 +171,7 @@ impl Contents {
         }
     }
 
-    /// `record` is durable on `node`, at the replica with this number.
+    /// Records that `record` is durable at the replica `added` on `node`, and compares it with other copies.
     pub(crate) fn durable(&mut self, node: u64, added: Added, record: &Record) -> Verdict {
         let key = (record.partition, record.generation, record.index);
         let known = self.entries.entry(key).or_insert_with(|| Content {
@@ -200,8 +200,8 @@ impl Contents {
         })
     }
 
-    /// The entries up to one, as far back as they are known: what a log stands for that begins behind it.
-    /// Each with whether it changes the members.
+    /// Returns the entries up to `index`, as far back as they are known. A base at `index` stands for them. Each comes
+    /// with whether it is a membership change.
     pub(crate) fn prefix(&self, partition: u64, index: u64, generation: u64) -> Vec<(Stored, bool)> {
         let unknown = Stored { generation, hash: ABSENT, batch: 0, bytes: 0, lost: false };
         let mut prefix = vec![(unknown, false); usize::try_from(index).unwrap_or_default()];

@@ -1,8 +1,8 @@
-//! The decisions of candidates with damaged entries: entries that were cut because the others denied them,
-//! and entries that came back.
+//! Checks the decisions of candidates with damaged entries: entries that were truncated because the other replicas
+//! denied having them, and entries that were repaired.
 //!
-//! A cut must follow from denials that were sent (invariant 8). They must come from so many voters that no
-//! majority can have the entry, each under a promise of the generation for which it was cut.
+//! A truncation must follow from denials that were sent (invariant 8). They must come from so many voters that no
+//! majority can have the entry. Each voter's hard state must have the generation of the truncation.
 
 use super::content::Contents;
 use super::durable_log::DurableLog;
@@ -13,7 +13,7 @@ use tidelog::internal::transport::{PeerBody, PeerMessage};
 use tidelog_consensus::{Repair, Replica};
 use tidelog_types::{Generation, Index, Position};
 
-/// What an elected candidate lost first when it was seen last, in one life of its log.
+/// The first damaged entry of an elected candidate when it was last observed, within one opening of its WAL.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     life: (u64, u64),
@@ -21,24 +21,24 @@ struct Seen {
     lost: Position,
 }
 
-/// A denial as the candidate counts it: who asked, partition, the generation promised, the entry.
+/// The key of a denial: the asking node, the partition, the generation in the sender's hard state, and the entry.
 type Denied = (u64, u64, Generation, Position);
 
-/// Of all replicas.
+/// The pending decisions and the denials of all replicas.
 #[derive(Debug, Default)]
 pub(crate) struct Decided {
     deciding: BTreeMap<(u64, u64), Seen>,
-    /// Who sent each denial.
+    /// The senders of each denial.
     denials: BTreeMap<Denied, BTreeSet<Member>>,
-    /// Candidates whose log became shorter in the generation that they were elected
-    /// for: nobody else leads it.
+    /// The number of candidates that truncated their log in the generation that they were elected for. No other node
+    /// leads that generation.
     pub(crate) cut: u64,
-    /// Candidates that lead with what they had lost.
+    /// The number of candidates that became leader with the damaged entry repaired.
     pub(crate) healed: u64,
 }
 
 impl Decided {
-    /// A message left `node` for `to`.
+    /// Records a denial that `node` sent to `to`.
     pub(crate) fn sent(&mut self, node: u64, to: u64, message: &PeerMessage) {
         let PeerBody::Repair(Repair::Missing { generation, first, damaged: false, promised }) =
             message.message
@@ -49,7 +49,7 @@ impl Decided {
         self.denials.entry(denied).or_default().insert((node, number(message.ends.from)));
     }
 
-    /// What a replica says of itself after a turn.
+    /// Checks a replica's state after a turn.
     pub(crate) fn observe(
         &mut self,
         node: u64,
@@ -67,11 +67,11 @@ impl Decided {
             let there = replica.generation_at(seen.lost.index) == Some(seen.lost.generation);
             self.cut += u64::from(!there);
             self.healed += u64::from(there && replica.is_leader());
-            // What is cut first may have been found damaged in this turn only, and lie before it.
+            // The first truncated entry may be an earlier one that was found damaged only in this turn.
             let denied = |first: Index| {
                 let from = (node, partition, generation, Position::new(first, Generation(0)));
                 let to = (node, partition, generation, Position::new(first, Generation(u64::MAX)));
-                // By the members at that entry: its own, if it changed them.
+                // Use the members at that entry, which are its own if it is a membership change.
                 self.denials.range(from..=to).any(|((.., entry), by)| {
                     let own = contents.get(partition, entry.generation.0, first.0);
                     let own = own.and_then(|content| content.members.clone());

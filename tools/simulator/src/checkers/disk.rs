@@ -1,9 +1,9 @@
-//! The simulator's own model of one node's disk: the logs and promises that no power loss can remove. It is
-//! read from bytes that became durable, whatever the node believes.
+//! The simulator's own model of one node's disk: the logs and hard states that no power loss can remove. It is read
+//! from bytes that became durable, whatever the node believes.
 //!
-//! Batches count in their order, because recovery may cut a batch behind a gap. When a node opens its log
-//! again, the part before `prev_epoch_end` stays, and the batches of the opening follow. At the last of
-//! these, everything that was durable before must still be there.
+//! Batches count in order, because recovery may drop a batch behind a gap. When a node reopens its WAL, the part before
+//! `prev_epoch_end` stays, and the batches written by the recovery follow. At the last of these, everything that was
+//! durable before must still be there.
 
 use super::content::Contents;
 use super::durable_log::{DurableLog, Stored};
@@ -12,16 +12,16 @@ use super::violation::{Verdict, broken, ensure};
 use crate::platter::{self, Batch, Record, kind};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// No batch: `prev` of none.
+/// The LSN that stands for no batch.
 const NONE: u64 = u64::MAX;
 
-/// Who gave a segment's name up.
+/// The phase in which a segment file was removed or renamed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum GivenUp {
-    /// A running log: nothing that is wanted may be in it at that moment.
+    /// While the WAL was running. The segment must hold no live data at that moment.
     Running,
-    /// An opening of the log, or a turn in which one took place. What an opening before it left undone goes,
-    /// and its position is used again.
+    /// While the WAL was being opened, or in a turn that opened it. The leftovers of an unfinished opening are removed
+    /// then, and their position is reused.
     Opening,
 }
 
@@ -29,12 +29,12 @@ pub(crate) enum GivenUp {
 struct Written {
     epoch: u64,
     lsn: u64,
-    /// A copy behind a move marker.
+    /// Whether the record is a copy behind a move marker.
     moved: bool,
     record: Record,
 }
 
-/// What a cut removed, for whoever judges it.
+/// A truncation that has yet to be checked.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Removed {
     pub(crate) partition: u64,
@@ -51,45 +51,45 @@ pub(crate) struct Disk {
     /// The last batch of the epoch, and where the next one begins if it is in the same segment.
     last: u64,
     expected: u64,
-    /// Durable, but behind one that is not: by LSN.
+    /// Durable batches that follow one that is not durable yet, by LSN.
     early: BTreeMap<u64, Batch>,
     written: Vec<Written>,
-    /// The batches that make up the log, in order.
+    /// The batches of the WAL, in order.
     places: Vec<Place>,
-    /// What the newest epoch's own headers prove durable.
+    /// The LSN up to which the newest epoch's own headers prove durability.
     proven: u64,
     /// The checkpoints that the newest batch names.
     named: (u64, u64),
     logs: BTreeMap<u64, DurableLog>,
-    /// What was durable before the opening that is under way.
+    /// The logs that were durable before the opening in progress.
     before: Option<BTreeMap<u64, DurableLog>>,
-    /// Of older epochs, what lies before this counts.
+    /// Batches of older epochs count only before this LSN.
     retain_before: u64,
-    /// Cuts that this opening found and that were not known to be durable: by
-    /// partition, the lowest index kept.
+    /// The lowest index kept in each partition by truncations that this opening found and that were not known to be
+    /// durable.
     cuts: BTreeMap<u64, u64>,
-    /// Cuts behind `retain_before` that were known to be durable.
+    /// Truncations behind `retain_before` that were known to be durable.
     known_cuts: BTreeSet<u64>,
-    /// What logs stand for that began behind a base, by the base's record.
+    /// The entries that each base stands for, by the hash of the base's record.
     bases: BTreeMap<u64, Vec<(Stored, bool)>>,
-    /// Records by which a log let damaged or forgotten entries go, with a peer's base.
+    /// The records with which a peer's base replaced damaged or forgotten entries.
     recoveries: BTreeSet<u64>,
-    /// The base behind which a log began last, until the next record; and how often a
-    /// snapshot was installed with it.
+    /// The partition and index of the last record if it was a base. `installed` counts the snapshots that came with
+    /// such a base.
     begun: Option<(u64, u64)>,
     installed: u64,
     /// Votes that were ever durable: (partition, generation).
     votes: BTreeMap<(u64, u64), u64>,
     pub(crate) removed: Vec<Removed>,
-    /// Segments whose names were given up and that were not judged yet, by their bases.
+    /// The base LSNs of released segments that have not been checked yet.
     given_up: Vec<(u64, GivenUp)>,
-    /// Openings that came to their end.
+    /// The number of completed openings.
     pub(crate) openings: u64,
 }
 
 static EMPTY: DurableLog = DurableLog::empty();
 
-/// The number of the member that a node is from this record on, if the record makes it go on alone.
+/// Returns the node's new member number if the record makes it continue alone.
 fn goes_on_as(node: u64, record: &Record) -> Option<(u64, u64)> {
     let (members, number) = (record.members.as_ref()?, (record.index, record.generation));
     (members.recovers && members.voters.first() == Some(&(node, number))).then_some(number)
@@ -108,23 +108,22 @@ impl Disk {
         self.epoch
     }
 
-    /// Where its last batch lies.
+    /// Returns the LSN of the last batch.
     pub(crate) fn last_batch(&self) -> u64 {
         self.last
     }
 
-    /// The batches that make up the log, in order.
+    /// Returns the batches of the WAL, in order.
     pub(crate) fn places(&self) -> &[Place] {
         &self.places
     }
 
-    /// Whether a batch of the log is proven durable by what lies behind it.
+    /// Whether later batches prove that a batch is durable.
     pub(crate) fn is_proven(&self, place: &Place) -> bool {
         place.lsn < if place.epoch == self.epoch { self.proven } else { self.retain_before }
     }
 
-    /// The positions of the two checkpoints that the newest batch names, as far as there are
-    /// two: the newer one first.
+    /// Returns the positions of up to two checkpoints that the newest batch names, the newer one first.
     pub(crate) fn named(&self) -> (Option<u64>, Option<u64>) {
         let at = |batch: u64| {
             let place = self.places.iter().rfind(|p| p.lsn == batch && p.checkpoint_end)?;
@@ -133,7 +132,7 @@ impl Disk {
         (at(self.named.0), at(self.named.1))
     }
 
-    /// The last batch of a log that is not being opened, by its number among the places.
+    /// Returns the index of the last batch in `places`, unless the WAL is being opened.
     pub(crate) fn tail(&self) -> Option<usize> {
         let last = self.places.len().checked_sub(1)?;
         let place = self.places.get(last).filter(|place| place.lsn == self.last && place.epoch == self.epoch);
@@ -145,17 +144,16 @@ impl Disk {
         self.logs.iter().map(|(partition, log)| (*partition, log))
     }
 
-    /// Segments' names were given up since the last look.
+    /// Records the segments released since the last check.
     pub(crate) fn given_up(&mut self, segments: Vec<(u64, GivenUp)>) {
         self.given_up.extend(segments);
     }
 
-    /// Judges the segments given up (invariant 10). `epoch`: the node's log is in it, or was last; `files`:
-    /// what is there.
+    /// Checks the released segments (invariant 10). `epoch` is the current or last epoch of the node's WAL, and `files`
+    /// lists the existing files.
     ///
-    /// What a running log gives up is judged at once. What an opening removes may be the rest of an opening
-    /// that did not come to its end: that is known when this one did, and it may have begun at the same
-    /// position again.
+    /// A segment released by a running WAL is checked at once. A segment removed by an opening may be the leftover of
+    /// an unfinished opening. That is known only when this opening completes, and it may have reused the position.
     pub(crate) fn judge_given_up(
         &mut self,
         epoch: u64,
@@ -175,7 +173,7 @@ impl Disk {
         Ok(())
     }
 
-    /// A segment's file is given up: nothing that is still wanted may lie in it.
+    /// Checks that a released segment holds no live entry.
     fn released(&mut self, base: u64, bytes: u64) -> Verdict {
         let held = base..base + bytes;
         for (partition, log) in &self.logs {
@@ -193,12 +191,12 @@ impl Disk {
         Ok(())
     }
 
-    /// The vote that was ever durable in a generation; 0: a promise without a vote.
+    /// Returns the vote that was ever durable in a generation. 0 stands for a hard state without a vote.
     pub(crate) fn vote(&self, partition: u64, generation: u64) -> Option<u64> {
         self.votes.get(&(partition, generation)).copied()
     }
 
-    /// A batch became durable. `prev_epoch_end`: what its segment's header says.
+    /// Applies a batch that became durable. `prev_epoch_end` comes from its segment's header.
     pub(crate) fn durable(&mut self, batch: Batch, prev_epoch_end: u64, contents: &mut Contents) -> Verdict {
         if batch.epoch < self.epoch {
             return broken(
@@ -210,7 +208,7 @@ impl Disk {
             self.begin(batch.epoch, batch.lsn, prev_epoch_end)?;
         }
         if batch.lsn < self.expected && self.last != NONE {
-            // Told before: a range may be looked at when more of it is durable than it was told for.
+            // The batch was seen before. A range may be read when more of it is durable than was reported.
             return Ok(());
         }
         self.early.insert(batch.lsn, batch);
@@ -254,7 +252,7 @@ impl Disk {
                     self.recoveries.insert(record.hash);
                 }
                 self.apply(&record, moved, batch.lsn)?;
-                // An opening writes again what was there.
+                // An opening only rewrites existing records.
                 if record.kind == kind::MEMBERS && !moved && self.before.is_none() {
                     contents.judge_change(self.node, self.log(record.partition), &record)?;
                 }
@@ -267,7 +265,7 @@ impl Disk {
         Ok(())
     }
 
-    /// The replica goes on without the majority: it is another member from this entry on, with the same log.
+    /// Follows a recovery from a lost quorum. From this entry on, the replica is a new member with the same log.
     fn follow_recovery(&mut self, record: &Record, contents: &mut Contents) {
         let (partition, Some(number)) = (record.partition, goes_on_as(self.node, record)) else { return };
         let log = self.logs.entry(partition).or_default();
@@ -297,7 +295,7 @@ impl Disk {
         let prefix = self.bases.get(&record.hash).filter(|_| record.kind == kind::BASE);
         if record.kind == kind::CUT || prefix.is_some() {
             let kept = |log: &DurableLog| prefix.map_or(index, |prefix| log.shared(prefix));
-            // A cut that was under way at a crash shows only when the log is opened again.
+            // A truncation that was in progress at a crash shows only when the WAL is reopened.
             let found = self.before.as_ref().filter(|_| !self.known_cuts.contains(&record.hash));
             if let Some(old) = found.map(|before| before.get(&partition).unwrap_or(&EMPTY)) {
                 let index = kept(old);
@@ -318,17 +316,17 @@ impl Disk {
         }
     }
 
-    /// Logs that began behind a base.
+    /// Returns how often a log restarted from a base.
     pub(crate) fn based(&self) -> u64 {
         self.bases.len() as u64
     }
 
-    /// Snapshots of other replicas that count.
+    /// Returns the number of snapshots installed from other replicas.
     pub(crate) fn installed(&self) -> u64 {
         self.installed
     }
 
-    /// How often a base made a log whole that kept its entries.
+    /// Returns how often a base repaired a log that kept its entries.
     pub(crate) fn made_whole(&self) -> u64 {
         self.recoveries.len() as u64
     }
@@ -346,13 +344,13 @@ impl Disk {
         })
     }
 
-    /// A new epoch's first batch.
+    /// Handles the first batch of a new epoch.
     fn begin(&mut self, epoch: u64, lsn: u64, prev_epoch_end: u64) -> Verdict {
         let logs = std::mem::take(&mut self.logs);
         if self.before.is_none() {
             self.before = Some(logs);
         } else {
-            // The opening before this one did not come to its end: it does not count.
+            // The previous opening did not complete, so its batches do not count.
             let discarded = self.epoch;
             self.written.retain(|w| w.epoch != discarded);
             self.places.retain(|place| place.epoch != discarded);
@@ -370,7 +368,7 @@ impl Disk {
             }
             match w.moved {
                 true => log.relocate(self.node, &w.record, w.lsn)?,
-                // What an earlier opening lost is still what it was.
+                // An entry that an earlier opening lost keeps its known hash.
                 false if kind::is_lost(w.record.kind) => log.lose(&w.record, w.lsn, before),
                 false if w.record.kind == kind::BASE => {
                     let prefix = self.bases.get(&w.record.hash).map_or(&[][..], Vec::as_slice);
@@ -387,7 +385,7 @@ impl Disk {
         Ok(())
     }
 
-    /// An opening's last batch: what was durable before must still be there.
+    /// Checks, at an opening's last batch, that everything that was durable before is still there.
     fn opened(&mut self) -> Verdict {
         let (epoch, end) = (self.epoch, self.retain_before);
         self.written.retain(|w| w.epoch == epoch || w.lsn < end);
@@ -417,10 +415,10 @@ impl Disk {
                 )
             })?;
             if new.replica != old.replica {
-                continue; // it was on its way out when the process ended
+                continue; // The replica was being removed when the process ended.
             }
             let must = self.cuts.get(partition).map_or(old.last(), |kept| old.last().min(*kept));
-            // What a base stands for is whole also where entries were lost here.
+            // A base also stands for entries that were lost on this disk.
             let lost: BTreeSet<u64> =
                 if new.base > old.base { old.lost().collect() } else { BTreeSet::new() };
             let kept = new.last() >= must && new.hash(must, &lost) == old.hash(must, &lost);
@@ -504,7 +502,7 @@ mod tests {
             self.disk.durable(batch, self.end, &mut self.contents)
         }
 
-        /// Another opening, which keeps what lies before `end` and writes `records` again.
+        /// Reopens the WAL, keeps the batches before `end`, and rewrites `records`.
         fn open(&mut self, end: u64, records: Vec<Record>) -> Verdict {
             (self.epoch, self.end) = (self.epoch + 1, end);
             self.at += 1 << 20;

@@ -10,45 +10,45 @@ use std::collections::BTreeSet;
 
 /// Hash of an entry whose bytes are lost and were never known to be durable here.
 const LOST: u64 = 0;
-/// Hash of an entry that a log began behind, and of which nothing is known.
+/// The hash of an unknown entry that lies before a log's base.
 pub(crate) const ABSENT: u64 = 1;
 
-/// A promise: generation, vote (0: none).
+/// A hard state: the generation and the vote (0 for none).
 pub(crate) type Promise = (u64, u64);
 
 /// An entry on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stored {
     pub(crate) generation: u64,
-    /// Stands for its bytes.
+    /// The hash of the entry's record.
     pub(crate) hash: u64,
-    /// The batch that its newest copy lies in.
+    /// The LSN of the batch that holds the entry's newest copy.
     pub(crate) batch: u64,
-    /// Length of its record, if that was ever durable here.
+    /// The length of the record, if it was ever durable on this disk.
     pub(crate) bytes: u64,
-    /// It is there without its bytes, whatever is known of them.
+    /// Whether the entry's bytes are lost on this disk, even if its hash is known.
     pub(crate) lost: bool,
 }
 
-/// One partition's durable state on a disk. Entries that were given up (low-water mark) stay known here.
+/// One partition's durable state on a disk. The model also remembers entries below the low-water mark.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DurableLog {
-    /// Entry `i + 1`.
+    /// The entries. Element `i` is entry `i + 1`.
     entries: Vec<Stored>,
     pub(crate) promise: Promise,
-    /// First entry that is still wanted; 0 and 1: all.
+    /// The first live entry. 0 and 1 both mean that all entries are live.
     pub(crate) low_water: u64,
     /// The number of the replica, and whether it has left its partition.
     pub(crate) replica: (Added, bool),
-    /// Entries that change the members: index and generation.
+    /// The index and generation of each membership change.
     configured: Vec<(u64, u64)>,
-    /// It began anew behind this entry: earlier ones are those of other logs, and were
-    /// never written here since.
+    /// The entry after which the log last restarted. Earlier entries come from other logs and have not been written to
+    /// this disk since.
     pub(crate) base: u64,
 }
 
 impl DurableLog {
-    /// How many of its first entries are those of `prefix`.
+    /// Returns the length of the common prefix of this log and `prefix`.
     pub(crate) fn shared(&self, prefix: &[(Stored, bool)]) -> u64 {
         let same = |(own, (other, _)): &(&Stored, &(Stored, bool))| {
             let known =
@@ -58,7 +58,7 @@ impl DurableLog {
         self.entries.iter().zip(prefix).take_while(same).count() as u64
     }
 
-    /// It begins anew behind `prefix`.
+    /// Restarts the log after a base that stands for `prefix`.
     pub(crate) fn begin(&mut self, node: u64, record: &Record, prefix: &[(Stored, bool)]) -> Verdict {
         ensure(2, record.index >= self.low_water, || {
             format!(
@@ -88,7 +88,7 @@ impl DurableLog {
         self.entries.len() as u64
     }
 
-    /// The last entry before any behind `from` that is there without its bytes.
+    /// Returns the index before the first lost entry after `from`, or the last index if none is lost.
     pub(crate) fn whole(&self, from: u64) -> u64 {
         let skip = usize::try_from(from).unwrap_or(usize::MAX);
         let lost = (from + 1..).zip(self.entries.iter().skip(skip)).find(|(_, entry)| entry.hash == LOST);
@@ -103,7 +103,7 @@ impl DurableLog {
         self.entry(index).map(|entry| entry.generation)
     }
 
-    /// The last entry up to `index` that changes the members: its index and generation.
+    /// Returns the index and generation of the last membership change up to `index`.
     pub(crate) fn configured_at(&self, index: u64) -> Option<(u64, u64)> {
         self.configured.iter().rfind(|(at, _)| *at <= index).copied()
     }
@@ -113,19 +113,19 @@ impl DurableLog {
         self.entries.get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
-    /// The entries that are still wanted, with their indexes.
+    /// Returns the entries from the low-water mark on, with their indexes.
     pub(crate) fn live(&self) -> impl Iterator<Item = (u64, &Stored)> {
         let first = self.low_water.max(1);
         let skip = usize::try_from(first - 1).unwrap_or(usize::MAX);
         (first..).zip(self.entries.iter().skip(skip))
     }
 
-    /// Entries that are there without their bytes.
+    /// Returns the indexes of the entries whose bytes are lost.
     pub(crate) fn lost(&self) -> impl Iterator<Item = u64> {
         (1..).zip(&self.entries).filter(|(_, entry)| entry.hash == LOST).map(|(index, _)| index)
     }
 
-    /// Hash of the first `count` entries; of those in `lost` only the generation counts.
+    /// Hashes the first `count` entries. For those in `lost`, only the generation counts.
     pub(crate) fn hash(&self, count: u64, lost: &BTreeSet<u64>) -> u64 {
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         (1..).zip(self.entries.iter().take(count)).fold(0, |hash, (index, entry)| {
@@ -134,7 +134,7 @@ impl DurableLog {
         })
     }
 
-    /// A copy of an entry that is there: it only says where the entry lies from now on.
+    /// Applies a moved copy of an existing entry. It only changes the entry's location.
     pub(crate) fn relocate(&mut self, node: u64, record: &Record, batch: u64) -> Verdict {
         let at = record.index.checked_sub(1).and_then(|at| usize::try_from(at).ok());
         let entry = at.and_then(|at| self.entries.get_mut(at));
@@ -152,8 +152,8 @@ impl DurableLog {
         Ok(())
     }
 
-    /// Entries without their bytes: those of a write that cannot be told from a durable one. `before`: what
-    /// was durable before the opening that says so; that is still what they are.
+    /// Adds entries without their bytes, from a write that cannot be told from a durable one. `before` is the log that
+    /// was durable before this opening. Entries that it knows keep their hash.
     pub(crate) fn lose(&mut self, record: &Record, batch: u64, before: Option<&DurableLog>) {
         for index in record.index..record.index.saturating_add(record.count) {
             if index == self.last() + 1 {

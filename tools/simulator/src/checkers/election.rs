@@ -13,9 +13,9 @@ use tidelog_types::{Generation, Index, Position};
 #[derive(Clone, Debug)]
 struct Leader {
     node: u64,
-    /// Its last entry when it was first seen.
+    /// The leader's last index when it was first observed.
     last: u64,
-    /// Runs of that log: (first index, generation).
+    /// The runs of equal generation in that log, as (first index, generation).
     runs: Vec<(u64, u64)>,
 }
 
@@ -29,41 +29,41 @@ impl Leader {
     }
 }
 
-/// What a replica was when it was seen last, in one life of its log.
+/// The last observed state of a replica, within one opening of its WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Seen {
     life: (u64, u64),
-    /// Which replica it was.
+    /// The position of the entry that added the replica.
     added: Position,
     generation: u64,
     high_water: u64,
     led: Option<u64>,
 }
 
-/// A confirmation: partition, generation, who led and was told, and the replica that told it.
+/// The key of an acknowledgement: partition, generation, the receiving leader and the sending replica.
 type Confirmed = (u64, u64, u64, Member);
 
 /// Elections of all partitions.
 #[derive(Debug, Default)]
 pub(crate) struct Elections {
     leaders: BTreeMap<(u64, u64), Leader>,
-    /// Who sent what only a leader sends: (partition, generation).
+    /// The node that acted as leader, by (partition, generation).
     claims: BTreeMap<(u64, u64), u64>,
-    /// The highest index confirmed to each leader.
+    /// The highest index acknowledged to each leader.
     confirmed: BTreeMap<Confirmed, u64>,
     seen: BTreeMap<(u64, u64), Seen>,
-    /// Each replica's generation before the turn under judgement.
+    /// Each replica's generation before the turn being checked.
     spoke: BTreeMap<(u64, u64), u64>,
-    /// The first entry above each replica's mark that it knows to be damaged, before that turn and after it.
+    /// Each replica's first known damaged entry above its high-water mark, before and after that turn.
     damaged: BTreeMap<(u64, u64), (Option<Index>, Option<Index>)>,
     pub(crate) elected: u64,
     /// Requests to stand for election in planned transfers.
     pub(crate) transfers: u64,
-    /// A member lies: what takes two nodes is not judged.
+    /// Whether a member lies. Rules that compare two nodes are then not checked.
     alone: bool,
 }
 
-/// The runs of a replica's log, by bisection; of what it does not keep any more, as its disk had it.
+/// Finds the generation runs of a replica's log by bisection. Entries that it no longer keeps come from the disk model.
 fn runs(replica: &Replica, durable: &super::durable_log::DurableLog) -> Vec<(u64, u64)> {
     let last = replica.marks().last.0;
     let at = |index: u64| {
@@ -86,7 +86,7 @@ fn runs(replica: &Replica, durable: &super::durable_log::DurableLog) -> Vec<(u64
 }
 
 impl Elections {
-    /// Those that judge each node by itself.
+    /// Creates a checker that checks each node in isolation.
     pub(crate) fn alone() -> Elections {
         Elections { alone: true, ..Elections::default() }
     }
@@ -109,7 +109,7 @@ impl Elections {
         })
     }
 
-    /// What a replica says of itself after a turn. `life`: process and opening of its log.
+    /// Checks a replica's state after a turn. `life` identifies the process and the opening of its WAL.
     pub(crate) fn observe(
         &mut self,
         node: u64,
@@ -173,7 +173,7 @@ impl Elections {
         })?;
         let (believed, stored) =
             (replica.generation_at(marks.durable).map(|g| g.0), durable.generation_at(marks.durable.0));
-        // While a base is on its way to the disk, the marks are those of the log before.
+        // While a base is being written, the marks still refer to the previous log.
         let begins = believed.is_none() && replica.is_raising();
         ensure(9, believed == stored || begins, || {
             format!(
@@ -184,7 +184,7 @@ impl Elections {
         })?;
         if !self.alone && before.is_none_or(|b| b.high_water != marks.high_water.0) && marks.high_water.0 > 0
         {
-            // What is not kept was committed when it was let go.
+            // Entries below the low-water mark were committed when they were removed.
             let removed = marks.low_water.0.saturating_sub(1);
             let from = before.map_or(removed, |b| b.high_water.max(removed));
             let led = before.and_then(|b| b.led).filter(|led| replica.is_leader() && *led == generation);
@@ -240,7 +240,7 @@ impl Elections {
         Ok(())
     }
 
-    /// A leader asks `to` to stand only when that node has confirmed its whole log (invariant 28).
+    /// Checks that a leader transfers leadership only to a node that has acknowledged its whole log (invariant 28).
     pub(crate) fn asked_to_stand(
         &mut self,
         node: u64,
@@ -267,8 +267,8 @@ impl Elections {
         })
     }
 
-    /// A message left `node` for `to`; `disk` is what is durable at the node now; what is `committed`
-    /// may be lost there.
+    /// Checks a message from `node` to `to` against the node's durable state `disk`. Entries up to `committed` may be
+    /// lost there.
     pub(crate) fn sent(
         &mut self,
         node: u64,
@@ -293,8 +293,8 @@ impl Elections {
             PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command => return Ok(()),
         };
         if let Message::Asserting(said) = message {
-            // What waited for the disk is asked again whether it still holds: it does not once
-            // another generation was adopted.
+            // A message that waited for the disk must be checked again before it is sent. It is obsolete once the
+            // replica has adopted another generation.
             let was = self.spoke.get(&(node, partition)).copied().unwrap_or(0);
             ensure(2, said.generation().0 >= was, || {
                 format!(
@@ -365,7 +365,7 @@ impl Elections {
         *most = matched.0.max(*most);
     }
 
-    /// The node says that its log is durable and the leader's up to `matched`.
+    /// Checks a node's claim that its log is durable and matches the leader's up to `matched`.
     fn matched(
         &self,
         node: u64,

@@ -1,8 +1,8 @@
-//! The answers to clients (invariants 7, 12, 14, 27). An acknowledged append is committed once, at the
-//! index that the client was told. Positions respect real time. A read shows only committed entries. A
-//! linearizable read shows all entries that were acknowledged before it began, one with a token the entry of that,
-//! and any other what was acknowledged longer ago than its staleness, by true time. The result of an append is that
-//! of its own entry.
+//! Checks the answers to clients (invariants 7, 12, 14, 27). An acknowledged append is committed once, at the index
+//! that the client was told. Positions respect real time. A read shows only committed entries. A linearizable read
+//! shows all entries that were acknowledged before it began. A read with a token shows the token's entry. Any other
+//! read shows the entries that were acknowledged longer ago than its staleness, by true time. The result of an append
+//! is that of its own entry.
 
 use super::commit::Commits;
 use super::violation::{Verdict, broken, ensure};
@@ -24,9 +24,9 @@ pub(crate) struct Appending {
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) expected: Option<Expect>,
     pub(crate) fence: Option<Fence>,
-    /// Highest index acknowledged to anyone when it was first submitted.
+    /// The highest index acknowledged to any client when the append was first submitted.
     pub(crate) floor: u64,
-    /// The true time of that.
+    /// The true time of the first submission.
     pub(crate) asked_ns: u64,
 }
 
@@ -37,8 +37,8 @@ impl Appending {
         Appending { partition, ident, session: None, expected: None, fence: None, floor, asked_ns }
     }
 
-    /// Some plain appends expect that the log ends where the highest acknowledgement was, or have a fence, or
-    /// both. Some of these tokens are old.
+    /// Gives some appends an expected log end (the highest acknowledged index), a fence, or both. Some of the fencing
+    /// tokens are stale.
     pub(crate) fn draw_conditions(&mut self) {
         let (luck, floor) = (self.ident.random, self.floor);
         let old = u64::from(luck / 32 % 8 == 0);
@@ -62,18 +62,18 @@ impl Appending {
 pub(crate) struct Reading {
     pub(crate) partition: u64,
     pub(crate) from: u64,
-    /// The highest index that it must reflect, by its level.
+    /// The highest index that the read must reflect, given its consistency level.
     pub(crate) floor: u64,
-    /// The true time at which it was submitted.
+    /// The true time at which the read was submitted.
     pub(crate) asked_ns: u64,
-    /// Its level promises that it is linearizable.
+    /// Whether the read's consistency level promises linearizability.
     pub(crate) linearizable: bool,
 }
 
-/// Clocks of nodes run wrong by this much at most, in millionths, unless they are wild.
+/// The maximum drift of node clocks in parts per million, unless the profile has `wild_clocks`.
 const DRIFT_PPM: u64 = 500;
 
-/// How many operations came to what end.
+/// The number of operations with each outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Outcomes {
     pub(crate) acked: u64,
@@ -82,7 +82,7 @@ pub(crate) struct Outcomes {
     pub(crate) reads: u64,
     /// Appends that were acknowledged with a result.
     pub(crate) results: u64,
-    /// Those that were acknowledged without one, though their state machines return one that may be sent.
+    /// Appends that were acknowledged without a result, although the state machine returns one that may be sent.
     pub(crate) without_result: u64,
 }
 
@@ -91,18 +91,17 @@ pub(crate) struct Outcomes {
 pub(crate) struct History {
     /// Whether partitions have state machines.
     machines: bool,
-    /// By how much clocks run wrong at most, in millionths.
+    /// The maximum clock drift in parts per million.
     drift_ppm: u64,
     /// The true time.
     pub(crate) now: u64,
-    /// The highest index that was acknowledged, each time that it rose: the time, the index and the generation, by
-    /// partition.
+    /// Each rise of the highest acknowledged index, as (time, index, generation), by partition.
     highest: BTreeMap<u64, Vec<(u64, u64, u64)>>,
     acked: BTreeMap<(u64, Ident), (u64, u64)>,
-    /// Keys of sessions, by (partition, key).
+    /// Session ids by (partition, key).
     sessions: BTreeMap<(u64, u128), u64>,
     pub(crate) outcomes: Outcomes,
-    /// Appends and linearizable reads by partition, for the checker of others.
+    /// The appends and linearizable reads of each partition, for the external linearizability checker.
     logs: BTreeMap<u64, LogHistory>,
 }
 
@@ -116,27 +115,27 @@ impl History {
         self.newest(partition).map_or(0, |(index, _)| index)
     }
 
-    /// The entry there, and its generation.
+    /// Returns the index and generation of the highest acknowledged entry.
     pub(crate) fn newest(&self, partition: u64) -> Option<(u64, u64)> {
         self.highest.get(&partition)?.last().map(|(_, index, generation)| (*index, *generation))
     }
 
-    /// Highest index that was acknowledged longer ago than `ns`, as a clock measures it that may be wrong.
+    /// Returns the highest index that was acknowledged more than `ns` ago, allowing for clock drift.
     pub(crate) fn floor_before(&self, partition: u64, ns: u64) -> u64 {
         self.floor_at(partition, self.now, ns)
     }
 
-    /// The same as of an earlier time.
+    /// Like `floor_before`, but measured from the time `now`.
     fn floor_at(&self, partition: u64, now: u64, ns: u64) -> u64 {
         let Some(highest) = self.highest.get(&partition) else { return 0 };
-        // Two clocks measure a staleness, each wrong in its own direction.
+        // A staleness is measured by two clocks, which may drift in opposite directions.
         let drift = ns / 1_000_000 * 2 * self.drift_ppm + 1000;
         let since = now.saturating_sub(ns.saturating_add(drift));
         let before = highest.partition_point(|(at, ..)| *at < since);
         before.checked_sub(1).and_then(|last| highest.get(last)).map_or(0, |(_, index, _)| *index)
     }
 
-    /// An append was acknowledged.
+    /// Checks the acknowledgement of an append.
     pub(crate) fn acked(&mut self, append: &Appending, done: &Appended, commits: &mut Commits) -> Verdict {
         self.outcomes.acked += 1;
         let (index, generation) = (done.index.0, done.generation.0);
@@ -187,8 +186,8 @@ impl History {
         }
     }
 
-    /// What the appender of a committed entry is to be told as its result; none if there
-    /// is none that may be sent.
+    /// Returns the result that the appender of a committed entry must get, or `None` if there is no result that may be
+    /// sent.
     pub(crate) fn result(&self, partition: u64, index: u64, commits: &Commits) -> Option<Vec<u8>> {
         let entry = commits.get(partition, index).filter(|_| self.machines)?;
         let mut result = Vec::new();
@@ -196,8 +195,8 @@ impl History {
         (result.len() <= RESULT_BYTES_MAX).then_some(result)
     }
 
-    /// A session was opened, or found, under a key. One that is unused for `expiry_ms` expires, and its key
-    /// names another.
+    /// Checks a session that was opened or found under a key. A session expires when it is unused for `expiry_ms`; its
+    /// key may then name a new one.
     pub(crate) fn opened(
         &mut self,
         partition: u64,
@@ -230,7 +229,7 @@ impl History {
         })
     }
 
-    /// A read was answered.
+    /// Checks the answer to a read.
     pub(crate) fn read(&mut self, read: &Reading, answer: &Records, commits: &mut Commits) -> Verdict {
         self.outcomes.reads += 1;
         let Reading { partition, from, floor, .. } = read;
@@ -265,7 +264,7 @@ impl History {
         })
     }
 
-    /// An answer shows the log up to `high_water`, and says how stale that is.
+    /// Checks the high-water mark and the staleness that an answer reports.
     pub(crate) fn reflects(
         &mut self,
         read: &Reading,
@@ -292,14 +291,14 @@ impl History {
         })
     }
 
-    /// The appends and linearizable reads of each partition have one order.
+    /// Checks that the appends and linearizable reads of each partition are linearizable.
     pub(crate) fn is_linearizable(&self) -> Verdict {
         self.logs.iter().try_for_each(|(partition, log)| {
             log.judge().or_else(|why| broken(14, format!("partition {partition}: {why}")))
         })
     }
 
-    /// At the end: everything acknowledged is still where it was said to be.
+    /// Checks at the end of a run that every acknowledged append is still at its acknowledged index.
     pub(crate) fn all_there(&self, commits: &Commits) -> Verdict {
         for ((partition, ident), (index, _)) in &self.acked {
             let found = commits.find(*partition, ident);

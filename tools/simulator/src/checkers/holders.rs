@@ -1,23 +1,23 @@
 //! Leases of the consistent core, as their holders see them (invariant 13).
 //!
-//! At any time one client at most takes itself for the holder of a resource. Later holders have higher tokens, and an append
-//! with a token that was never granted is never acknowledged.
+//! At any time, at most one client considers itself the holder of a resource. Later holders have higher tokens, and an
+//! append with a token that was never granted is never acknowledged.
 
 use super::{Verdict, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{Fence, ResourceId};
 
-/// See the module.
+/// Tracks the holder of each resource.
 #[derive(Debug, Default)]
 pub(crate) struct Holders {
-    /// Clocks run wrong beyond the bound: two clients may hold a resource at a time. Tokens rise all the same.
+    /// Whether clocks drift beyond the bound. Two clients may then hold a resource at once, but tokens still rise.
     wild_clocks: bool,
-    /// By resource: who holds it last, with what token, and until what true time.
+    /// The last holder of each resource, its token, and the true time at which its lease ends.
     held: BTreeMap<ResourceId, (u64, u64, u64)>,
     granted: BTreeSet<Fence>,
-    /// Leases that clients were told of for the first time.
+    /// The number of distinct leases that clients were granted.
     pub(crate) grants: u64,
-    /// Those that ended while somebody else was granted the resource.
+    /// The number of times that a resource passed to another client.
     pub(crate) successions: u64,
 }
 
@@ -26,12 +26,12 @@ impl Holders {
         Holders { wild_clocks, ..Holders::default() }
     }
 
-    /// A client takes itself for the holder from now on, until then.
+    /// Checks a client that considers itself the holder from `now` to `until`.
     pub(crate) fn holds(&mut self, client: u64, fence: Fence, now: u64, until: u64) -> Verdict {
         let is_new = self.granted.insert(fence);
         self.grants += u64::from(is_new);
         if until <= now {
-            return Ok(()); // the word came too late
+            return Ok(()); // The answer arrived after the lease had ended.
         }
         if let Some(&(other, token, theirs)) = self.held.get(&fence.resource)
             && other != client
@@ -42,7 +42,7 @@ impl Holders {
                     fence.resource, fence.token
                 )
             })?;
-            // A lease that is kept is not new: with wild clocks, the word may come when another client has the next one.
+            // With `wild_clocks`, the answer to a renewal may arrive when another client already has the next lease.
             let rises = token < fence.token || self.wild_clocks && !is_new;
             ensure(13, rises, || {
                 format!("client {client} got token {} behind client {other} with token {token}", fence.token)
@@ -53,14 +53,14 @@ impl Holders {
         Ok(())
     }
 
-    /// It does not take itself for the holder any more.
+    /// Records that a client no longer considers itself the holder.
     pub(crate) fn gives_up(&mut self, client: u64, fence: Fence, now: u64) {
         if let Some(held) = self.held.get_mut(&fence.resource).filter(|held| held.0 == client) {
             held.2 = held.2.min(now);
         }
     }
 
-    /// An append with such a fence was acknowledged.
+    /// Checks that the fence of an acknowledged append was granted.
     pub(crate) fn acked(&self, fence: Fence) -> Verdict {
         ensure(13, self.granted.contains(&fence), || {
             format!("an append was acknowledged under {fence:?}, which nobody was granted")

@@ -13,19 +13,19 @@ use tidelog_consensus::Replica;
 use tidelog_sim::World;
 use tidelog_types::{Index, Position};
 
-/// Where a simulated node's snapshots lie.
+/// The snapshot directory of a simulated node.
 const SNAPSHOTS: &str = "/data/node/snap";
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
-    /// Which replica it was: a later one begins anew.
+    /// The position of the entry that added the replica. A later replica starts from scratch.
     added: Position,
     low_water: u64,
     snapshot: Position,
     log_start: Index,
 }
 
-/// What was seen of every replica.
+/// The last observed state of every replica.
 #[derive(Debug, Default)]
 pub(crate) struct Kept {
     seen: BTreeMap<(u64, u64), Seen>,
@@ -34,7 +34,7 @@ pub(crate) struct Kept {
 }
 
 impl Kept {
-    /// What a replica says of itself after a turn.
+    /// Checks a replica's state after a turn.
     pub(crate) fn observe(
         &mut self,
         world: &World,
@@ -68,7 +68,7 @@ impl Kept {
                 marks.high_water
             )
         })?;
-        // A life that begins anew has to learn again that its log start was committed.
+        // A restarted replica has to learn again that its log start was committed.
         let covered = snapshot.index.next().max(Index(newest));
         ensure(10, low <= covered, || {
             format!("{}: it keeps entries from {low} on, {covered} is covered", here())
@@ -85,13 +85,13 @@ impl Kept {
 
 /// The latest log start that a replica may know. `own` is committed below its commit index, and `newest` anywhere.
 ///
-/// A replica that took a base knows the log start, and gets its entry later. Its low-water mark shows the base only when
-/// that is durable; until then it is `raising`.
+/// A replica that accepted a base knows the log start, and gets its entry later. Its low-water mark shows the base only
+/// when that is durable; until then it is `raising`.
 fn log_start_max(own: u64, newest: u64, low_water: u64, raising: bool) -> u64 {
     if raising { newest } else { own.max(low_water.min(newest)) }
 }
 
-/// Whether the file is durable, name and bytes, and verifies from its first to its last byte.
+/// Checks that a snapshot file's name and bytes are durable, and that it verifies from its first to its last byte.
 pub(super) fn whole(world: &World, node: u64, partition: u64, covered: Position) -> Result<(), String> {
     let name = format!("{}-{}.snap", covered.index, covered.generation);
     let path = Path::new(SNAPSHOTS).join(partition.to_string()).join(name);

@@ -1,4 +1,4 @@
-//! Leases (invariant 13): when a leader is elected, no earlier one may answer reads on the strength of a lease any more.
+//! Leader leases (invariant 13): once a leader is elected, no earlier leader may serve lease reads.
 //!
 //! The checker compares the clocks of different nodes, which no node can do. It asks a replica until when it would use
 //! its lease, and knows by itself who was elected and which processes run.
@@ -12,14 +12,14 @@ use tidelog_types::Monotonic;
 /// The leases of all leaders.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
-    /// By partition and node: the life of the node, the generation, and the end by the clock of the node.
+    /// The process number, the generation and the lease's end by the node's clock, by partition and node.
     held: BTreeMap<(u64, u64), (u64, u64, Monotonic)>,
     /// The highest generation of each partition that had a leader.
     led: BTreeMap<u64, u64>,
 }
 
 impl Leases {
-    /// A replica after a turn; none if its node has none now.
+    /// Checks a replica after a turn. `replica` is `None` if the node has none now.
     pub(crate) fn observe(
         &mut self,
         world: &World,

@@ -1,7 +1,7 @@
 //! The partition map of the consistent core, as the nodes have it (invariant 24).
 //!
-//! The same version of the map says the same on every node. On one node, the version never goes back while the log
-//! stays open and the core's replica is the same one, and the map never says that a partition is on nodes that were never its members.
+//! The same version of the map is equal on every node. On one node, the version never goes back while the WAL stays
+//! open and the core's replica is the same one.
 
 use super::{Verdict, ensure};
 use crate::cluster::Node;
@@ -10,32 +10,33 @@ use tidelog::internal::Shard;
 use tidelog_metadata::{Map, Reason};
 use tidelog_types::{PartitionId, Position};
 
-/// The life of a node's log, and the entry that added its replica of the core. A new replica begins with an empty map.
+/// The opening of a node's WAL, and the entry that added its replica of the core. A new replica begins with an empty
+/// map.
 type Life = ((u64, u64), Option<Position>);
 
-/// See the module.
+/// Compares the partition maps of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Maps {
-    /// What each version says, and on which node it was seen first.
+    /// The map of each version, and the node on which it was first seen.
     versions: BTreeMap<u64, (Map, u64)>,
-    /// The life of the core's replica, and the version, at the last look.
+    /// Each node's `Life` and map version at the last check.
     seen: BTreeMap<u64, (Life, u64)>,
-    /// Orders, by partition and number.
+    /// The ordered moves, by partition and number.
     orders: BTreeSet<(u64, u64)>,
-    /// Those that operators gave.
+    /// The moves that operators ordered.
     by_operators: BTreeSet<(u64, u64)>,
 }
 
-/// So many versions are remembered: replicas that are further behind are not compared.
+/// The number of versions remembered. Replicas that are further behind are not compared.
 const KEPT: usize = 4096;
 
 impl Maps {
-    /// Moves of partitions that were ordered.
+    /// Returns the number of partition moves that were ordered.
     pub(crate) fn moves(&self) -> u64 {
         self.orders.len() as u64
     }
 
-    /// Those of them that operators asked for.
+    /// Returns the number of partition moves that operators ordered.
     pub(crate) fn moves_by_operators(&self) -> u64 {
         self.by_operators.len() as u64
     }
@@ -45,7 +46,7 @@ impl Maps {
         node.process.as_ref()?.shards().find_map(Shard::partition_map)
     }
 
-    /// After a turn of a node.
+    /// Checks a node's map after a turn.
     pub(super) fn observe(&mut self, node: &Node) -> Verdict {
         // The core catches its own panics.
         let failure =

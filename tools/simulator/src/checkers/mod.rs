@@ -68,11 +68,11 @@ use tidelog_io::Io;
 use tidelog_sim::World;
 use tidelog_types::{Index, PartitionId};
 
-/// Turns in a row that want the next one at once: work that a turn leaves over is done in a few.
+/// The maximum number of consecutive turns that request an immediate next turn. Leftover work needs only a few.
 const HURRIED_MAX: u32 = 1_000;
-/// Operations of one node that may be under way at once.
+/// The maximum number of operations in flight on one node.
 const OPS_IN_FLIGHT_MAX: usize = 2_000;
-/// Bytes of the same.
+/// The maximum number of bytes in flight on one node.
 const BYTES_IN_FLIGHT_MAX: u64 = 256 << 20;
 
 /// All checkers of a run.
@@ -84,7 +84,7 @@ pub(crate) struct Checkers {
     /// Bytes of buffers that a node may hold.
     memory_max: usize,
     sizes: Sizes,
-    /// The logs on all disks, by node and shard.
+    /// The models of all WALs, by node and shard.
     disks: BTreeMap<(u64, u32), Disk>,
     /// Shards of each node.
     shards: BTreeMap<u64, u32>,
@@ -103,18 +103,18 @@ pub(crate) struct Checkers {
     pub(crate) attached: Attached,
     pub(crate) watches: Watches,
     decided: Decided,
-    /// A member lies: the rules that hold of each honest node by itself.
+    /// The checker of each honest node in isolation. Set once a member lies.
     alone: Option<Alone>,
     /// Last entry applied, by node and partition, in one process.
     applied: BTreeMap<(u64, u64), (u64, u64)>,
-    /// Which replica a node has of each partition.
+    /// The number of each node's replica of each partition.
     replicas: BTreeMap<(u64, u64), Added>,
-    /// The life of each node's log when it was seen last.
+    /// The process and epoch of each shard's WAL when it was last observed.
     lives: BTreeMap<(u64, u32), (u64, u64)>,
 }
 
-/// The longest that queues of a node may be, by `docs/limits.md`. Tickets in flight times members of a partition are
-/// the most answers that wait for the disk: of each kind the newest counts.
+/// The maximum lengths of a node's queues, from `docs/limits.md`. At most (tickets in flight) × (members of a
+/// partition) answers wait for the disk, because only the newest of each kind counts.
 const QUEUES: [(&str, usize); 8] = [
     ("peer_messages", 0),
     ("disk_reads", 64),
@@ -163,24 +163,24 @@ impl Checkers {
         }
     }
 
-    /// Whether what a client is told can be held to anything: not once a member lies.
+    /// Whether answers to clients are checked. They are not once a member lies.
     pub(crate) fn believes_clients(&self) -> bool {
         self.alone.is_none()
     }
 
-    /// Everything that was acknowledged is committed where it was said to be.
+    /// Checks that every acknowledged append is committed at its acknowledged index.
     pub(crate) fn history_is_there(&self) -> Verdict {
         self.history.all_there(&self.commits)
     }
 
-    /// From now on this member lies: each of the other nodes is judged by itself.
+    /// Marks a member as lying. From now on, each other node is checked in isolation.
     pub(crate) fn alone(&mut self, liar: u64) {
         self.disks.retain(|(node, _), _| *node != liar);
         self.alone = Some(Alone::default());
         self.elections = Elections::alone();
     }
 
-    /// Entries at or below nodes' own marks that were compared with what they had been.
+    /// Returns how often an entry at or below a node's high-water mark was compared with its earlier value.
     pub(crate) fn compared(&self) -> u64 {
         self.alone.as_ref().map_or(0, |alone| alone.compared)
     }
@@ -195,12 +195,12 @@ impl Checkers {
         self.commits.get(partition, index).map(|entry| entry.generation)
     }
 
-    /// The committed log, for clients' histories.
+    /// Returns the clients' history together with the committed log.
     pub(crate) fn clients(&mut self) -> (&mut History, &mut Commits) {
         (&mut self.history, &mut self.commits)
     }
 
-    /// The logs and the key space are linearizable, by what clients were told of them so far.
+    /// Checks that the logs and the key space are linearizable, given the answers to clients so far.
     pub(crate) fn judge_histories(&self) -> Verdict {
         self.history.is_linearizable()?;
         self.keys.judge().or_else(|why| broken(31, why))
@@ -211,7 +211,7 @@ impl Checkers {
         &mut self.commits
     }
 
-    /// A client was told that nothing was appended: it must stay so (R4).
+    /// Records that a client was told that nothing was appended. This must stay true (R4).
     pub(crate) fn denied(&mut self, append: &Appending, why: &str) -> Verdict {
         self.commits.denied(append.partition, append.ident, why)
     }
@@ -226,32 +226,33 @@ impl Checkers {
         self.commits.len(partition)
     }
 
-    /// How often retention let a replica's log begin later.
+    /// Returns how often retention advanced a replica's log start.
     pub(crate) fn later_starts(&self) -> u64 {
         self.kept.later_starts
     }
 
-    /// How often a log began behind a base.
+    /// Returns how often a log restarted from a base.
     pub(crate) fn based(&self) -> u64 {
         self.disks.values().map(Disk::based).sum()
     }
 
-    /// How often a log began behind a snapshot of another replica.
+    /// Returns how often a log restarted from another replica's snapshot.
     pub(crate) fn installed(&self) -> u64 {
         self.disks.values().map(Disk::installed).sum()
     }
 
-    /// How often a base made a log whole that lacked what no other replica kept.
+    /// Returns how often a base repaired a log that lacked entries which no other replica kept.
     pub(crate) fn made_whole(&self) -> u64 {
         self.disks.values().map(Disk::made_whole).sum()
     }
 
-    /// How often a candidate with damage cut what others denied, and how often it led with what came back.
+    /// Returns how often a candidate truncated damaged entries that the others denied, and how often it led with them
+    /// repaired.
     pub(crate) fn decided(&self) -> (u64, u64) {
         (self.decided.cut, self.decided.healed)
     }
 
-    /// Changes of the members that are committed.
+    /// Returns the number of committed membership changes.
     pub(crate) fn changes(&self) -> u64 {
         self.commits.changes()
     }
@@ -261,7 +262,7 @@ impl Checkers {
         self.elections.elected
     }
 
-    /// Turns after which a follower was seen that need not hear its leader.
+    /// Returns how often a quiesced follower was observed after a turn.
     pub(crate) fn slept(&self) -> u64 {
         self.asleep.slept
     }
@@ -271,12 +272,12 @@ impl Checkers {
         self.elections.transfers
     }
 
-    /// Logs opened again after the first time.
+    /// Returns how often a WAL was reopened.
     pub(crate) fn recoveries(&self) -> u64 {
         self.disks.values().map(|disk| disk.openings.saturating_sub(1)).sum()
     }
 
-    /// After a node's turn, whatever became of it.
+    /// Runs the checks after a node's turn, however the turn ended.
     pub(crate) fn after_turn(&mut self, node: &mut Node) -> Verdict {
         let id = node.id;
         self.read_disk(id)?;
@@ -290,7 +291,7 @@ impl Checkers {
             let Some(disk) = disks.get_mut(&(id, shard)) else { continue };
             for cut in std::mem::take(&mut disk.removed) {
                 if alone.is_some() {
-                    continue; // `Alone` sees for itself what became of committed entries
+                    continue; // `Alone` checks committed entries itself.
                 }
                 commits.removed(id, cut.partition, cut.index, cut.generation)?;
             }
@@ -355,8 +356,8 @@ impl Checkers {
         Ok(())
     }
 
-    /// A replica that begins anew applies its log from the beginning. One that goes on without its majority has
-    /// another number as well, and keeps its log.
+    /// Notes new replicas, which apply their log from the beginning. A replica that continues without its majority also
+    /// gets a new number, but keeps its log.
     fn note_replicas(&mut self, node: &Node) {
         let Some(process) = &node.process else { return };
         for partition in with_core(self.partitions) {
@@ -370,19 +371,19 @@ impl Checkers {
         }
     }
 
-    /// The node's disk is another one, and empty: nothing is expected of it.
+    /// Resets the model of a node whose disk was replaced by an empty one.
     pub(crate) fn disk_is_new(&mut self, id: u64) {
         let shards = self.shards.get(&id).copied().unwrap_or(1);
         self.disks.extend((0..shards).map(|shard| ((id, shard), Disk::new(id))));
     }
 
-    /// A process is about to start, or was just started: what its opening made durable.
+    /// Feeds the node's newly durable batches to its disk models. Also called around the start of a process.
     pub(crate) fn read_disk(&mut self, id: u64) -> Verdict {
         for range in self.world.take_durable(id) {
             if platter::segment_base(&range.path).is_none() {
                 continue;
             }
-            // A name that may be lost takes the bytes with it: not durable.
+            // The bytes are not durable while the file's name may still be lost.
             let Some(bytes) = self.world.durable_range(id, &range.path, range.offset, range.len) else {
                 continue;
             };
@@ -415,7 +416,7 @@ impl Checkers {
                                 }
                             }
                         }
-                        // A member that lies may give two nodes two entries of one name.
+                        // A lying member may give two nodes different entries with the same index and generation.
                         let mut own = Contents::default();
                         let contents = if self.alone.is_some() { &mut own } else { self.commits.contents() };
                         disk.durable(batch, prev_epoch_end, contents)?;
@@ -426,8 +427,7 @@ impl Checkers {
         Ok(())
     }
 
-    /// Invariant 16: a failed write or sync of a batch is followed by another opening
-    /// of the log, or by the end.
+    /// Invariant 16: after a failed write or sync of a batch, the WAL is reopened or the process ends.
     fn failures(&mut self, node: &mut Node) -> Verdict {
         for shard in 0..node.shards {
             let life = node.life_of(shard);
@@ -441,7 +441,7 @@ impl Checkers {
         Ok(())
     }
 
-    /// Invariant 5, from what state machines are given.
+    /// Checks invariant 5 on the entries given to state machines.
     fn applied(&mut self, node: &Node, life: (u64, u64)) -> Verdict {
         for step in node.take_applied() {
             let Step { partition, index, generation, payload_crc, restored } = step;
@@ -466,8 +466,8 @@ impl Checkers {
         Ok(())
     }
 
-    /// Invariants 17, 22 and 26, as far as they show at the seam: what is in flight, and the buffers that the
-    /// node has taken and not given back.
+    /// Checks invariants 17, 22 and 26, as far as they show at the I/O interface: operations in flight, and buffers
+    /// that the node has not returned.
     fn bounds(&self, node: &Node) -> Verdict {
         let Some(process) = &node.process else { return Ok(()) };
         let (ops, bytes) = process.load();
@@ -491,7 +491,7 @@ impl Checkers {
         })
     }
 
-    /// Whether every partition has a leader that all its replicas follow.
+    /// Checks that every partition has a leader that all its replicas follow.
     pub(crate) fn led<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> Result<(), String> {
         for partition in 0..self.partitions {
             let id = PartitionId(partition);
@@ -516,13 +516,13 @@ impl Checkers {
         Ok(())
     }
 
-    /// Whether all replicas are the same, on disk and in what they believe committed.
+    /// Checks that all replicas have the same log on disk and the same commit index.
     pub(crate) fn converged<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> Result<(), String> {
         self.left_behind(nodes.clone())?;
         for partition in 0..self.partitions {
             let committed = self.commits.len(partition);
-            // Bytes that a disk never had can be missing still, if nobody keeps them; then
-            // the replica says so itself.
+            // Bytes that a disk never had may still be missing if no replica keeps them. The replica must then report
+            // the damage.
             let lost: BTreeSet<u64> =
                 self.disks.values().flat_map(|disk| disk.log(partition).lost()).collect();
             let mut hashes = BTreeMap::new();
@@ -575,9 +575,8 @@ impl Checkers {
         Ok(())
     }
 
-    /// The end of a run: everything acknowledged is there, and a reader that begins from nothing finds on
-    /// each disk what the checkers followed as it was written. `lost`: what went bad and no other replica
-    /// keeps: by node, partition and index.
+    /// Runs the final checks. Every acknowledged append must be present, and a fresh read of each disk must match its
+    /// model. `lost` lists the damaged entries that no other replica keeps, as (node, partition, index).
     pub(crate) fn finish(&self, lost: &[(u64, u64, u64)]) -> Verdict {
         if self.alone.is_none() {
             self.history_is_there()?;
@@ -587,18 +586,18 @@ impl Checkers {
             .try_for_each(|(log, disk)| reread::compare(&self.world, *log, disk, self.partitions, lost))
     }
 
-    /// Whether every node's log takes little more than what its replicas keep; if not, why. `more`: segments
-    /// that it may take beyond.
+    /// Checks that every WAL takes little more space than the entries that its replicas keep. `more` is an extra
+    /// allowance in segments.
     pub(crate) fn small(&self, more: u64) -> Result<(), String> {
         self.disks.iter().try_for_each(|(log, disk)| self.sizes.check(&self.world, *log, disk, more))
     }
 
-    /// The model of the log of a node's shard.
+    /// Returns the model of one shard's WAL.
     pub(crate) fn disk(&self, shard: ShardOf) -> Option<&Disk> {
         self.disks.get(&shard)
     }
 
-    /// The models of all logs.
+    /// Returns the models of all WALs.
     pub(crate) fn disks(&self) -> impl Iterator<Item = (ShardOf, &Disk)> {
         self.disks.iter().map(|(shard, disk)| (*shard, disk))
     }

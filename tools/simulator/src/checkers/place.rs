@@ -1,27 +1,27 @@
-//! The place of a batch on a disk, and its content. Damage is aimed with it.
+//! The location and contents of a batch on a disk. Injected damage is aimed with them.
 
 use crate::platter::{Batch, kind};
 
-/// Where a batch lies, and what it must be judged by.
+/// The location of a batch, and the kinds of records in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Place {
     pub(crate) epoch: u64,
     pub(crate) lsn: u64,
     pub(crate) end: u64,
-    /// Offset of its footer, and of what nobody looks at in front of it.
+    /// The offset of the footer. The unchecked padding before it begins at `records_end`.
     pub(crate) footer: u64,
     pub(crate) records_end: u64,
-    /// The position that the checkpoint is of of which it holds a part.
+    /// The position of the checkpoint of which the batch holds a part.
     pub(crate) checkpoint: Option<u64>,
-    /// It holds the checkpoint's end.
+    /// Whether the batch holds the checkpoint's end.
     pub(crate) checkpoint_end: bool,
-    /// It holds entries that lay nowhere before.
+    /// Whether the batch holds new entries.
     pub(crate) entries: bool,
-    /// It holds moved entries.
+    /// Whether the batch holds moved entries.
     pub(crate) moved: bool,
-    /// It holds entries that lay nowhere before, and nothing else that a log could miss.
+    /// Whether the batch holds new entries and nothing else whose loss would matter.
     pub(crate) plain: bool,
-    /// The segment of whose summary it holds a piece, by its base.
+    /// The base LSN of the segment whose summary is partly in the batch.
     pub(crate) summary: Option<u64>,
 }
 

@@ -11,8 +11,8 @@ use crate::platter::{Batch, Item, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_sim::World;
 
-/// Compares a disk's files with its model: every entry that is still wanted has a whole copy, and no promise
-/// is newer than the last one followed.
+/// Compares a disk's files with its model. Every live entry must have an intact copy, and no hard state may be newer
+/// than the model's.
 pub(crate) fn compare(
     world: &World,
     (id, shard): (u64, u32),
@@ -40,7 +40,7 @@ pub(crate) fn compare(
                 kind::JOINED | kind::LEFT | kind::BASE => {
                     entries.retain(|(partition, _), _| *partition != record.partition)
                 }
-                // A copy of what this reader did not find before stands for it.
+                // A moved copy stands in for an original that this reader did not find.
                 k if k < kind::ENTRIES => drop(entries.insert(key, (record.generation, record.hash))),
                 _ => {}
             }
@@ -70,7 +70,7 @@ pub(crate) fn compare(
     Ok(())
 }
 
-/// The batches that make up the log, in order.
+/// Returns the batches of the WAL, in order.
 fn batches(world: &World, id: u64, shard: u32) -> Vec<Batch> {
     let mut all: Vec<Batch> = Vec::new();
     let mut ends: BTreeMap<u64, u64> = BTreeMap::new();
@@ -87,9 +87,9 @@ fn batches(world: &World, id: u64, shard: u32) -> Vec<Batch> {
             }
         }
     }
-    // An epoch's first segment, with the end of its opening, may have been given back.
+    // An epoch's first segment, which holds the end of its opening, may have been released.
     let used: BTreeSet<u64> = all.iter().filter(|b| b.in_use).map(|b| b.epoch).collect();
-    // Of an older epoch counts what every later one kept.
+    // A batch of an older epoch counts only if every later epoch kept it.
     all.retain(|batch| {
         let mut later = ends.range(batch.epoch + 1..).filter(|(epoch, _)| used.contains(epoch));
         used.contains(&batch.epoch) && later.all(|(_, end)| batch.lsn < *end)

@@ -1,4 +1,4 @@
-//! The disk space that logs take, compared with the entries that their replicas keep (invariant 25).
+//! The disk space that WALs take, compared with the entries that their replicas keep (invariant 25).
 //!
 //! The space is the sum of the files' lengths. The entries are those above the low-water marks in the model
 //! of the disk. They count only up to the amount that retention lets a replica keep, or that it holds back
@@ -8,21 +8,20 @@ use super::disk::Disk;
 use crate::profile::Profile;
 use tidelog_sim::World;
 
-/// Segments beyond what is kept: the one that is written, those that are prepared, those whose spans are in
-/// memory, and those behind two checkpoints.
+/// The segments allowed beyond the kept entries: the active one, the prepared ones, those whose spans are in memory,
+/// and those behind two checkpoints.
 const SEGMENTS: u64 = 13;
-/// Retention is known to an eighth of a log that was opened again, and looked after once a second.
+/// The slack for retention, which is accurate to an eighth of a reopened log and runs once a second.
 const KEPT_PART: u64 = 4;
 const KEPT_MORE: u64 = 1 << 20;
-/// What an entry takes beside its record at most: pages of a batch of its own, and
-/// of the seal that proves it.
+/// The maximum overhead of an entry: the pages of a batch of its own, and of the seal that proves it.
 const FRAME_BYTES: u64 = 16 << 10;
 
-/// What a log may take.
+/// The space limits of a WAL.
 #[derive(Debug)]
 pub(crate) struct Sizes {
     segment_bytes: u64,
-    /// What a replica keeps at most.
+    /// The maximum bytes that a replica keeps.
     kept_max: Option<u64>,
     partitions: u64,
 }
@@ -36,7 +35,7 @@ impl Sizes {
         }
     }
 
-    /// Whether the log of a node is small enough, give or take some segments; if not, why.
+    /// Checks that a shard's WAL is small enough, with an extra allowance of `more` segments.
     pub(crate) fn check(
         &self,
         world: &World,

@@ -9,7 +9,7 @@ use super::{Verdict, Violation, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::{GroupView, Task};
 
-/// See the module.
+/// Compares the views of a task group.
 #[derive(Debug, Default)]
 pub(crate) struct Tasks {
     views: BTreeMap<u64, Vec<Task>>,
@@ -18,12 +18,12 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    /// The holder is about to give a task back.
+    /// Records that the holder is about to give a task back.
     pub(crate) fn gives_back(&mut self, task: u32, token: u64) {
         self.given_back.insert((task, token));
     }
 
-    /// A member was told the state of the group.
+    /// Checks a view of the group that a member received.
     pub(crate) fn seen(&mut self, view: &GroupView, tenures: &mut Tenures, now: u64) -> Verdict {
         let GroupView { changed, tasks, .. } = view;
         if let Some(known) = self.views.get(changed) {

@@ -1,4 +1,4 @@
-//! The lives of the leases that programs have asked for (invariant 32).
+//! The lifetimes of the leases that programs have asked for (invariant 32).
 //!
 //! A lease lasts for its time from the moment at which its holder sent a request that the core confirmed. A lease that
 //! has ended never comes back. Other checkers report here when an answer shows that a lease has ended, or still lives.
@@ -7,23 +7,23 @@
 use super::{Verdict, ensure};
 use std::collections::BTreeMap;
 
-/// See the module.
+/// Tracks when each lease may end and when it was seen to end.
 #[derive(Debug, Default)]
 pub(crate) struct Tenures {
-    /// Clocks run wrong beyond the bound: a lease may end early.
+    /// Whether clocks drift beyond the bound. A lease may then end early.
     wild_clocks: bool,
     leases: BTreeMap<u64, Tenure>,
 }
 
 #[derive(Debug, Default)]
 struct Tenure {
-    /// When its holder first heard of it.
+    /// The time at which the holder first learned of the lease.
     granted: Option<u64>,
-    /// It must not end before this time.
+    /// The earliest time at which the lease may end.
     until: u64,
-    /// Its holder has asked to end it.
+    /// Whether the holder has asked to revoke the lease.
     revoked: bool,
-    /// When its end was first seen, and the sign of it.
+    /// The time at which the lease's end was first seen, and the evidence.
     ended: Option<(u64, &'static str)>,
 }
 
@@ -32,7 +32,7 @@ impl Tenures {
         Tenures { wild_clocks, leases: BTreeMap::new() }
     }
 
-    /// The core has granted or kept a lease of `time`, by a request that was sent at `asked`.
+    /// Records that the core granted or renewed a lease for `time`, on a request sent at `asked`.
     pub(crate) fn confirmed(&mut self, lease: u64, asked: u64, time: u64, now: u64) -> Verdict {
         self.lives(lease, asked, "it was kept")?;
         let tenure = self.leases.entry(lease).or_default();
@@ -42,18 +42,18 @@ impl Tenures {
         self.has_had_its_time(lease)
     }
 
-    /// The holder is about to ask for the end of its lease.
+    /// Records that the holder is about to revoke its lease.
     pub(crate) fn revokes(&mut self, lease: u64) {
         self.leases.entry(lease).or_default().revoked = true;
     }
 
-    /// An answer shows that a lease has ended.
+    /// Checks an answer that shows that a lease has ended.
     pub(crate) fn ended(&mut self, lease: u64, now: u64, sign: &'static str) -> Verdict {
         self.leases.entry(lease).or_default().ended.get_or_insert((now, sign));
         self.has_had_its_time(lease)
     }
 
-    /// The linearizable answer to a request that was sent at `asked` shows that a lease lives.
+    /// Checks a linearizable answer that shows a lease as alive. The request was sent at `asked`.
     pub(crate) fn lives(&self, lease: u64, asked: u64, sign: &str) -> Verdict {
         let Some((ended, why)) = self.leases.get(&lease).and_then(|tenure| tenure.ended) else {
             return Ok(());
@@ -63,7 +63,7 @@ impl Tenures {
         })
     }
 
-    /// The linearizable answer to a request that was sent at `asked` lists all leases.
+    /// Checks a linearizable list of all leases. The request was sent at `asked`.
     pub(crate) fn listed(&mut self, listed: &[u64], asked: u64, now: u64) -> Verdict {
         listed.iter().try_for_each(|lease| self.lives(*lease, asked, "it was listed"))?;
         let mut missing: Vec<u64> = self.open(|tenure| tenure.granted.is_some_and(|at| at < asked));
@@ -71,7 +71,7 @@ impl Tenures {
         missing.into_iter().try_for_each(|lease| self.ended(lease, now, "it is not listed"))
     }
 
-    /// Leases whose time had passed at `time`, and whose end nobody has seen.
+    /// Returns the leases that were due to expire before `time` and were not seen to end.
     pub(crate) fn overdue(&self, time: u64) -> Vec<u64> {
         self.open(|tenure| tenure.granted.is_some() && tenure.until < time)
     }

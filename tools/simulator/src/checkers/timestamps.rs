@@ -11,7 +11,7 @@ use crate::profile::TIME_STEP_MAX;
 use std::collections::BTreeMap;
 use tidelog_sim::World;
 
-/// Rounding, in milliseconds.
+/// The allowance for rounding, in milliseconds.
 const SLACK_MS: u64 = 100;
 
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl Timestamps {
         world.now() / 1_000_000 * 8 / 5
     }
 
-    /// A node's process is about to start.
+    /// Raises the ceiling if a starting node will accept its wall clock.
     pub(crate) fn starts(&mut self, world: &World, node: &Node) {
         let name = |shard| if shard == 0 { "time".to_owned() } else { format!("time-{shard:04}") };
         let has_file = |shard| world.read_raw(node.id, format!("/data/node/{}", name(shard))).is_some();
@@ -38,7 +38,7 @@ impl Timestamps {
         }
     }
 
-    /// A node takes its wall clock as it is.
+    /// Raises the ceiling to a node's wall clock.
     pub(crate) fn accepts(&mut self, world: &World, node: u64) {
         self.base = self.base.max(world.clock(node).wall.0.saturating_sub(Self::risen(world)));
     }

@@ -8,7 +8,7 @@ pub(crate) struct Violation {
     pub(crate) message: String,
 }
 
-/// A checker's word.
+/// The result of a check.
 pub(crate) type Verdict = Result<(), Violation>;
 
 /// Fails with invariant `invariant` unless `holds`.
@@ -16,7 +16,7 @@ pub(crate) fn ensure(invariant: u8, holds: bool, message: impl FnOnce() -> Strin
     if holds { Ok(()) } else { Err(Violation { invariant, message: message() }) }
 }
 
-/// Fails.
+/// Returns a violation of `invariant`.
 pub(crate) fn broken<T>(invariant: u8, message: impl Into<String>) -> Result<T, Violation> {
     Err(Violation { invariant, message: message.into() })
 }

@@ -10,7 +10,7 @@ use tidelog_metadata::Change;
 
 /// The bytes of keys and values that the history keeps, by `docs/key-space.md`.
 const KEPT_BYTES: usize = 4 << 20;
-/// The changes that it keeps.
+/// The number of changes that the history keeps.
 const KEPT_CHANGES: u64 = 16_384;
 /// Versions continue from here after a recovery of the core.
 const RECOVERED_FROM: u64 = 1 << 48;
@@ -28,36 +28,36 @@ impl Statement {
         Statement { prefix, changes: changes.iter().map(short).collect() }
     }
 
-    /// Its changes about which the other one speaks too.
+    /// Returns the changes whose keys the other statement covers too.
     fn shared_with(&self, other: &Statement) -> impl Iterator<Item = &(Vec<u8>, Option<u32>)> {
         self.changes.iter().filter(|(key, _)| key.starts_with(other.prefix.as_bytes()))
     }
 }
 
-/// See the module.
+/// Compares all statements about each version.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     versions: BTreeMap<u64, Vec<Statement>>,
-    /// Bytes of the values that programs have sent.
+    /// The total bytes of the values that programs have sent.
     sent_bytes: usize,
-    /// Versions that watches have covered.
+    /// The number of versions that watches have covered.
     pub(crate) covered: u64,
 }
 
 impl Watches {
-    /// A program is about to put a value of so many bytes.
+    /// Records that a program is about to put a value of `bytes` bytes.
     pub(crate) fn puts(&mut self, bytes: usize) {
         self.sent_bytes += bytes;
     }
 
-    /// A put was acknowledged.
+    /// Checks an acknowledged put.
     pub(crate) fn acknowledged(&mut self, change: Change) -> Verdict {
         self.state(change.version, Statement::of("", &[change]))
     }
 
-    /// A watch has asked for the changes from version `from` on. It got these, and is to go on at `next`.
+    /// Checks the answer to a watch from version `from`: these changes, and `next` as the version to continue at.
     pub(crate) fn told(&mut self, prefix: &'static str, from: u64, changes: &[Change], next: u64) -> Verdict {
-        // A watch of some keys may pass dropped changes of others, but never a recovery of the core.
+        // A watch of a prefix may skip dropped changes of other keys, but never a recovery of the core.
         let most = if prefix.is_empty() { KEPT_CHANGES } else { RECOVERED_FROM / 2 };
         ensure(35, from < next && next - from <= most, || {
             format!("a watch from version {from} is told to go on at {next}")
@@ -86,7 +86,7 @@ impl Watches {
         })
     }
 
-    /// A watch from version `from` is told that changes are kept only from `first` on.
+    /// Checks an answer that tells a watch from version `from` that changes are kept only from `first` on.
     pub(crate) fn compacted(&self, from: u64, first: u64) -> Verdict {
         // Keys and the small values of other clients are not counted. They take far less than a quarter.
         let is_full = self.sent_bytes >= KEPT_BYTES * 3 / 4 || self.newest() >= KEPT_CHANGES * 3 / 4;

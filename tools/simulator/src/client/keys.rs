@@ -13,12 +13,12 @@ use tidelog_types::{NodeId, PartitionId};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AskedKey {
     call: Call,
-    /// A change deletes the key.
+    /// Whether the operation deletes the key.
     deletes: bool,
 }
 
 impl Client {
-    /// Asks for something about the key that is in use, unless the last answer is still to come.
+    /// Submits a random operation on the current key, unless the previous one is still pending.
     pub(super) fn ask_key(&mut self, nodes: &[u64], checkers: &mut Checkers) {
         let busy = self.asked.values().any(|asked| matches!(asked, Asked::Key(_)));
         if busy {
@@ -32,7 +32,7 @@ impl Client {
         } else {
             deletes = self.random.below(4) == 0;
             let to: Value = if deletes { 0 } else { self.id << 32 | (self.tag + 1) };
-            // The newest version that anybody has seen, or that of a key that is not there.
+            // Expect the newest version that any client has seen, or an absent key.
             let expected = match self.random.below(4) {
                 0 => Some(0),
                 1 | 2 => version,
@@ -57,7 +57,7 @@ impl Client {
     }
 }
 
-/// An answer has come.
+/// Records the answer to a key operation.
 pub(super) fn answered(
     asked: AskedKey,
     result: Result<Reply, ClientError>,
@@ -70,7 +70,7 @@ pub(super) fn answered(
     Ok(())
 }
 
-/// What an answer says of a key; none: it is of another kind.
+/// Interprets the answer to a key operation. Returns `None` if it is of another kind.
 fn told(result: &Result<Reply, ClientError>, deletes: bool) -> Option<Told> {
     let result = match result {
         Ok(Reply::Appended { result, .. }) => result.as_ref().map(|result| Outcome::decode(result)),

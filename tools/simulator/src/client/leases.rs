@@ -1,4 +1,4 @@
-//! Clients that hold resources for a while: they keep their leases or forget to, and append under their tokens.
+//! Clients that hold resources for a while. They renew their leases or fail to, and append under their fencing tokens.
 
 use super::{Asked, Client};
 use crate::checkers::{Checkers, Verdict};
@@ -8,17 +8,17 @@ use tidelog_metadata::{Command, Outcome};
 use tidelog_net::ClientRequest;
 use tidelog_types::{Fence, Monotonic, ResourceId};
 
-/// A holder counts this part of the time less, as the client library does.
+/// A holder shortens its lease by 1/`DRIFT` of its duration, as the client library does.
 const DRIFT: u32 = 100;
 /// The resources that clients want.
 const RESOURCES: [&str; 2] = ["disk", "printer"];
 
-/// What a client was granted.
+/// A lease that a client holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Holding {
     pub(crate) fence: Fence,
     time: Duration,
-    /// By its own clock.
+    /// The end of the lease, by the client's own clock.
     until: Monotonic,
 }
 
@@ -27,14 +27,14 @@ pub(crate) struct Holding {
 pub(super) struct AskedLease {
     sent: Monotonic,
     time: Duration,
-    /// The lease that is kept; none: one was asked for.
+    /// The lease to renew, or `None` if a new one was requested.
     keeps: Option<Fence>,
-    /// The leases that the client had given back by then.
+    /// The number of leases that the client had revoked when it sent the request.
     revoked: u64,
 }
 
 impl Client {
-    /// Asks for a lease, or keeps the one that it has, or gives it back.
+    /// Requests a lease, or renews or revokes the one that the client holds.
     pub(super) fn ask_lease(&mut self, checkers: &mut Checkers) {
         let sent = self.io.clock().now;
         self.holding = self.holding.take().filter(|holding| holding.until > sent);
@@ -51,7 +51,7 @@ impl Client {
             ),
             None => {
                 let resource = self.random.pick(&RESOURCES).copied().unwrap_or_default().into();
-                // The same time for every request under this name: a late one would shorten the lease otherwise.
+                // Every request under this name uses the same duration. Otherwise a late one could shorten the lease.
                 let time_ms =
                     1000 + u32::try_from((self.id * 7919 + self.revoked * 104_729) % 1500).unwrap_or(0);
                 let time = Duration::from_millis(u64::from(time_ms));
@@ -65,11 +65,11 @@ impl Client {
         self.submit(ClientRequest::command(&command), Asked::Lease(asked));
     }
 
-    /// What came of it.
+    /// Handles the answer to a lease request.
     pub(super) fn answered(&mut self, asked: AskedLease, result: &[u8], checkers: &mut Checkers) -> Verdict {
         let AskedLease { sent, time, keeps, revoked } = asked;
         if revoked != self.revoked {
-            return Ok(()); // it has given up what this is about
+            return Ok(()); // The client has revoked this lease since.
         }
         let fence = match (Outcome::decode(result), keeps) {
             (Some(Outcome::Granted { lease, resource }), None) => Fence { resource, token: lease },
@@ -79,9 +79,9 @@ impl Client {
                 self.holding = self.holding.take().filter(|holding| holding.fence != fence);
                 return Ok(());
             }
-            _ => return Ok(()), // somebody else holds it
+            _ => return Ok(()), // Another client holds the resource.
         };
-        // It may have given up this one meanwhile, or have got another one.
+        // The client may have given up this lease meanwhile, or got another one.
         if keeps.is_some() && self.holding.map(|holding| holding.fence) != keeps {
             return Ok(());
         }
@@ -94,7 +94,7 @@ impl Client {
         checkers.holders.holds(self.id, fence, true_now, true_now.saturating_add(left))
     }
 
-    /// A fence for an append: its own, an earlier one, or one that nobody was granted.
+    /// Draws a fence for an append: the client's own, an earlier one, or one that was never granted.
     pub(super) fn draw_fence(&mut self) -> Option<Fence> {
         match self.random.below(40) {
             0 => {

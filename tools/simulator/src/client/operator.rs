@@ -8,7 +8,7 @@ use tidelog_sim::Random;
 use tidelog_types::{Index, NodeId, PartitionId};
 
 impl Client {
-    /// Asks a node to use what its program speaks.
+    /// Asks a node to raise the feature level to the one that its program supports.
     pub(crate) fn raise(&mut self, node: u64) {
         self.submit(ClientRequest::raise(NodeId(node)), Asked::Raise);
     }
@@ -32,7 +32,7 @@ impl Client {
         }
     }
 
-    /// Asks for other members, as an operator does in an emergency.
+    /// Requests a forced membership change, as an operator does in an emergency.
     pub(crate) fn change_members(&mut self, partition: u64, expect: u64, voters: &[u64], learners: &[u64]) {
         let nodes = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
         let (partition, expect) = (PartitionId(partition), Index(expect));
@@ -50,7 +50,7 @@ impl Client {
         self.submit(ClientRequest::admit(NodeId(node), address, replace), Asked::Change);
     }
 
-    /// Whether it has asked for other members, and has no answer.
+    /// Whether a membership request is pending.
     pub(crate) fn changes_members(&self) -> bool {
         self.asked.values().any(|asked| matches!(asked, Asked::Change))
     }
@@ -60,7 +60,7 @@ fn draw_command(random: &mut Random, partition: PartitionId, nodes: &[u64]) -> C
     let node = NodeId(random.pick(nodes).copied().unwrap_or(1));
     match random.below(14) {
         0 | 1 => Command::Drain { node, drained: true },
-        // Where most nodes are drained, no operator can move anything.
+        // Undrain too. If most nodes are drained, no operator can move anything.
         2 | 3 => Command::Drain { node, drained: false },
         4 => Command::Cancel(partition),
         5 => Command::Freeze(random.below(3) == 0),

@@ -11,7 +11,7 @@ use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 const STALENESS_MAX_NS: u64 = 3_000_000_000;
 
 impl Client {
-    /// A read of some records, at any level, and of any node or of the leader.
+    /// Submits a read at a random consistency level, to a random node or to the leader.
     pub(super) fn read(&mut self, partition: u64, nodes: &[u64], checkers: &Checkers) {
         let history = &checkers.history;
         let newest = history.floor(partition).max(1);
@@ -50,7 +50,7 @@ impl Client {
         if self.leases && self.tag.is_multiple_of(2) { Level::Lease } else { Level::Linearizable }
     }
 
-    /// A linearizable read of the newest records, asked of one node whatever it says of itself.
+    /// Submits a linearizable read of the newest records to one node, whatever role it claims.
     pub(crate) fn read_at(&mut self, partitions: u64, node: u64, checkers: &Checkers) {
         let partition = self.random.below(partitions);
         let (floor, asked_ns) = (checkers.history.floor(partition), checkers.history.now);

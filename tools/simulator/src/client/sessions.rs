@@ -8,19 +8,19 @@ use std::time::Duration;
 use tidelog_net::ClientRequest;
 use tidelog_types::{Monotonic, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
-/// Sequences of a session that are not acknowledged yet.
+/// The maximum number of unacknowledged sequences of a session.
 const SESSION_WINDOW: usize = 8;
-/// Time before what had no clear answer is asked again.
+/// The delay before an append without a definite outcome is retried.
 const PARKED_FOR: Duration = Duration::from_millis(50);
 
-/// An append of a session: what it says is fixed for all its tries.
+/// An append of a session. Its content is the same in every attempt.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) append: Appending,
     /// The session as its client names it. The append has its id in the log.
     pub(super) given: SessionId,
     pub(super) payload: Bytes,
-    /// What became of an earlier try is not known.
+    /// Whether the outcome of an earlier attempt is unknown.
     pub(super) unknown: bool,
 }
 
@@ -28,14 +28,14 @@ pub(super) struct Entry {
 #[derive(Clone, Debug)]
 pub(super) struct Session {
     pub(super) id: Option<SessionId>,
-    /// The open request is under way.
+    /// Whether the request to open the session is in flight.
     pub(super) opening: bool,
     pub(super) next: u64,
-    /// Not acknowledged, by sequence.
+    /// The unacknowledged appends, by sequence.
     pub(super) open: BTreeMap<u64, Entry>,
-    /// Of those, not under way.
+    /// The sequences in `open` that wait for a retry.
     pub(super) parked: BTreeSet<u64>,
-    /// Acknowledged.
+    /// The acknowledged appends, by sequence.
     pub(super) done: BTreeMap<u64, Entry>,
 }
 
@@ -45,7 +45,7 @@ impl Session {
         self.id.is_some_and(|id| id.in_log().0 == in_log)
     }
 
-    /// It has expired: what it was about to append is given up, and the next session begins anew.
+    /// Starts over after the session expired, and abandons its pending appends.
     pub(super) fn restart(&mut self, id: Option<SessionId>) {
         (self.id, self.next) = (id, 1);
         self.open.clear();
@@ -55,14 +55,14 @@ impl Session {
 }
 
 impl Client {
-    /// Whether it has a session of the partition and can append in it now.
+    /// Whether the client has a session in the partition and can append in it now.
     pub(crate) fn uses_at_once(&self, partition: u64) -> bool {
         self.sessions.get(&partition).is_some_and(|session| {
             session.id.is_some() && session.parked.is_empty() && session.open.len() < SESSION_WINDOW
         })
     }
 
-    /// The next append of a session, or the session itself.
+    /// Submits the next append of a session, or opens the session first.
     pub(crate) fn ask_session(&mut self, partition: u64, checkers: &Checkers, payload_max: usize) {
         let key = u128::from(self.id) << 64 | u128::from(partition);
         let session = self.sessions.entry(partition).or_insert_with(|| Session {
@@ -103,7 +103,7 @@ impl Client {
         }
     }
 
-    /// An append into another client's session, about where that one is. It is tried once.
+    /// Appends once into another client's session, near that session's current sequence.
     pub(crate) fn append_as_rival(&mut self, rival: Option<(u64, SessionId, u64)>, checkers: &Checkers) {
         let Some((partition, id, next)) = rival else { return };
         let sequence = (next + 1).saturating_sub(self.random.below(4)).max(1);
@@ -130,23 +130,23 @@ impl Client {
         self.submit(request, Asked::Append(entry.append, !entry.unknown))
     }
 
-    /// Asks again for something that was acknowledged long ago.
+    /// Resends an append that was already acknowledged.
     pub(super) fn repeat(&mut self, partition: u64) {
         let Some(session) = self.sessions.get(&partition) else { return };
         let known: Vec<u64> = session.done.keys().copied().collect();
         if let Some(entry) = self.random.pick(&known).and_then(|s| session.done.get(s)).cloned() {
-            // What real time says about it was said at its first acknowledgement.
+            // The real-time order was checked at the first acknowledgement.
             let append = Appending { floor: 0, ..entry.append };
             self.send(&Entry { append, unknown: true, ..entry });
         }
     }
 
-    /// What had no clear answer is asked again, in its order.
+    /// Retries the appends without a definite outcome, in sequence order.
     pub(super) fn resume(&mut self, now: Monotonic) {
         self.parked_until = now.after(PARKED_FOR);
         let mut again = Vec::new();
         for session in self.sessions.values_mut() {
-            // Nothing of it may be under way, or an earlier sequence could overtake.
+            // No append of the session may be in flight, or the sequences could be reordered.
             if session.parked.len() == session.open.len() {
                 session.parked.clear();
                 again.extend(session.open.values().cloned());

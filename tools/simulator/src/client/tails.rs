@@ -16,10 +16,10 @@ use tidelog_net::{ClientError, ClientRequest, Target};
 use tidelog_types::{Index, NodeId, PartitionId};
 
 const TAKEN_MAX: usize = 50;
-/// Time for a request beyond that for which the node waits for the next record.
+/// The time-out of a request, in addition to the time for which the node waits for the next record.
 const TIME: Duration = Duration::from_secs(2);
 
-/// An answer, when it is there.
+/// A slot that receives an answer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slot(Rc<RefCell<Option<Result<Reply, ClientError>>>>);
 
@@ -36,7 +36,7 @@ impl Future for Slot {
     }
 }
 
-/// Requests that are to be sent.
+/// Holds a tail's next request until it is sent.
 #[derive(Debug)]
 pub(super) struct Asking {
     target: Target,
@@ -57,11 +57,11 @@ impl Ask for Asking {
     }
 }
 
-/// One tail and its judge.
+/// A tail and its checker.
 pub(super) type Followed = (Following, Tail<Asking>);
 
 impl Client {
-    /// Follows a partition from some place on, in the place of what it followed before.
+    /// Starts to tail a partition from a random position. This replaces the previous tail.
     pub(super) fn follow(&mut self, partition: u64, nodes: &[u64], checkers: &Checkers) {
         let newest = checkers.history.floor(partition);
         let from = match self.random.below(3) {
@@ -75,7 +75,7 @@ impl Client {
         self.tail = Some((Following::from(partition, from, checkers), tail));
     }
 
-    /// Takes what has come, and asks for more.
+    /// Checks the records that have arrived, and requests more.
     pub(super) fn take_tailed(&mut self, checkers: &mut Checkers) -> Verdict {
         let Some((following, tail)) = &mut self.tail else { return Ok(()) };
         let mut cx = Context::from_waker(Waker::noop());

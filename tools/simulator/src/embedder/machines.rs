@@ -1,4 +1,4 @@
-//! State machines that the embedding program takes off their partitions for a moment, and attaches again.
+//! State machines that the embedding program detaches from their partitions for a moment, and attaches again.
 
 use crate::checkers::{Verdict, ensure};
 use crate::machine::Journal;
@@ -12,23 +12,24 @@ use tidelog::{Detached, MachineRefusal, Moving};
 use tidelog_sim::Random;
 use tidelog_types::{Monotonic, PartitionId};
 
-/// Mean time between two of them, on one node.
+/// The mean time between two detachments on one node.
 const INTERVAL_NS: u64 = 500_000_000;
-/// Longest time for which one is away.
+/// The longest time for which a state machine stays detached.
 const AWAY_NS: u64 = 500_000_000;
 
-/// Where a partition's state machine is. The numbers say how many the node had made for the partition before
-/// this one left ([`Journal::made`]).
+/// The state of a moving state machine. The `u64` is the number of state machines that the node had made for the
+/// partition before this one was detached ([`Journal::made`]).
 enum Place {
     Leaving(Moving<Detached>, u64),
-    /// Until then.
+    /// Detached until the given time.
     Away(Detached, Monotonic, u64),
     Coming(Moving<()>, u64),
-    /// It is there, and behind.
+    /// Attached again, but not caught up.
     Late,
 }
 
-/// See the module. Its random numbers are its own, so that the embedder's other choices do not depend on it.
+/// Detaches and attaches state machines. It has its own random numbers, so that the embedder's other choices do not
+/// depend on it.
 pub(super) struct Machines {
     random: Random,
     journal: Journal,
@@ -43,18 +44,18 @@ impl Machines {
         Machines { random, journal: journal.unwrap_or_default(), next_at, places: BTreeMap::new() }
     }
 
-    /// Whether all of them are in their places.
+    /// Whether all state machines are attached and caught up.
     pub(super) fn are_idle(&self) -> bool {
         self.places.is_empty()
     }
 
-    /// Whether an entry of this partition may be acknowledged without a result for that reason.
+    /// Whether this partition's state machine is moving. Its entries may then be acknowledged without a result.
     pub(super) fn is_moving(&self, partition: u64) -> bool {
         self.places.contains_key(&partition)
     }
 
-    /// Takes one off its partition now and then, as long as `takes` says so. `back`
-    /// counts those that came back.
+    /// Advances the moving state machines, and detaches one now and then if `takes` is set. `back` counts those that
+    /// were attached again.
     pub(super) fn turn(
         &mut self,
         now: Monotonic,
@@ -83,7 +84,7 @@ impl Machines {
                         *back += 1;
                         Some(Place::Late)
                     }
-                    // The partition has another replica here, which began with a state machine of its own.
+                    // The node has a new replica of the partition, which started with its own state machine.
                     Poll::Ready(Err(error))
                         if matches!(error.reason(), MachineRefusal::Occupied(_)) && made > before =>
                     {
@@ -117,8 +118,8 @@ impl Machines {
     }
 }
 
-/// Only a node that ends, or has no replica of the partition, may refuse: the entries that a detached state
-/// machine needs are held for it.
+/// Checks a refusal. Only a node that is stopping or has no replica of the partition may refuse, because the entries
+/// that a detached state machine needs are held for it.
 fn refused(partition: u64, why: &MachineRefusal) -> Verdict {
     ensure(10, matches!(why, MachineRefusal::Request(_)), || {
         format!("partition {partition}: a state machine that was there a moment ago was refused: {why}")

@@ -1,5 +1,5 @@
-//! Room that the embedding program reserves for its appends: some of it is used, some given back, some waits
-//! given up.
+//! Capacity that the embedding program reserves for its appends. Some permits are used, some are returned, and some
+//! reservations are abandoned.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -7,10 +7,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use tidelog::{Partition, Permit, Reserving};
 
-/// Reservations under way, and permits, at most.
+/// The maximum number of pending reservations, and of permits.
 const EACH_MAX: usize = 4;
 
-/// See the module.
+/// The pending reservations and the granted permits, each with its partition.
 #[derive(Default)]
 pub(super) struct Permits {
     reserving: VecDeque<(u64, Reserving)>,
@@ -24,7 +24,7 @@ impl Permits {
         }
     }
 
-    /// Takes the permits that have come. How many.
+    /// Collects the permits that were granted, and returns their number.
     pub(super) fn take(&mut self) -> u64 {
         let mut came = 0;
         for (partition, mut reserving) in std::mem::take(&mut self.reserving) {
@@ -37,7 +37,7 @@ impl Permits {
                 Poll::Pending => self.reserving.push_back((partition, reserving)),
             }
         }
-        // Too many: their room goes back.
+        // Dropping surplus permits returns their capacity.
         self.permits.truncate(EACH_MAX);
         came
     }
@@ -47,7 +47,7 @@ impl Permits {
         self.permits.pop_front()
     }
 
-    /// Gives up a wait, or gives back a permit.
+    /// Abandons a pending reservation, or returns a permit.
     pub(super) fn forget_one(&mut self) {
         if self.reserving.pop_front().is_none() {
             drop(self.permits.pop_back());

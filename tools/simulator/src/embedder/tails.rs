@@ -8,19 +8,19 @@ use tidelog_sim::Random;
 use tidelog_types::Index;
 
 const TAILS_MAX: usize = 3;
-/// A program that is slow now and then does not take everything at once.
+/// The maximum number of records taken in one turn. It models a program that is sometimes slow.
 const TAKEN_MAX: usize = 50;
 
 /// The tails of one program.
 #[derive(Debug, Default)]
 pub(super) struct Tails {
     tails: Vec<(Following, Tail)>,
-    /// Records that they gave.
+    /// The number of records received.
     pub(super) records: u64,
 }
 
 impl Tails {
-    /// One more, in the place of another one if there are enough.
+    /// Starts a tail. At the limit, it replaces the oldest one.
     pub(super) fn begin(
         &mut self,
         partition: u64,
@@ -40,12 +40,12 @@ impl Tails {
         self.tails.push((Following::from(partition, from, checkers), handle.tail(from)));
     }
 
-    /// They end with what they have.
+    /// Drops all tails.
     pub(super) fn end(&mut self) {
         self.tails.clear();
     }
 
-    /// Takes what has come.
+    /// Checks the records that have arrived.
     pub(super) fn turn(&mut self, checkers: &mut Checkers) -> Verdict {
         let mut cx = Context::from_waker(Waker::noop());
         for (following, tail) in &mut self.tails {

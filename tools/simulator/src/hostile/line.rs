@@ -10,19 +10,19 @@ const QUEUE_MAX: usize = 256;
 /// A connection.
 #[derive(Debug)]
 pub(super) struct Line {
-    /// None: it is being dialled.
+    /// The connection, or `None` while it is being dialled.
     pub(super) conn: Option<ConnId>,
     /// The node at its other end, once that is known.
     pub(super) to: Option<u64>,
     pub(super) dialled: bool,
     pub(super) attempt: u64,
-    /// The process that it pretends to be; 0: not drawn yet.
+    /// The process id that the hostile member claims, or 0 if not drawn yet.
     own: u64,
-    /// The process at its other end; 0: it has not said it yet.
+    /// The peer's process id, or 0 if not received yet.
     pub(super) theirs: u64,
-    /// It has named the other one's process.
+    /// Whether the hostile member has echoed the peer's process id.
     pub(super) greeted: bool,
-    /// The other one has named its process.
+    /// Whether the peer has echoed the hostile member's process id.
     pub(super) present: bool,
     pub(super) counted: bool,
     pub(super) heard: Vec<u8>,
@@ -56,7 +56,7 @@ impl Line {
         Line::new(None, Some(to))
     }
 
-    /// The process that it is on this connection, and now and then another one from here on.
+    /// Returns the process id claimed on this connection. Now and then it switches to a new one.
     pub(super) fn process(&mut self, random: &mut Random) -> u64 {
         if self.own == 0 || random.below(50) == 0 {
             self.own = random.bits() | 1;
@@ -67,7 +67,7 @@ impl Line {
         self.own
     }
 
-    /// Whether both ends have named each other's process, as far as it knows.
+    /// Whether both ends have echoed each other's process id, as far as this end knows.
     pub(super) fn is_up(&self) -> bool {
         self.greeted && self.present
     }

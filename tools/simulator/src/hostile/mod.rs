@@ -6,8 +6,8 @@
 //! kinds of messages that it uses are drawn once for each run. It speaks over simulated connections of its
 //! own, like any process. Of the product it uses only the types of frames and messages.
 //!
-//! It may break agreement between nodes, because it can vote twice and confirm entries that it does not have.
-//! So its runs are judged node by node (`checkers/alone.rs`).
+//! It may break agreement between nodes, because it can vote twice and acknowledge entries that it does not have. So
+//! its runs are checked node by node (`checkers/alone.rs`).
 
 mod line;
 mod words;
@@ -27,11 +27,11 @@ use tidelog_sim::{Random, SimIo, World};
 use tidelog_types::{NodeId, PartitionId};
 pub(crate) use words::Habits;
 
-/// Connections that it has at most.
+/// The maximum number of connections.
 const LINES_MAX: usize = 64;
-/// Hellos of earlier connections that it keeps, to say them again.
+/// The maximum number of earlier hellos that are kept for replay.
 const RECORDED_MAX: usize = 32;
-/// A receive buffer.
+/// The size of a receive buffer.
 const RECV_BYTES: usize = 64 << 10;
 
 const LISTEN: u64 = 1;
@@ -45,14 +45,14 @@ fn token(what: u64, line: u64) -> Token {
     Token::net(what << 32 | line)
 }
 
-/// What a run's hostile member came to.
+/// The counters of a run's hostile member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Told {
     /// Channels that honest nodes took for a member's.
     pub(crate) channels: u64,
     /// Frames sent.
     pub(crate) frames: u64,
-    /// Frames of its own accord to replicas that lead, and to others.
+    /// Unsolicited frames sent to leaders. `to_followers` counts those to other replicas.
     pub(crate) to_leaders: u64,
     pub(crate) to_followers: u64,
 }
@@ -64,14 +64,14 @@ pub(crate) struct Hostile {
     io: SimIo,
     random: Random,
     habits: Habits,
-    /// What an honest process of its node would say of itself.
+    /// The hello that an honest process of this node would send.
     hello: Hello,
     others: Vec<(u64, SocketAddr)>,
     partitions: u64,
     listener: Option<ListenerId>,
     lines: BTreeMap<u64, Line>,
     last_line: u64,
-    /// Hellos that were said before, to whom.
+    /// Earlier hellos, each with its recipient.
     recorded: Vec<(u64, Bytes)>,
     /// The generations that it pretends to lead, by partition.
     thrones: BTreeMap<u64, u64>,
@@ -79,7 +79,7 @@ pub(crate) struct Hostile {
 }
 
 impl Hostile {
-    /// Takes the place of a node whose process is gone. `hello`: what that one would say.
+    /// Takes the place of a node whose process is gone. `hello` is that node's true hello.
     pub(crate) fn new(
         world: &World,
         id: u64,
@@ -109,7 +109,7 @@ impl Hostile {
         }
     }
 
-    /// Its turn: it hears, answers, and says something of its own.
+    /// Runs one turn: receives, answers, and sends unsolicited messages.
     pub(crate) fn turn(&mut self, cluster: &Cluster) {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
@@ -165,7 +165,7 @@ impl Hostile {
         self.last_line
     }
 
-    /// Something of its own accord.
+    /// Dials, sends and closes at random.
     fn act(&mut self, cluster: &Cluster) {
         if self.lines.len() < LINES_MAX && self.random.below(8) == 0 {
             self.dial();
@@ -186,7 +186,7 @@ impl Hostile {
         }
     }
 
-    /// A new connection to one of the others, mostly if there is none that is up.
+    /// Dials another node, usually only if no connection to it is up.
     fn dial(&mut self) {
         let Some((to, address)) = self.random.pick(&self.others).copied() else { return };
         let up = self.lines.values().any(|line| line.to == Some(to) && (line.is_up() || line.conn.is_none()));
@@ -198,20 +198,20 @@ impl Hostile {
         self.io.submit(token(CONNECT, number), Op::Connect { address: address.into() });
     }
 
-    /// The first words on a connection that it dialled.
+    /// Sends the first frames on a dialled connection.
     fn begin(&mut self, number: u64) {
         let Some(to) = self.lines.get(&number).and_then(|line| line.to) else { return };
         let recorded: Vec<Bytes> =
             self.recorded.iter().filter(|(node, _)| *node == to).map(|(_, bytes)| bytes.clone()).collect();
         if self.habits.recorded && self.random.below(3) == 0 && !recorded.is_empty() {
-            // What an earlier connection began with, in its order.
+            // Replay the hellos of an earlier connection.
             recorded.into_iter().rev().take(2).for_each(|bytes| self.queue(number, bytes));
             return;
         }
         self.greet(number);
     }
 
-    /// Its hello, as it is due on this connection, or one that lies.
+    /// Sends the hello that is due on this connection, or a falsified one.
     fn greet(&mut self, number: u64) {
         let mut hello = self.hello.clone();
         let Some(line) = self.lines.get_mut(&number) else { return };
@@ -242,7 +242,7 @@ impl Hostile {
         self.queue(number, bytes);
     }
 
-    /// Frames that came in.
+    /// Handles the frames received on a connection.
     fn hear(&mut self, number: u64, cluster: &Cluster) {
         while let Some(line) = self.lines.get_mut(&number) {
             let Ok(Some(header)) = FrameHeader::decode(&line.heard) else { return };
@@ -268,7 +268,7 @@ impl Hostile {
                 FrameKind::Messages | FrameKind::Append => self.answer(number, header.kind, meta, cluster),
                 FrameKind::Refused => return self.close(number),
                 FrameKind::ClientHello => {
-                    // A client: it is told nonsense.
+                    // Clients get garbage.
                     let bytes = words::garbage(&mut self.random);
                     self.queue(number, bytes);
                     self.flush(number);
@@ -279,7 +279,7 @@ impl Hostile {
         }
     }
 
-    /// Says one frame of what it draws.
+    /// Sends one random frame.
     fn say_something(&mut self, number: u64, cluster: &Cluster) {
         let Some(to) = self.lines.get(&number).and_then(|line| line.to) else { return };
         if self.habits.garbage && self.random.below(200) == 0 {
@@ -315,7 +315,7 @@ impl Hostile {
         }
     }
 
-    /// Answers what a peer said, as nobody should believe it.
+    /// Sends false answers to a peer's messages.
     fn answer(&mut self, number: u64, kind: FrameKind, meta: &[u8], cluster: &Cluster) {
         let Some(to) = self.lines.get(&number).and_then(|line| line.to) else { return };
         for said in words::said(kind, meta) {
@@ -358,7 +358,7 @@ impl Hostile {
         }
     }
 
-    /// The node whose place it has.
+    /// Returns the id of the impersonated node.
     pub(crate) fn node(&self) -> NodeId {
         NodeId(self.id)
     }

@@ -14,11 +14,11 @@ use tidelog_types::{
     ReplicatedMs, WallMs,
 };
 
-/// Messages of one frame at most, mostly.
+/// The usual maximum number of messages in a frame.
 const MESSAGES_MAX: u64 = 8;
-/// And when it floods.
+/// The maximum number of messages in a frame during a flood.
 const FLOOD: u64 = 1000;
-/// Kinds of messages.
+/// The number of message kinds.
 const KINDS: u64 = 23;
 const LOST: u64 = 15;
 const REMOVED: u64 = 16;
@@ -33,32 +33,32 @@ const FETCH_SNAPSHOT: u64 = 20;
 const SNAPSHOT_PIECE: u64 = 21;
 const NO_SNAPSHOT: u64 = 22;
 
-/// What one hostile member does at all: a subset, for what is absent lets the rest go further.
+/// The behaviours of one hostile member. They are a random subset, because the absence of some lets others go further.
 #[derive(Clone, Debug)]
 pub(crate) struct Habits {
-    /// Kinds of messages that it says by itself.
+    /// The kinds of messages that it sends unsolicited.
     kinds: Vec<u64>,
-    /// It grants whatever it is asked for.
+    /// Grants every vote.
     votes: bool,
-    /// It confirms whatever it is sent.
+    /// Acknowledges every append and heartbeat.
     confirms: bool,
-    /// It pretends to be elected.
+    /// Pretends to be elected.
     pub(super) leads: bool,
-    /// It says hellos that lie.
+    /// Sends falsified hellos.
     pub(super) hellos: bool,
-    /// It calls itself by other members' names.
+    /// Impersonates other members.
     pub(super) other_names: bool,
-    /// It says again what it said on earlier connections.
+    /// Replays hellos of earlier connections.
     pub(super) recorded: bool,
-    /// It says bytes that are no frames.
+    /// Sends bytes that are not frames.
     pub(super) garbage: bool,
-    /// It says far too much.
+    /// Sends floods of messages.
     floods: bool,
-    /// It does not receive what it is sent, but for the first words.
+    /// Stops receiving after the first bytes of a connection.
     pub(super) deaf: bool,
-    /// Most of its numbers are near the truth.
+    /// Keeps most numbers near the truth.
     shrewd: bool,
-    /// It asks a question right behind a new generation.
+    /// Sends a request directly after announcing a new generation.
     hurries: bool,
     pub(super) frames_max: u64,
     pub(super) pause_us: u64,
@@ -67,7 +67,7 @@ pub(crate) struct Habits {
 impl Habits {
     pub(crate) fn draw(random: &mut Random) -> Habits {
         let mut kinds: Vec<u64> = (0..KINDS).filter(|kind| *kind != LOST && random.below(3) != 0).collect();
-        // It ends a node's part, until people say otherwise: seldom, or nothing else would be seen.
+        // `Lost` excludes a node until an operator intervenes. It must be rare, or nothing else would be tested.
         if random.below(4) == 0 {
             kinds.push(LOST);
         }
@@ -76,7 +76,7 @@ impl Habits {
         }
         let other_names = random.coin();
         if other_names {
-            // Two names are believed.
+            // A node believes a removal that it hears under two names.
             kinds.retain(|kind| *kind != REMOVED);
         }
         Habits {
@@ -100,7 +100,7 @@ impl Habits {
 
 #[cfg(test)]
 impl Habits {
-    /// It says nothing but messages of repair and of snapshots, of every kind.
+    /// Sends only repair and snapshot messages, of every kind.
     pub(crate) fn repairs() -> Habits {
         Habits {
             kinds: vec![
@@ -130,7 +130,7 @@ impl Habits {
     }
 }
 
-/// A frame of `kind`, its checksums right.
+/// Builds a frame of `kind` with correct checksums.
 fn frame(kind: FrameKind, meta: &[u8], payload: &[u8]) -> Bytes {
     let padded = |bytes: &[u8]| {
         let mut out = bytes.to_vec();
@@ -151,7 +151,7 @@ fn frame(kind: FrameKind, meta: &[u8], payload: &[u8]) -> Bytes {
     Bytes::from([&header[..], &meta_padded, &payload_padded].concat())
 }
 
-/// Makes a header's checksum right.
+/// Corrects a header's checksum.
 fn seal(header: &mut [u8]) {
     let crc = crc32c::crc32c(header.get(4..64).unwrap_or_default());
     if let Some(place) = header.get_mut(..4) {
@@ -159,7 +159,7 @@ fn seal(header: &mut [u8]) {
     }
 }
 
-/// The messages of a frame, as far as they are any.
+/// Returns the messages of a frame that can be decoded.
 pub(super) fn said(kind: FrameKind, meta: &[u8]) -> Vec<(PartitionId, PeerBody)> {
     match kind {
         FrameKind::Append => {
@@ -169,7 +169,7 @@ pub(super) fn said(kind: FrameKind, meta: &[u8]) -> Vec<(PartitionId, PeerBody)>
     }
 }
 
-/// Bytes that are no frame, or not all of one, or one that belongs elsewhere.
+/// Returns random bytes, a partial frame, or a frame of an unexpected kind.
 pub(super) fn garbage(random: &mut Random) -> Bytes {
     let kinds = [1, 2, 3, 4, 5, 6, 7, 16, 17, 32, 33, 34, 35, 36, 37, 38, 39, 48, 49, 50];
     let kind =
@@ -181,7 +181,7 @@ pub(super) fn garbage(random: &mut Random) -> Bytes {
             return Bytes::from(any);
         }
         1 => {
-            // Lengths that lie.
+            // False lengths.
             for at in [12, 20] {
                 let length = if random.coin() { u32::MAX } else { random.below(1 << 23) as u32 };
                 if let Some(place) = header.get_mut(at..at + 4) {
@@ -201,7 +201,7 @@ pub(super) fn garbage(random: &mut Random) -> Bytes {
     Bytes::copy_from_slice(&header)
 }
 
-/// Makes a hello lie in one point.
+/// Falsifies one field of a hello.
 pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<u64>, other_names: bool) {
     let hello = &mut said.hello;
     match random.below(14) {
@@ -244,7 +244,7 @@ pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<
     }
 }
 
-/// The answer to what an honest peer said: everything granted, everything confirmed.
+/// Returns a reply to an honest peer that grants every vote and acknowledges everything.
 pub(super) fn reply(
     random: &mut Random,
     habits: &Habits,
@@ -282,14 +282,14 @@ pub(super) fn reply(
     Some(frame(FrameKind::Messages, &encode_message(partition, &PeerBody::Raft(answer)), &[]))
 }
 
-/// One frame's worth of words to one replica.
+/// Builds one frame for one replica.
 pub(super) struct Words<'a> {
     pub(super) random: &'a mut Random,
     pub(super) habits: &'a Habits,
-    /// Whom it speaks to.
+    /// The receiving replica.
     pub(super) replica: Option<&'a Replica>,
     pub(super) partition: PartitionId,
-    /// The generation that it pretends to lead.
+    /// The generation that the hostile member pretends to lead.
     pub(super) throne: Option<u64>,
     /// The cluster's tag in records.
     pub(super) tag: u32,
@@ -330,7 +330,7 @@ impl Words<'_> {
         frame(FrameKind::Messages, &meta, &[])
     }
 
-    /// A new generation, and a question whose answer names what is promised: that is not durable yet.
+    /// Announces a new generation, then sends a request whose answer names the hard state, which is not durable yet.
     fn hurried(&mut self) -> Bytes {
         let last = self.last();
         let generation = Generation(self.replica.map_or(1, |replica| replica.generation().0 + 1));
@@ -385,7 +385,7 @@ impl Words<'_> {
         Index(self.near(truth))
     }
 
-    /// Mostly an entry of the log.
+    /// Returns a position that is usually in the receiver's log.
     fn position(&mut self) -> Position {
         let index = self.index();
         let truth =
@@ -461,7 +461,7 @@ impl Words<'_> {
                 return PeerBody::Snapshot(SnapshotMessage::Fetch { covered, at, above });
             }
             NO_SNAPSHOT => return PeerBody::Snapshot(SnapshotMessage::Lacking),
-            // Without the bytes that belong to them.
+            // These messages lack their payloads.
             BASE => Message::Free(Free::Base { generation, round: self.round() }),
             GIVEN_BASE => return PeerBody::Repair(Repair::Base),
             SNAPSHOT_PIECE => return PeerBody::Snapshot(self.piece()),
@@ -477,7 +477,7 @@ impl Words<'_> {
         })
     }
 
-    /// The end of a log that is better than any.
+    /// Returns a log end that is usually ahead of the receiver's.
     fn claimed(&mut self) -> Position {
         match self.random.below(3) {
             0 => self.position(),
@@ -488,8 +488,7 @@ impl Words<'_> {
         }
     }
 
-    /// An append with entries: behind the log's end, or in the place of entries that are
-    /// there, committed ones too.
+    /// Builds an append whose entries follow the log's end or replace existing entries, including committed ones.
     fn append(&mut self) -> Bytes {
         let generation = self.generation();
         let prev = if self.random.coin() { self.last() } else { self.position() };
@@ -510,7 +509,7 @@ impl Words<'_> {
         frame(FrameKind::Fetched, &encode_message(self.partition, &message), &payload)
     }
 
-    /// A base, or a piece of a snapshot's file.
+    /// Builds a frame with a base or a piece of a snapshot file.
     fn bytes_beside(&mut self, kind: u64) -> Bytes {
         let message = self.message(kind);
         let bytes = if kind == SNAPSHOT_PIECE { self.any_bytes(2000) } else { self.base() };
@@ -522,7 +521,7 @@ impl Words<'_> {
         (0..self.random.below(most)).map(|_| self.random.below(256) as u8).collect()
     }
 
-    /// The base of the log of whom it speaks to, with some of its numbers replaced.
+    /// Returns the base of the receiver's log, with some of its numbers replaced.
     fn base(&mut self) -> Vec<u8> {
         let removed = Index(self.random.below(self.mark() + 1));
         let true_one = self.replica.and_then(|replica| replica.base(removed, 1 << 20));
@@ -543,13 +542,13 @@ impl Words<'_> {
         SnapshotMessage::Piece { covered, at, file_bytes: self.near(100_000) }
     }
 
-    /// What a snapshot covers.
+    /// Draws the position that a snapshot covers.
     fn covered(&mut self) -> Position {
         let truth = self.replica.map_or(Position::ZERO, Replica::snapshot);
         if self.random.coin() { truth } else { self.position() }
     }
 
-    /// A place in the file of a snapshot.
+    /// Draws an offset in a snapshot file.
     fn place(&mut self) -> u64 {
         let piece = self.random.below(4) * (128 << 10);
         self.near(piece)
@@ -560,7 +559,7 @@ impl Words<'_> {
         let (mut out, mut before, mut stamp) = (Vec::new(), prev, 0);
         let count = self.random.between((1, 4));
         if self.habits.shrewd || self.random.coin() {
-            // About the time that it is.
+            // Roughly the current time.
             stamp = 1_000 * self.random.below(1 << 12);
         }
         for _ in 0..count {

@@ -6,26 +6,26 @@ use tidelog_metadata::{Answer, Command, Outcome, Query, Task};
 use tidelog_sim::Random;
 
 const GROUP: &str = "jobs";
-/// For how long a member keeps its lease: from, to.
+/// The range of the time for which a member renews its lease.
 const STAYS_NS: (u64, u64) = (500 * MILLI, 6_000 * MILLI);
-/// The core's leader looks at the leases so often.
+/// The interval at which the core's leader checks the leases.
 const LOOK_NS: u64 = 250 * MILLI;
 
 /// Joins the group, keeps its lease for a while, leaves or falls silent, and joins again under another name.
 pub(super) struct Member {
     id: u64,
     tasks: u32,
-    /// Leases that it had before. The number is part of its name.
+    /// The number of earlier leases. It is part of the member's name.
     earlier: u64,
     lease: Option<Lease>,
 }
 
-/// Times are true times.
+/// A member's lease. All times are true times.
 struct Lease {
     id: u64,
-    /// When the last request was sent that the core has confirmed.
+    /// The send time of the last request that the core confirmed.
     kept: u64,
-    /// It is not kept from then on.
+    /// The time at which the member stops renewing.
     stays_until: u64,
     end: End,
 }
@@ -34,7 +34,7 @@ struct Lease {
 enum End {
     Revoke,
     Silence,
-    /// One more request to keep it, this long after its time. It races with the leader's decision to end it.
+    /// One more renewal, this long after the lease is due. It races with the leader's decision to end the lease.
     Late(u64),
 }
 
@@ -47,7 +47,7 @@ impl Member {
         self.lease.as_ref().map(|lease| lease.id)
     }
 
-    /// The same for all requests under one name: a late one would shorten the lease otherwise.
+    /// Returns the lease duration. It is constant for one name; otherwise a late request could shorten the lease.
     const fn time_ms(&self) -> u64 {
         1000 + (self.id * 7919 + self.earlier * 104_729) % 1000
     }
@@ -124,7 +124,7 @@ impl Member {
 /// Follows the group, and gives tasks back: mostly when it is asked to, and now and then of its own accord.
 #[derive(Default)]
 pub(super) struct Holder {
-    /// The last view of the group.
+    /// The change number of the last view of the group.
     seen: u64,
     tasks: Vec<Task>,
     /// The task that it gave back last, and the token.
@@ -133,7 +133,7 @@ pub(super) struct Holder {
 }
 
 impl Holder {
-    /// Whether it asks for the group again without a pause. A wrong holder may last only a moment.
+    /// Whether to query the group again without a pause. A wrong holder may last only a moment.
     pub(super) const fn has_news(&self) -> bool {
         self.has_news
     }

@@ -15,9 +15,9 @@ const FLOOD_BYTES: u64 = 4_608 << 10;
 /// Puts, deletes and lists keys, and lists the leases.
 pub(super) struct Owner {
     flood: bool,
-    /// Bytes of large values that it has yet to write.
+    /// The bytes of large values that remain to be written.
     large_bytes: u64,
-    /// Its lease, and the one before.
+    /// The current lease and the previous one.
     leases: [u64; 2],
 }
 

@@ -10,9 +10,9 @@ const PREFIXES: [&str; 4] = ["", OWNED, "owned/1", "key"];
 /// An answer with so many bytes of values may not have had room for all changes.
 const LARGE_BYTES: usize = 4 << 10;
 
-/// See the module.
+/// The state of one watch.
 pub(super) struct Watcher {
-    /// It always watches all keys.
+    /// Whether the watch always covers all keys.
     whole: bool,
     prefix: &'static str,
     from: u64,
@@ -24,7 +24,7 @@ impl Watcher {
         Watcher { whole, prefix: "", from: 1, behind: false }
     }
 
-    /// Whether it asks again without a pause.
+    /// Whether to query again without a pause.
     pub(super) const fn is_behind(&self) -> bool {
         self.behind
     }

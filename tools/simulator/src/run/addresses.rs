@@ -9,7 +9,7 @@ use tidelog_types::NodeId;
 
 /// Longest time after healing until all nodes know each other's statements.
 const KNOWN_MAX_NS: u64 = 30 * SECOND;
-/// Time between two looks.
+/// The interval between two checks.
 const LOOK_NS: u64 = SECOND / 8;
 
 impl Run {
@@ -32,7 +32,7 @@ impl Run {
         }
     }
 
-    /// The last blow: nodes lose their zones, so that the loads can become level. That takes a restart.
+    /// The last fault: nodes lose their zones, so that the load can be balanced. That takes a restart.
     pub(super) fn take_zones_back(&mut self) {
         self.cluster.statements.are_drawn = false;
         for id in std::mem::take(&mut self.cluster.statements.zones).into_keys() {
@@ -42,7 +42,7 @@ impl Run {
         }
     }
 
-    /// Invariant 38: all nodes and the core come to have the statement that each node makes.
+    /// Checks invariant 38: all nodes and the core learn the address and zone that each node states.
     pub(super) fn settle_statements(&mut self) -> Verdict {
         let limit = self.world.now() + KNOWN_MAX_NS;
         while let Err(why) = self.statements_are_known() {

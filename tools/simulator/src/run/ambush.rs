@@ -1,7 +1,8 @@
-//! Faults that wait for a short state of the protocol.
+//! Faults that are triggered by a short-lived state of the protocol.
 //!
 //! A joint configuration or a transfer lasts a few milliseconds, so faults at random times hardly ever meet one. An
-//! ambush looks at a node after each of its turns. When it sees such a state, it strikes a node that the state depends on.
+//! ambush inspects a node after each of its turns. When it sees such a state, it injects a fault into a node that the
+//! state depends on.
 
 use super::{HEAL, LOSE, SECOND};
 use crate::cluster::Cluster;
@@ -10,7 +11,7 @@ use tidelog_consensus::Replica;
 use tidelog_sim::{Random, World};
 use tidelog_types::PartitionId;
 
-/// Time between two strikes, so that the cluster gets on: from, to.
+/// The range of the pause between two faults, which lets the cluster make progress.
 const REST_NS: (u64, u64) = (SECOND, 4 * SECOND);
 /// A node loses power within this time.
 const CRASH_WITHIN_NS: u64 = 3_000_000;
@@ -18,13 +19,13 @@ const CRASH_WITHIN_NS: u64 = 3_000_000;
 /// A state that an ambush waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Prey {
-    /// A follower has a joint configuration: its leader is struck.
+    /// A follower has a joint configuration. The fault hits its leader.
     Joint,
-    /// A leader has a configuration that is not committed: it is struck.
+    /// A leader has an uncommitted configuration. The fault hits that leader.
     Change,
-    /// A leader hands over: it or its target is struck.
+    /// A leader transfers leadership. The fault hits it or its target.
     Transfer,
-    /// A new leader has committed nothing of its own generation: it is struck.
+    /// A new leader has committed nothing of its own generation. The fault hits that leader.
     NewLeader,
 }
 
@@ -40,7 +41,7 @@ impl Prey {
         }
     }
 
-    /// The node to strike, if the replica is in this state.
+    /// Returns the node to hit, if the replica is in this state.
     fn victim(self, replica: &Replica, random: &mut Random) -> Option<u64> {
         let (leads, committed) = (replica.is_leader(), || replica.marks().high_water);
         let is_there = match self {
@@ -56,10 +57,10 @@ impl Prey {
     }
 }
 
-/// See the module.
+/// The state-triggered faults of a run.
 #[derive(Default)]
 pub(super) struct Ambush {
-    /// The states that it waits for, each with the strikes that are left.
+    /// The awaited states, each with its number of remaining faults.
     waits: Vec<(Prey, u64)>,
     rests_until: u64,
     struck: [u64; Prey::ALL.len()],
@@ -79,12 +80,12 @@ impl Ambush {
         Ambush { waits, rests_until: 2 * SECOND, ..Ambush::default() }
     }
 
-    /// How often it has struck, by the name of the state.
+    /// Returns the number of injected faults, by the name of the state.
     pub(super) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         Prey::ALL.map(Prey::name).into_iter().zip(self.struck)
     }
 
-    /// A node has had a turn.
+    /// Inspects a node after its turn, and may inject a fault.
     pub(super) fn look_at(&mut self, id: u64, cluster: &Cluster, world: &World, random: &mut Random) {
         if world.now() < self.rests_until {
             return;
@@ -102,7 +103,7 @@ impl Ambush {
     }
 }
 
-/// The node loses power, stands still, or is cut off.
+/// Crashes, pauses or isolates the node.
 fn strike(victim: u64, cluster: &Cluster, world: &World, random: &mut Random) {
     let time =
         Schedule::pause(random, cluster.profile.election_timeout).min(cluster.profile.election_timeout * 8);

@@ -1,4 +1,4 @@
-//! The calm period at the end of a run: everything returns, is whole, and is the same on all nodes.
+//! The period without faults at the end of a run. All nodes return, all damage is repaired, and all replicas converge.
 //!
 //! It checks invariant 18: a leader soon, new appends, damage found and repaired, equal replicas, clean
 //! stops. Each has a bound in simulated time.
@@ -7,21 +7,20 @@ use super::{Run, SECOND};
 use crate::checkers::{Verdict, Violation, broken, ensure};
 use std::time::Duration;
 
-/// Longest a clean stop may take: what is in flight drains for a bounded time.
+/// The time limit for a clean stop. Operations in flight drain for a bounded time.
 const STOP_MAX: Duration = Duration::from_secs(8);
-/// Longest that a node may still be opening its log when faults end.
+/// The time limit for a node that is still opening its WAL when the faults end.
 const OPENING_MAX_NS: u64 = 600 * SECOND;
-/// Longest that a replica may take that needs a snapshot of another one.
+/// The time limit for a replica that needs another replica's snapshot.
 const CATCH_UP_MAX_NS: u64 = 60 * SECOND;
-/// Longest that damage may go unrepaired once everything works, known or not: time to
-/// look for it, and to fetch it.
+/// The time limit for finding and repairing damage after the faults end.
 const HEAL_MAX_NS: u64 = 120 * SECOND;
-/// Longest that a log may take to come to its size: its segments are let go as traffic goes on.
+/// The time limit for a WAL to shrink to its size. Its segments are released as traffic goes on.
 const SHRINK_MAX_NS: u64 = 60 * SECOND;
-/// For how long it is looked on then, and by how many segments it may be longer for a moment.
+/// The time for which a WAL must then stay small. It may briefly exceed its size by `STAYS_MORE` segments.
 const STAYS_NS: u64 = 5 * SECOND;
 const STAYS_MORE: u64 = 3;
-/// How often it is looked whether everything is whole.
+/// The interval between two checks for remaining damage.
 const HEAL_LOOK_NS: u64 = SECOND / 4;
 
 impl Run {
@@ -36,13 +35,13 @@ impl Run {
         for id in self.profile.nodes.clone() {
             self.boot(id)?;
         }
-        // A node that was opening its log on a slow disk comes when it is done.
+        // A node that was opening its WAL on a slow disk returns when that is done.
         self.turned.clear();
         let limit = self.world.now() + OPENING_MAX_NS;
         let nodes = self.profile.nodes.len();
         let back = self.until(limit, move |run| run.turned.len() == nodes)?;
         ensure(18, back, || format!("only nodes {:?} came back", self.turned))?;
-        // Operations that stood still when the faults ended are a disk that is not healed yet.
+        // Wait for operations that were stalled when the faults ended.
         self.until(self.world.now() + self.schedule.stall_max_ns(), |_| false)?;
         let patience = u64::try_from(self.cluster.patience().as_nanos()).unwrap_or(SECOND);
         let limit = self.world.now() + patience;
@@ -59,14 +58,14 @@ impl Run {
         }
     }
 
-    /// Replicas that lack what their leaders do not keep any more catch up all the same.
+    /// Checks that replicas catch up even if they lack entries that their leaders no longer keep.
     pub(super) fn catch_up(&mut self) -> Verdict {
         let told = |run: &Run| run.checkers.left_behind(run.cluster.nodes.values());
         let caught_up = self.until(self.world.now() + CATCH_UP_MAX_NS, |run| told(run).is_ok())?;
         if caught_up { Ok(()) } else { told(self).or_else(|why| broken(18, why)) }
     }
 
-    /// New appends are acknowledged in every partition.
+    /// Checks that new appends are acknowledged in every partition.
     pub(super) fn progress(&mut self) -> Verdict {
         let goal: Vec<u64> = self.workload.acked().iter().map(|acked| acked + 3).collect();
         let patience = u64::try_from(self.cluster.patience().as_nanos()).unwrap_or(SECOND);
@@ -79,8 +78,8 @@ impl Run {
         })
     }
 
-    /// Everything that is damaged is found and whole again, whether anybody reads it or not. And nothing is
-    /// taken for damaged that is not.
+    /// Checks that all damage is found and repaired, even if no client reads it, and that intact data is not taken for
+    /// damaged.
     pub(super) fn heal(&mut self) -> Verdict {
         let limit = self.world.now() + HEAL_MAX_NS;
         loop {
@@ -116,11 +115,11 @@ impl Run {
         Ok(())
     }
 
-    /// Under load, each node's log comes to take little more space than what its replicas keep, and stays so
-    /// (invariant 25).
+    /// Checks that, under load, each WAL shrinks to little more than the entries that its replicas keep, and stays that
+    /// small (invariant 25).
     pub(super) fn stay_small(&mut self) -> Verdict {
-        // A replica may let go at any moment of all that it held back, for others or until it had a snapshot. The log
-        // then needs its time again; once for each partition.
+        // A replica may at any moment release all entries that it retained for peers or until a snapshot. The WAL then
+        // needs time to shrink again, once for each partition.
         for _ in 0..self.profile.partitions {
             if self.stays_small()?.is_ok() {
                 return Ok(());
@@ -129,7 +128,7 @@ impl Run {
         self.stays_small()?.or_else(|why| broken(25, format!("it was less a moment ago: {why}")))
     }
 
-    /// The log comes to its size; whether it stays so.
+    /// Waits until the WALs have shrunk. The inner result says whether they stay small.
     fn stays_small(&mut self) -> Result<Result<(), String>, Violation> {
         let limit = self.world.now() + SHRINK_MAX_NS;
         loop {
@@ -149,7 +148,7 @@ impl Run {
         Ok(Ok(()))
     }
 
-    /// An entry in a bad place, and who else has it.
+    /// Describes a damaged entry and its copies on other nodes.
     fn describe_lack(&self, (node, partition, index): (u64, u64, u64)) -> String {
         let wanted = self.checkers.log(node, partition).and_then(|log| log.entry(index).copied());
         let others: Vec<_> = self
@@ -167,7 +166,7 @@ impl Run {
         format!("node {node} ({own}) partition {partition} index {index} at {wanted:?}, {others:?}")
     }
 
-    /// Without new requests, all replicas become the same.
+    /// Stops new requests and checks that all replicas converge.
     pub(super) fn converge(&mut self) -> Verdict {
         self.workload.stop();
         let patience = u64::try_from(self.cluster.patience().as_nanos()).unwrap_or(SECOND);
@@ -182,7 +181,7 @@ impl Run {
         }
     }
 
-    /// Every node stops cleanly within its bound.
+    /// Checks that every node stops cleanly within its bound.
     pub(super) fn stop_all(&mut self) -> Verdict {
         self.closing = true;
         for id in self.cluster.up() {

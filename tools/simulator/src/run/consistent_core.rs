@@ -1,4 +1,4 @@
-//! The consistent core in the calm: once nobody wants anything of it, partitions come to rest where the map says.
+//! The consistent core in the calm. Once operator commands stop, partitions settle where the map says.
 
 use super::{Run, SECOND};
 use crate::checkers::{Maps, Verdict, broken, ensure};
@@ -6,16 +6,16 @@ use std::collections::BTreeMap;
 use tidelog_metadata::{Command, Map, Order};
 use tidelog_types::{NodeId, PartitionId};
 
-/// Longest that partitions may take to come to rest.
+/// The time limit for partitions to settle.
 const REST_MAX_NS: u64 = 120 * SECOND;
-/// Longest that programs wait for the core while all is well.
+/// The time limit for the core to serve programs in the calm.
 const SERVED_MAX_NS: u64 = 30 * SECOND;
-/// Time between two looks, and between two tries of a command.
+/// The interval between two checks, and between two attempts of a command.
 const LOOK_NS: u64 = SECOND / 2;
 
 impl Run {
-    /// Operators take back everything that they have said about nodes. Then no partition moves any more, each has the
-    /// members that the map names, and the loads are level (invariant 24).
+    /// Reverts all operator commands about nodes. Then checks that no partition moves any more, each has the members
+    /// that the map names, and the load is balanced (invariant 24).
     pub(super) fn settle_map(&mut self) -> Verdict {
         if self.undecided || self.profile.replication < 2 {
             return Ok(());
@@ -51,8 +51,8 @@ impl Run {
         }
     }
 
-    /// Programs get what they wait for: leases that are not kept end (invariant 32), every task has a holder (33), and a
-    /// watch delivers the acknowledged changes (35).
+    /// Checks that programs are served: leases that are not renewed end (invariant 32), every task has a holder (33),
+    /// and a watch delivers the acknowledged changes (35).
     pub(super) fn serve_programs(&mut self) -> Verdict {
         if self.profile.programs.count == 0 || !self.lost.is_empty() {
             return Ok(());
@@ -79,7 +79,7 @@ impl Run {
         Maps::of(self.cluster.nodes.get(leader)?).cloned()
     }
 
-    /// Why not everything is as it is to be. What operators have said is taken back meanwhile.
+    /// Checks that all partitions have settled, and reverts any remaining operator commands.
     pub(super) fn rests(&mut self) -> Result<(), String> {
         let map = self.leading_map().ok_or("the core has no leader")?;
         let marked: Vec<NodeId> = map.marked().map(|(node, _)| node).collect();
@@ -144,7 +144,7 @@ mod tests {
         }
     }
 
-    /// The moves waited for as long as the disk hung, and kept their partitions from moving elsewhere.
+    /// Regression: the moves waited for as long as the disk hung, and kept their partitions from moving elsewhere.
     #[test]
     fn moves_to_a_disk_that_hangs_are_taken_back() {
         let mut run = with_an_empty_node(71, 2);
@@ -205,7 +205,7 @@ mod tests {
         run
     }
 
-    /// A replica that was about to go to another node got leaderships until it went.
+    /// Regression: a replica that was about to move to another node got leaderships until it moved.
     #[test]
     fn a_replica_that_moves_away_gets_no_leadership() {
         let mut run = with_an_empty_node(65, 6);

@@ -10,7 +10,7 @@ use crate::profile::Profile;
 use crate::program::Programs;
 use tidelog_sim::Random;
 
-/// See the module.
+/// The feature that a seed is certain to exercise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Focus {
     /// Any cluster.
@@ -19,11 +19,11 @@ pub(super) enum Focus {
     Members,
     /// Two of three nodes lose their disks in the end.
     LostMajority,
-    /// Leaderships are handed over, and nodes fail meanwhile.
+    /// Leaderships are transferred, and nodes fail meanwhile.
     Transfers,
     /// Followers are left behind, and catch up by a base.
     LeftBehind,
-    /// Bytes of disks go bad.
+    /// Disks are corrupted.
     Damage,
     /// A disk loses the end of a log that few nodes have.
     LoneTail,
@@ -45,7 +45,7 @@ impl Focus {
         }
     }
 
-    /// Draws a profile that suits it.
+    /// Draws a profile that suits the focus.
     pub(super) fn profile(self, random: &mut Random) -> Profile {
         let mut profiles = std::iter::repeat_with(|| Profile::draw(random));
         let mut profile = profiles.find(|profile| self.suits(profile)).expect("the draws have no end");
@@ -75,7 +75,7 @@ impl Focus {
         }
     }
 
-    /// Adds the blows that the run is certain to have.
+    /// Adds the faults that the run is certain to have.
     pub(super) fn arrange(self, schedule: &mut Schedule, seconds: u64, random: &mut Random) {
         match self {
             Focus::Damage => schedule.add_early(&[Blow::Damage; 3], seconds, random),

@@ -8,10 +8,10 @@
 //! new appends (invariant 18) within ten election time-outs and the time for which the member was active,
 //! because generations that it drove apart meet at the pace at which they rose.
 //!
-//! Two effects that no other node can undo are excused and counted. The false member can make nodes commit
-//! different entries, or remove entries that another node lacks; such partitions wait for an operator. As a
-//! leader it can claim that a node lost confirmed entries, which bars the node until an operator lifts the
-//! bar. The run does this as an operator would.
+//! Two effects that no other node can undo are excused and counted. The false member can make nodes commit different
+//! entries, or remove entries that another node lacks; such partitions wait for an operator. As a leader it can claim
+//! that a node lost acknowledged entries, which excludes the node until an operator readmits it. The run does this as
+//! an operator would.
 
 use super::{BOOT, Run, SECOND, identity};
 use crate::checkers::{Verdict, ensure};
@@ -20,28 +20,28 @@ use std::path::Path;
 use tidelog_sim::Random;
 use tidelog_types::PartitionId;
 
-/// For how long it acts.
+/// The range of the time for which the hostile member is active.
 const ACTS_NS: (u64, u64) = (2 * SECOND, 10 * SECOND);
-/// How long a node is down that is restarted meanwhile.
+/// The range of the downtime of an honest node that is restarted meanwhile.
 const DOWN_NS: (u64, u64) = (SECOND / 50, SECOND);
-/// Honest nodes are restarted so often meanwhile, at most.
+/// The maximum number of restarts of honest nodes meanwhile.
 const RESTARTS_MAX: u64 = 3;
 
-/// What came of it.
+/// The counters of the hostile phase.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Outlived {
     told: Told,
-    /// Runs that had one.
+    /// The number of runs that had a hostile member.
     pub(super) runs: u64,
     /// Partitions that acknowledged appends again.
     again: u64,
-    /// Partitions whose nodes it made contradict each other, or lack what another one has let go.
+    /// Partitions whose replicas were made to contradict each other, or to lack entries that another one has removed.
     split: u64,
-    /// Nodes that it made believe that they lost what they confirmed.
+    /// Nodes that were made to believe that they lost acknowledged entries.
     barred: u64,
     /// Nodes restarted meanwhile.
     restarts: u64,
-    /// It was followed by an empty disk.
+    /// 1 if a node with an empty disk replaced the hostile member.
     empty: u64,
     compared: u64,
 }
@@ -90,7 +90,7 @@ impl Run {
         self.go_on(acted)
     }
 
-    /// It acts for a while, and some of the others are restarted meanwhile.
+    /// Lets the hostile member act for a while, and restarts some honest nodes meanwhile.
     fn let_it_act(&mut self, liar: u64) -> Verdict {
         let until = self.world.now() + self.random.between(ACTS_NS);
         let restarts = self.random.below(RESTARTS_MAX + 1);
@@ -110,13 +110,13 @@ impl Run {
         Ok(())
     }
 
-    /// It is gone: nobody comes in its place, or an empty disk.
+    /// Ends the hostile member. Its place stays vacant or goes to a node with an empty disk.
     fn end_it(&mut self, liar: u64) -> Verdict {
         if let Some(hostile) = self.hostile.take() {
             self.outlived.told = hostile.told;
         }
         self.world.kill(liar);
-        // Whoever is down comes back, or is back already.
+        // Wait until the restarted nodes are back.
         self.until(self.world.now() + DOWN_NS.1 + 1, |_| false)?;
         for id in self.profile.nodes.clone() {
             let is_barred = identity::identity(self, id).is_some_and(|identity| identity.barred.is_some());
@@ -144,11 +144,11 @@ impl Run {
         Ok(())
     }
 
-    /// The others acknowledge new appends in every partition, if the replicas of each can agree. If those of
-    /// one cannot, its clients' appends are never answered and hold memory that others wait for: then a
-    /// leader comes back for each of the others.
+    /// Checks that the honest nodes acknowledge new appends in every partition, if the replicas of each can agree. If
+    /// those of one cannot, its unanswered appends hold memory that other appends wait for. Then the other partitions
+    /// only need to get a leader.
     fn go_on(&mut self, acted: u64) -> Verdict {
-        // What is under way comes to its end first.
+        // Let the operations in progress finish first.
         self.until(self.world.now() + SECOND, |_| false)?;
         let goal: Vec<Option<u64>> = (0..)
             .zip(self.workload.acked())
@@ -185,8 +185,8 @@ impl Run {
         self.cluster.up().into_iter().any(leads)
     }
 
-    /// Whether whoever may be elected of a partition's replicas holds what each of the others has committed,
-    /// and can bring it on.
+    /// Whether every electable replica of a partition holds the entries that the others have committed, and can catch
+    /// them up.
     fn can_agree(&self, partition: u64) -> bool {
         let id = PartitionId(partition);
         let here: Vec<_> = self
@@ -225,7 +225,7 @@ mod tests {
         assert!(channels > 5 && frames > 500 && again > 0, "{channels} {frames} {again}");
     }
 
-    /// Every message of repair and of snapshots, its fields out of any range, to every role.
+    /// Sends every repair and snapshot message, with out-of-range fields, to every role.
     #[test]
     fn messages_of_repair_and_snapshots_harm_nobody() {
         let (mut to_leaders, mut to_followers) = (0, 0);
@@ -242,8 +242,8 @@ mod tests {
         assert!(to_leaders > 500 && to_followers > 500, "{to_leaders} {to_followers}");
     }
 
-    /// A node without a replica of the partition used to name the first one of its replicas for ever, and
-    /// clients that knew it went back and forth between the two.
+    /// Regression: a node without a replica of the partition always named the partition's first replica, and clients
+    /// went back and forth between the two.
     #[test]
     fn a_node_that_is_down_is_named_to_no_client() {
         let mut run = Run::calmed(45, |profile| {

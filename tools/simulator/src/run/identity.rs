@@ -1,9 +1,8 @@
-//! Wrong data directories: copied, restored from an older copy, used by two processes, emptied; and crashes
-//! during formation.
+//! Wrong data directories (copied, restored from an older copy, used by two processes, emptied), and crashes during the
+//! bootstrap.
 //!
-//! A node that lost entries which it had confirmed neither votes nor confirms (invariant 20). This is judged
-//! by its messages and by whether it opens at all. While a machine has a disk that is not its own, the models
-//! of disks do not follow it.
+//! A node that lost acknowledged entries neither votes nor acknowledges (invariant 20). This is judged by its messages
+//! and by whether it opens at all. While a machine has a disk that is not its own, the disk models do not follow it.
 
 use super::{BOOT, Run, SECOND};
 use crate::checkers::{Verdict, broken, ensure};
@@ -19,20 +18,20 @@ use tidelog_sim::{DiskImage, Moment};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Index, NodeId, PartitionId};
 
-/// A machine of this number beside a node's own runs its double.
+/// A node's duplicate runs on the machine whose id is the node's id plus this offset.
 const DOUBLE: u64 = 1 << 20;
-/// How long an emptied node is up before its own disk is back.
+/// The range of the time for which an emptied node runs before it gets its own disk back.
 const WIPED_NS: (u64, u64) = (SECOND / 10, 3 * SECOND);
-/// Operations of a first start within which a crash may meet it: the creation of the directory, formation,
-/// the first opening of the log.
+/// The number of disk operations of a first start among which a crash may fall. They cover the creation of the
+/// directory, the bootstrap, and the first opening of the WAL.
 const FORMATION_OPERATIONS: u64 = 40;
 
 /// A machine whose disk is not its node's own.
 #[derive(Debug)]
 pub(super) enum Impostor {
-    /// Emptied: it can come to nothing.
+    /// The disk is empty, so the node must not take part. Holds the node's own disk.
     Wiped(DiskImage),
-    /// The disk is as it was earlier. What it is compared with: the last entry that it had, by partition.
+    /// The disk is in an earlier state. Holds the node's own disk.
     RolledBack(DiskImage),
 }
 
@@ -50,7 +49,7 @@ pub(super) fn identity(run: &Run, id: u64) -> Option<Identity> {
 }
 
 impl Run {
-    /// The first boots: some are met by a crash on the way to formation.
+    /// Boots all nodes for the first time. Some crash during the bootstrap.
     pub(super) fn first_boots(&mut self) -> Verdict {
         for id in self.profile.nodes.clone() {
             self.world.set_capacity(id, self.profile.disk_bytes);
@@ -83,7 +82,7 @@ impl Run {
         *self.dealt.entry(blow.name()).or_insert(0) += 1;
     }
 
-    /// Whether any disk knows of a formed cluster.
+    /// Whether any disk records a completed bootstrap.
     fn is_formed(&self) -> bool {
         self.profile
             .nodes
@@ -91,7 +90,7 @@ impl Run {
             .any(|id| identity(self, *id).is_some_and(|identity| identity.formed.is_some()))
     }
 
-    /// A founder is emptied before there is a cluster: it takes part as what it is then.
+    /// Empties the disk of an initial member before the bootstrap. It then takes part with a new incarnation.
     pub(super) fn wipe_founder(&mut self, id: u64) -> Verdict {
         if self.is_formed() {
             return Ok(());
@@ -101,18 +100,18 @@ impl Run {
         if self.world.is_up(id) {
             self.end(id, true);
         }
-        // Its end may not be known to the others yet: if they form the cluster with what it was, that is what
-        // it must be.
+        // The others may not know of its end yet. If they bootstrap with its old incarnation, it needs its old disk
+        // back.
         self.world.wipe(id);
         self.impostors.insert(id, Impostor::Wiped(own));
         Ok(())
     }
 
-    /// Directories that are refused where they lie, or that can do nothing.
+    /// Copies, duplicates or wipes a node's directory. The node must then be refused or unable to act.
     pub(super) fn spoil_directory(&mut self, blow: Blow, id: u64) -> Verdict {
         let settled = identity(self, id).is_some_and(|identity| identity.formed.is_some());
-        // While no other node is formed, nobody knows what an emptied node was: it is a founder again, of
-        // another cluster.
+        // While no other node has bootstrapped, none knows the old incarnation of an emptied node. It would be an
+        // initial member of another cluster.
         let formed = |other: &u64| identity(self, *other).is_some_and(|identity| identity.formed.is_some());
         let alone = blow == Blow::WipeDirectory
             && !self.profile.nodes.iter().any(|other| *other != id && formed(other));
@@ -162,19 +161,19 @@ impl Run {
     pub(super) fn put_own_disk_back(&mut self, id: u64) {
         let Some(impostor) = self.impostors.remove(&id) else { return };
         if matches!(impostor, Impostor::Wiped(_)) && self.is_member_as_it_is(id) {
-            return; // it was emptied before formation, and the cluster was formed with what it is now
+            return; // It was emptied before the bootstrap, and the cluster has its new incarnation.
         }
         if self.world.is_up(id) {
             self.world.crash(id);
         }
         self.cluster.bury(id);
-        // What the other disk made durable is nothing of this one's.
+        // Discard the durable ranges of the other disk.
         drop(self.world.take_durable(id));
         self.world.put_back(id, impostor.own());
         self.world.alarm(self.world.now() + 1, BOOT + id);
     }
 
-    /// The alarm of a wiped founder, or the end of a wiped node's time.
+    /// Handles the alarm that wipes an initial member or gives a wiped node its disk back.
     pub(super) fn wipe_alarm(&mut self, id: u64) -> Verdict {
         match self.impostors.get(&id) {
             None if !self.calm => self.wipe_founder(id),
@@ -186,8 +185,8 @@ impl Run {
         }
     }
 
-    /// A node that runs replicas has made durable who the members are: a power loss
-    /// cannot make it a founder again.
+    /// Checks that a node that runs replicas has durably recorded the members, so that a power loss cannot make it
+    /// bootstrap again.
     pub(super) fn check_formation(&mut self, id: u64) -> Verdict {
         let Some(node) = self.cluster.nodes.get(&id) else { return Ok(()) };
         let formed = node.process.as_ref().is_some_and(|process| process.shards().any(Shard::is_formed));
@@ -202,7 +201,7 @@ impl Run {
         })
     }
 
-    /// What a machine with another disk did in its turn.
+    /// Checks the turn of a machine whose disk is not its own.
     pub(super) fn check_impostor(&mut self, id: u64) -> Verdict {
         let Some(impostor) = self.impostors.get(&id) else { return Ok(()) };
         let Some(node) = self.cluster.nodes.get_mut(&id) else { return Ok(()) };
@@ -211,7 +210,7 @@ impl Run {
         let formed = node.process.as_ref().is_some_and(|process| process.shards().any(Shard::is_formed));
         match impostor {
             Impostor::Wiped(_) if formed => {
-                // Before the others were formed it is a founder like any other.
+                // Before the others have bootstrapped, it is an initial member like any other.
                 let known = self.profile.nodes.iter().filter(|other| **other != id);
                 let known = known.filter_map(|other| identity(self, *other)?.formed).collect::<Vec<_>>();
                 let own = identity(self, id).map(|identity| identity.incarnation);
@@ -222,7 +221,7 @@ impl Run {
                 Ok(())
             }
             Impostor::Wiped(_) => {
-                // The others formed the cluster with what it was.
+                // The others bootstrapped with its old incarnation.
                 let lost = sent.first().map(|(_, message)| format!("{message:?}"));
                 ensure(20, lost.is_none(), || format!("node {id} was emptied, and sent {lost:?}"))?;
                 if !self.calm && self.is_formed_without(id) {
@@ -248,7 +247,7 @@ impl Run {
         }
     }
 
-    /// Whether the cluster was formed with what this node is now.
+    /// Whether the cluster bootstrapped with this node's current incarnation.
     fn is_member_as_it_is(&self, id: u64) -> bool {
         let own = identity(self, id).map(|identity| identity.incarnation);
         let formed = self.profile.nodes.iter().filter_map(|other| identity(self, *other)?.formed);
@@ -256,7 +255,7 @@ impl Run {
             && formed.flat_map(|formed| formed.members).any(|m| m.node.0 == id && Some(m.incarnation) == own)
     }
 
-    /// Whether the cluster was formed, and not with what this node is now.
+    /// Whether the cluster bootstrapped with another incarnation of this node.
     fn is_formed_without(&self, id: u64) -> bool {
         let own = identity(self, id).map(|identity| identity.incarnation);
         let others = self.profile.nodes.iter().filter(|other| **other != id);
@@ -265,9 +264,9 @@ impl Run {
             .any(|formed| formed.members.iter().any(|m| m.node.0 == id && Some(m.incarnation) != own))
     }
 
-    /// In the calm: the disk of a follower of every partition is put back as it was before what it confirmed
-    /// last. Other nodes find it out, also if all of them were started again meanwhile, and it takes no part.
-    /// With its own disk it is a voter again.
+    /// In the calm, rolls back the disk of a node that leads no partition to before its last acknowledgements. The
+    /// other nodes must detect this, even if all of them were restarted meanwhile, and exclude the node. With its own
+    /// disk it must be a voter again.
     pub(super) fn roll_back_a_disk(&mut self) -> Verdict {
         let partitions = (0..self.profile.partitions).map(PartitionId).collect::<Vec<_>>();
         let leads = |run: &Run, id: u64| {
@@ -302,7 +301,7 @@ impl Run {
         let has: Vec<_> =
             partitions.iter().map(|p| self.cluster.replica(id, *p).map(|r| r.marks().high_water)).collect();
         if had == has {
-            return Ok(()); // it has confirmed nothing since
+            return Ok(()); // The node has acknowledged nothing since.
         }
         self.world.crash(id);
         self.cluster.bury(id);
@@ -350,7 +349,7 @@ impl Run {
     }
 }
 
-/// A copy is refused, or does not get so far.
+/// Checks that a copy of a directory was refused, or failed before that.
 fn refused(id: u64, end: &Option<End>) -> Verdict {
     ensure(23, !matches!(end, Some(End::Misjudged(_))), || {
         format!("a copy of node {id}'s directory: {end:?}")

@@ -1,5 +1,5 @@
-//! Tails that few have: the end of a partition's log reaches a minority, whose nodes then crash
-//! ([`crate::tail`] has the plan).
+//! Lone tails: the end of a partition's log reaches only a minority, whose nodes then crash ([`crate::tail`] has the
+//! plan).
 
 use super::{Run, TAIL};
 use crate::checkers::Verdict;
@@ -9,8 +9,8 @@ use crate::tail::{self, Tail};
 use tidelog_sim::Moment;
 
 impl Run {
-    /// Begins a tail that few have, if all voters of the partition are up and follow, and none is under way.
-    /// Whether it did.
+    /// Begins a lone tail if all voters of the partition are up and follow the leader, and none is in progress. Returns
+    /// whether it did.
     pub(super) fn begin_tail(&mut self, partition: u64) -> bool {
         let Some(leader) = self.checkers.leader(partition).filter(|_| self.tail.is_none()) else {
             return false;
@@ -24,7 +24,7 @@ impl Run {
         let tail =
             Tail::draw(&mut self.random, self.world.now(), &voters, leader, self.profile.election_timeout);
         for (one, other) in tail.cuts() {
-            // What is under way would arrive when the link carries again, and others would have it.
+            // Otherwise the data in transit would reach the other nodes when the link heals.
             self.world.break_connections(one, other);
             self.world.partition(one, other);
         }
@@ -35,7 +35,7 @@ impl Run {
         true
     }
 
-    /// Whether a log ends with a batch that holds entries, and nothing that it could not miss.
+    /// Whether a WAL ends with a batch that holds entries and nothing else whose loss would matter.
     pub(super) fn has_plain_tail(&self, id: u64) -> bool {
         let disk = self.checkers.disk((id, 0));
         disk.and_then(|disk| disk.places().get(disk.tail()?)).is_some_and(|place| place.plain)
@@ -47,7 +47,7 @@ impl Run {
         match step {
             tail::Step::Lead => match tail.torn_within {
                 _ if !self.world.is_up(leader) => {}
-                // A moment later it may.
+                // The WAL may end with a plain batch a moment later.
                 None if !self.has_plain_tail(leader) && self.world.now() < tail.lead_until() => {
                     self.world.alarm(self.world.now() + tail::LOOK_NS, TAIL);
                 }

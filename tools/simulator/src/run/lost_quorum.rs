@@ -1,5 +1,5 @@
-//! A majority of the nodes loses its disks for good, and an operator has every partition go on with what is
-//! left.
+//! A majority of the nodes loses its disks permanently, and an operator recovers every partition from the remaining
+//! node.
 //!
 //! Entries that only the lost disks had would be lost with them. So the disks are lost at a moment at which one
 //! node has everything that was committed. Then nothing may be missing afterwards, and all rules hold as ever. The
@@ -12,9 +12,9 @@ use crate::profile::with_core;
 use tidelog_net::client::admin::{Consent, Nodes, PartitionPlan, Prospect, Recovery, RecoveryPlan, Survey};
 use tidelog_types::{PartitionId, filled};
 
-/// For so long a moment is waited for at which the node has everything.
+/// The time limit for finding a moment at which the node has every committed entry.
 const MOMENT_MAX_NS: u64 = 2 * SECOND;
-/// Longest until every partition goes on.
+/// The time limit for every partition to recover.
 const WAIT_MAX_NS: u64 = 60 * SECOND;
 /// Time between two requests.
 const PAUSE_NS: u64 = SECOND / 8;
@@ -42,7 +42,7 @@ impl Run {
             })
         };
         if !self.until(self.world.now() + MOMENT_MAX_NS, has_all)? {
-            return Ok(()); // it is never up to date in all partitions at once
+            return Ok(()); // The node was never up to date in all partitions at once.
         }
         let lost: Vec<u64> = nodes.iter().copied().filter(|id| *id != kept).collect();
         for id in &lost {

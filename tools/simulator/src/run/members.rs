@@ -1,4 +1,4 @@
-//! An operator who changes the members of partitions all the time, whatever else befalls the cluster.
+//! An operator who changes the members of partitions all the time, regardless of other faults.
 //!
 //! Nodes come as learners, become voters when the leader lets them, and leave. The requests name the
 //! configuration that a leader had a moment ago; some are late, and some name another one.
@@ -7,13 +7,13 @@ use super::{MEMBERS, Run, SECOND};
 use crate::checkers::{Verdict, ensure};
 use tidelog_types::{NodeId, PartitionId};
 
-/// Time between two requests: from, to.
+/// The range of the pause between two requests.
 const PAUSE_NS: (u64, u64) = (SECOND / 20, 3 * SECOND / 4);
-/// Longest that a request may take, and what it began, once all is well.
+/// The time limit in the calm for a request and the change that it began.
 const SETTLE_NS: u64 = 10 * SECOND;
 
 impl Run {
-    /// Asks for the next change, and comes again.
+    /// Requests the next membership change, and schedules the one after it.
     pub(super) fn change_members(&mut self) {
         if self.calm {
             return;
@@ -30,7 +30,7 @@ impl Run {
         if learners.contains(&node) {
             learners.retain(|other| *other != node);
             if self.random.below(8) != 0 {
-                // In place of another voter, or beside all.
+                // The learner replaces a voter, or is added to the voters.
                 if !few || self.random.coin() {
                     let gone = usize::try_from(self.random.below(voters.len() as u64)).unwrap_or(0);
                     voters.remove(gone);
@@ -53,7 +53,7 @@ impl Run {
         self.workload.change_members(partition, expect, &voters, &learners);
     }
 
-    /// All is well: changes that are under way come to their end (invariant 15).
+    /// Checks that membership changes in progress complete in the calm (invariant 15).
     pub(super) fn settle_members(&mut self) -> Verdict {
         if !self.profile.moves || self.undecided {
             return Ok(());

@@ -1,4 +1,4 @@
-//! A node that the cluster was not formed with joins it and gets its share of the partitions.
+//! A node that is not an initial member joins the cluster and gets its share of the partitions.
 //!
 //! This happens in the calm. From then on it is a node like the others.
 

@@ -11,14 +11,14 @@ use tidelog_types::{NodeId, PartitionId};
 /// Longest time without progress until nodes with new disks are voters: a log may be long, and is sent at a bounded
 /// rate.
 const ADMITTED_MAX_NS: u64 = 60 * SECOND;
-/// For so long clients append meanwhile. A log that grows as fast as it is sent would take for ever.
+/// The time for which clients keep appending meanwhile. A log that grows as fast as it is sent would never catch up.
 const UNDER_LOAD_NS: u64 = 20 * SECOND;
 /// Time between two requests.
 const PAUSE_NS: u64 = SECOND / 8;
-/// Time after which the new node is interrupted: from, to.
+/// The range of the time after which the new node is interrupted.
 const INTERRUPTED_NS: (u64, u64) = (SECOND / 50, 2 * SECOND);
 
-/// How long nodes with new disks may take: longer while entries arrive.
+/// The deadline for nodes with new disks. It is extended while entries arrive.
 pub(super) struct Patience {
     limit: u64,
     end: u64,
@@ -33,7 +33,7 @@ impl Patience {
         Patience { limit, end: limit + 9 * ADMITTED_MAX_NS, clients_rest, had: 0 }
     }
 
-    /// Whether these nodes have time left. Clients rest after a while, until they are told to go on.
+    /// Whether these nodes have time left. Also pauses the clients after a while; the caller resumes them.
     pub(super) fn lasts(&mut self, run: &mut Run, nodes: &[u64]) -> bool {
         let now = run.world.now();
         if now >= self.clients_rest {
@@ -100,13 +100,13 @@ impl Run {
         Ok(())
     }
 
-    /// The node is there again at once, with an empty disk.
+    /// Restarts the node at once with an empty disk.
     fn lose_disk(&mut self, id: u64) -> Verdict {
         self.take_disk(id)?;
         self.boot(id)
     }
 
-    /// The node is gone, and so is its disk. It starts with an empty one, as a newcomer.
+    /// Crashes the node and wipes its disk. At its next start it asks to join.
     pub(super) fn take_disk(&mut self, id: u64) -> Verdict {
         self.world.crash(id);
         self.cluster.bury(id);
@@ -119,8 +119,8 @@ impl Run {
         Ok(())
     }
 
-    /// Asks the core to admit those of these nodes whose present directories it does not have. An error until they are
-    /// admitted, and all partitions have come to rest with all their replicas.
+    /// Asks the core to admit each of these nodes whose current directory it does not know. Returns an error until they
+    /// are admitted and all partitions have settled with all their replicas.
     pub(super) fn ask_to_admit(&mut self, ids: &[u64]) -> Result<(), String> {
         let map = self.leading_map().ok_or("the core has no leader")?;
         for &id in ids {

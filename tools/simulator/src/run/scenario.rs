@@ -44,7 +44,7 @@ use tidelog_types::{NodeId, PartitionId};
 const P0: PartitionId = PartitionId(0);
 /// The partition of the consistent core.
 const CORE: PartitionId = PartitionId::CORE;
-/// The bound of a wait that names none.
+/// The default time limit of a wait.
 const PATIENCE: Duration = secs(60);
 
 const fn secs(seconds: u64) -> Duration {
@@ -60,7 +60,7 @@ fn scenario(story: impl Fn(&Scenario)) {
     scenario_with(|_| {}, story);
 }
 
-/// The same on a cluster of another shape. `Profile::clients` adds the random load of the seeds.
+/// Like `scenario`, on a cluster of another shape. `Profile::clients` adds the random load of the seeds.
 fn scenario_with(shape: impl Fn(&mut Profile), story: impl Fn(&Scenario)) {
     for seed in 1..=rounds() {
         let mut profile = Profile::fixed();
@@ -155,7 +155,7 @@ impl Scenario {
         self.wait_within(PATIENCE, future)
     }
 
-    /// The same with a bound that is part of the story.
+    /// Like `wait`, with an explicit time limit.
     #[track_caller]
     fn wait_within<T>(&self, bound: Duration, future: impl Future<Output = T>) -> T {
         let (mut future, mut result) = (pin!(future), Poll::Pending);
@@ -167,14 +167,14 @@ impl Scenario {
         result
     }
 
-    /// Runs until a load has had so many more operations that succeeded.
+    /// Runs until `operations` more operations of a load have succeeded.
     #[track_caller]
     fn progress<T, E>(&self, load: &Load<Result<T, E>>, operations: usize) {
         let goal = load.successes() + operations;
         self.until(PATIENCE, "the load makes progress", || load.successes() >= goal);
     }
 
-    /// Runs for `time`, or until `done`. Returns whether `done` was the reason.
+    /// Runs for `time`, or until `done`. Returns whether `done` ended it.
     #[track_caller]
     fn advance(&self, time: Duration, mut done: impl FnMut() -> bool) -> bool {
         let limit = u64::try_from((self.now() + time).as_nanos()).expect("less than 500 years");
@@ -269,7 +269,7 @@ impl Scenario {
         self.checked(|run| run.take_disk(node));
     }
 
-    /// A node or a client stands still, as after SIGSTOP. Its kernel still accepts connections and bytes.
+    /// Pauses a node or a client, as SIGSTOP does. Its kernel still accepts connections and bytes.
     fn pause(&self, id: u64) {
         self.paused.borrow_mut().insert(id);
         self.world.pause(id, Duration::MAX);
@@ -287,7 +287,7 @@ impl Scenario {
         self.others(node).into_iter().for_each(|other| self.world.partition(node, other));
     }
 
-    /// Every link carries again.
+    /// Restores every link.
     fn heal(&self) {
         self.isolated.take();
         self.world.heal_all();
@@ -310,7 +310,7 @@ impl Scenario {
         }
     }
 
-    /// Hands a leadership over to a node, and returns its generation. A leader that cannot do so yet is asked again.
+    /// Transfers leadership to a node, and returns the new generation. Retries while the leader cannot transfer yet.
     #[track_caller]
     fn make_leader(&self, node: u64, partition: PartitionId) -> u64 {
         use TransferReason::{Behind, Changing, Overtaken, Unsteady};
@@ -376,7 +376,7 @@ impl Scenario {
         result
     }
 
-    /// Waits until no partition has an order.
+    /// Waits until no partition has a pending move.
     #[track_caller]
     fn rest(&self) {
         self.until(PATIENCE, "no partition moves", || self.map(|map| map.orders().next().is_none()));

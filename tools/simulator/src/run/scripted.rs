@@ -18,7 +18,7 @@ mod rolled_back;
 const MILLI: u64 = 1_000_000;
 const PARTITION: PartitionId = PartitionId(0);
 
-/// What was said about damage: who, to whom, what, and the speaker's turn.
+/// A repair message, with its sender, its recipient and the turn in which it was sent.
 #[derive(Clone, Debug)]
 struct Said {
     turn: u64,
@@ -31,17 +31,17 @@ struct Stage {
     run: Run,
     turns: u64,
     said: Vec<Said>,
-    /// Requests for pieces of snapshots: who asked, and how many bytes of the file it had.
+    /// Requests for pieces of snapshots, as (requesting node, bytes that it already had).
     fetches: Vec<(u64, u64)>,
 }
 
 impl Stage {
-    /// A cluster of three with its clients, once it has worked for a while.
+    /// Creates a cluster of three with its clients, and runs it for a while.
     fn new(seed: u64) -> Stage {
         Stage::with(seed, |_| {})
     }
 
-    /// The same, of a changed shape.
+    /// Like `new`, with a profile adjusted by `change`.
     fn with(seed: u64, change: impl FnOnce(&mut Profile)) -> Stage {
         let mut random = Random::new(seed);
         let mut profile = Profile::plain(&mut random);
@@ -60,7 +60,7 @@ impl Stage {
         stage
     }
 
-    /// The first of some clusters whose clients happen to do what a script needs.
+    /// Returns the first cluster among `seeds` whose clients happen to do what a script needs.
     fn such_that<T>(
         seeds: std::ops::Range<u64>,
         mut fits: impl FnMut(&mut Stage) -> Option<T>,
@@ -80,7 +80,7 @@ impl Stage {
         self.run.cluster.replica(id, PARTITION).expect("it is up")
     }
 
-    /// As long as it may take, or until `done`: whether that was the reason.
+    /// Runs for `ms` milliseconds, or until `done`. Returns whether `done` ended it.
     fn until(&mut self, ms: u64, mut done: impl FnMut(&Stage) -> bool) -> bool {
         let limit = self.run.world.now() + ms * MILLI;
         while let Some(step) = self.run.world.step_until(limit) {
@@ -130,7 +130,7 @@ impl Stage {
         (leader, behind, other)
     }
 
-    /// Power loss. It stays down for longer than a script takes, or until it is started.
+    /// Cuts a node's power. It stays down until the script starts it.
     fn crash(&mut self, id: u64) {
         self.run.schedule.down_ns = (10_000 * SECOND, 10_000 * SECOND);
         self.run.end(id, true);
@@ -145,7 +145,7 @@ impl Stage {
         pairs.iter().for_each(|(one, other)| self.run.world.heal(*one, *other));
     }
 
-    /// Crashes a node whose last batch holds entries, and lets that go bad. Its last entry; none if its
+    /// Crashes a node whose last batch holds entries, and corrupts that batch. Returns its last entry, or `None` if the
     /// clients do not append.
     fn lose_tail(&mut self, id: u64) -> Option<tidelog_types::Position> {
         if !self.until(100, |stage| stage.run.has_plain_tail(id)) {
@@ -159,20 +159,19 @@ impl Stage {
         Some(tidelog_types::Position::new(Index(last), Generation(log.generation_at(last).unwrap())))
     }
 
-    /// Whether a node's log ends with this entry, and is damaged. The byte that went bad may lie outside its entries.
+    /// Whether a node's log ends with this entry, and is damaged. The corrupted byte may lie outside its entries.
     fn has_lost(&self, id: u64, last: tidelog_types::Position) -> bool {
         self.replica(id).last() == last && self.replica(id).damaged_entries() > 0
     }
 
-    /// Whether the batch of a node's entry may be struck by a script: it is proven, and
-    /// holds nothing but entries.
+    /// Whether a script may corrupt the batch of a node's entry: it is proven, and holds nothing but entries.
     fn is_plain(&self, id: u64, index: u64) -> bool {
         let disk = self.run.checkers.disk((id, 0)).unwrap();
         let batch = disk.log(0).entry(index).map(|entry| entry.batch);
         disk.places().iter().any(|place| Some(place.lsn) == batch && place.plain && disk.is_proven(place))
     }
 
-    /// One byte of a node's entry goes bad.
+    /// Corrupts one byte of a node's entry.
     fn strike(&mut self, id: u64, index: u64) {
         let disk = self.run.checkers.disk((id, 0)).unwrap();
         let batch = disk.log(0).entry(index).expect("it is there").batch;
@@ -185,7 +184,7 @@ impl Stage {
             Item::Batch(found) if found.lsn == batch => Some(found.records),
             _ => None,
         });
-        // Other records may lie in front of it.
+        // Other records may precede the entry in its batch.
         let records = records.last().expect("it can be read");
         let is_entry = |record: &platter::Record| (record.kind, record.index) == (kind::DATA, index);
         assert!(records.iter().any(is_entry), "{records:?}");
@@ -195,7 +194,7 @@ impl Stage {
         self.run.atlas.note((id, 0), batch);
     }
 
-    /// Everything is well in the end, as after any other run.
+    /// Runs the final checks of any other run.
     fn end(mut self) {
         self.run.settle_down().unwrap();
         assert!(!self.run.undecided);
@@ -225,18 +224,19 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
         let lost = stage.lose_tail(old)?;
         assert_eq!(lost.generation, before);
         stage.crash(other);
-        // The other one gives up the channel: what the dead process had sent would arrive when the cut heals.
+        // Wait until the follower drops the channel. Otherwise the dead process's data would arrive when the link
+        // heals.
         stage.run_for(20 * timeout);
         stage.run.boot(old).unwrap();
-        // A write that was under way may have left another one that cannot be told from damage; and nobody
-        // else has what was lost.
+        // Skip seeds in which an interrupted write left another suspect batch, or in which another node has the lost
+        // entry.
         let alone = [one, other]
             .iter()
             .all(|id| Index(stage.run.checkers.disk((*id, 0)).unwrap().log(0).last()) < lost.index);
         (alone && stage.has_lost(old, lost)).then_some((timeout, before, old, one, other, lost))
     });
 
-    // It meets one of the others, which elects it and denies what it lost. That is not enough.
+    // The old leader reaches one follower, which elects it and denies the lost entry. One denial is not enough.
     stage.heal(&[(old, one)]);
     assert!(stage.until(8 * timeout, |stage| stage.replica(old).is_deciding()), "it is elected");
     stage.run_for(8 * timeout);
@@ -249,7 +249,7 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
     assert_eq!(stage.replica(old).last(), lost);
     assert_eq!(stage.run.checkers.decided(), (0, 0));
 
-    // The second one comes back, and reaches only it: only it can be elected.
+    // The second follower returns and reaches only the old leader, so no other node can be elected.
     stage.run.boot(other).unwrap();
     stage.heal(&[(old, other)]);
     assert!(stage.until(20 * timeout, |stage| stage.run.checkers.decided().0 > 0), "{:?}", stage.said);
@@ -257,8 +257,8 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
     assert!(stage.replica(old).is_leader(), "its log is whole with that");
     assert_eq!(stage.replica(old).damaged_entries(), 0);
     assert_ne!(stage.replica(old).generation_at(lost.index), Some(lost.generation));
-    // Both were asked in one turn, and both have denied in the generation that it was elected for: the first one
-    // perhaps before the second one came back.
+    // Both followers were asked in one turn, and both denied in the generation of the election. The first may have done
+    // so before the second returned.
     let asked: Vec<(u64, u64)> = stage
         .said
         .iter()
@@ -292,11 +292,11 @@ fn a_committed_tail_waits_for_whoever_has_it() {
         stage.crash(with);
         let has = lost.index <= Index(stage.run.checkers.disk((with, 0)).unwrap().log(0).last());
         stage.run.boot(old).unwrap();
-        // The other one has what the leader lost, and a write that was under way left nothing behind.
+        // Use a seed in which the follower has the lost entry and no interrupted write left a trace.
         (has && stage.has_lost(old, lost)).then_some((timeout, old, with, without, lost))
     });
 
-    // Elected, it asks; the one that it meets denies, again and again.
+    // The old leader is elected and asks for the entry. The follower that it reaches keeps denying it.
     stage.heal(&[(old, without)]);
     assert!(stage.until(8 * timeout, |stage| stage.replica(old).is_deciding()), "it is elected");
     stage.run_for(20 * timeout);
@@ -315,7 +315,7 @@ fn a_committed_tail_waits_for_whoever_has_it() {
 
 #[test]
 fn what_nobody_keeps_holds_up_no_other_range() {
-    // An entry that goes bad everywhere, and two later ones on one node only.
+    // One entry is corrupted on every node, and two later ones on one node only.
     let (mut stage, (committed, gone)) = Stage::such_that(13..33, |stage| {
         let committed = stage.run.checkers.commits();
         let mut indexes = (committed / 4..committed / 2).filter(|_| committed > 300);
@@ -344,8 +344,8 @@ fn what_nobody_keeps_holds_up_no_other_range() {
     stage.end();
 }
 
-/// No entry of the traffic is as late as the expiry that is told: the leader has to make one, or the next
-/// leader, whose clock may be behind, takes what was refused.
+/// No client entry has a timestamp as late as the reported expiry, so the leader must append one. Otherwise the next
+/// leader, whose clock may be behind, could accept the refused append.
 #[test]
 fn a_session_that_expires_while_nothing_is_appended_is_proven_expired() {
     let mut stage = Stage::with(14, |profile| {
@@ -358,8 +358,8 @@ fn a_session_that_expires_while_nothing_is_appended_is_proven_expired() {
     stage.end();
 }
 
-/// A follower is away until the others have let go of what it lacks. It begins behind their base when it is
-/// back, and is as good as any: with it alone the leader goes on.
+/// A follower is cut off until the others have removed the entries that it lacks. It then restarts its log from their
+/// base, and forms a quorum with the leader alone.
 #[test]
 fn a_replica_that_was_left_behind_catches_up() {
     let mut stage = Stage::with(7, Profile::leave_behind);
@@ -395,7 +395,7 @@ fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
         }
         assert_eq!(levels(&stage), [Some(SPOKEN); 3], "not all are updated, or nobody has said so");
     }
-    // A full disk cannot remember a new level, and the node goes on with the old one.
+    // A full disk cannot store a new level, and the node continues with the old one.
     stage.run.world.set_capacity(3, Some(0));
     stage.run.workload.raise(3);
     stage.run_for(1_000);
@@ -421,8 +421,7 @@ fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
     stage.end();
 }
 
-/// The power fails again and again while the log of such a follower begins anew: the old log
-/// is there, or the new one.
+/// The power fails repeatedly while a follower installs a base. Afterwards it has either the old log or the new one.
 #[test]
 fn a_log_begins_behind_a_base_in_one_step() {
     let mut stage = Stage::with(7, Profile::leave_behind);
@@ -439,7 +438,7 @@ fn a_log_begins_behind_a_base_in_one_step() {
         assert!(gone, "{:?}", stage.run.cluster.describe());
         let last = stage.replica(behind).marks().last;
         stage.heal(&links);
-        // Its snapshot has no mark: only a base on its way to the disk is one.
+        // This cluster takes no snapshots, so `is_marking` means that a base is being written.
         assert!(stage.until(30_000, |stage| stage.replica(behind).is_marking()), "it gets a base");
         assert!(
             stage.replica(behind).marks().low_water <= last.next(),
@@ -458,11 +457,11 @@ fn a_log_begins_behind_a_base_in_one_step() {
     stage.end();
 }
 
-/// The same with state machines: the replica fetches a snapshot, although it is killed and its
-/// leader loses power meanwhile.
+/// A follower with a state machine is left behind. It fetches a snapshot, although it is killed and its leader loses
+/// power meanwhile.
 #[test]
 fn a_state_machine_that_was_left_behind_gets_a_snapshot() {
-    // A killed process goes on with what it had: the snapshot has to come in several pieces.
+    // A killed process resumes its download, so the snapshot must come in several pieces.
     let has_a_part =
         |stage: &Stage, behind: u64| stage.fetches.iter().any(|(id, at)| *id == behind && *at > 0);
     let left_behind = |seed| {
@@ -491,7 +490,7 @@ fn a_state_machine_that_was_left_behind_gets_a_snapshot() {
     stage.run.progress().unwrap();
     stage.run.catch_up().unwrap();
     assert!(stage.run.checkers.installed() > 0);
-    // It is as good as any: with it alone the partition goes on.
+    // The follower now forms a quorum with one other node.
     stage.crash(other);
     stage.run_for(2_000);
     let committed = stage.run.checkers.commits();

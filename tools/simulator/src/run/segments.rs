@@ -1,14 +1,14 @@
-//! A segment of a log that is gone, or shorter than it was, when its node starts (invariants 8, 20, 23).
+//! A WAL segment that is missing or truncated when its node starts (invariants 8, 20, 23).
 //!
-//! Somebody removed a file, or a file system check cut it, while the node was down. The start is refused, or
-//! the opening names the damage. A log that opens as if nothing were missing belongs to a node that votes
-//! again in a generation in which it has voted, and confirms less than it had confirmed.
+//! A person removed a file, or a file system check truncated it, while the node was down. The start must be refused, or
+//! the recovery must report the damage. If the WAL opened as if nothing were missing, the node could vote twice in one
+//! generation, and lose entries that it had acknowledged.
 //!
-//! The opened log is judged before the node's first turn, so that no other node hears of it. Then the node
-//! gets its own disk back. The tools are asked before the opening, as at every start ([`crate::foretold`]).
+//! The opened WAL is checked before the node's first turn, so that no other node hears of it. Then the node gets its
+//! own disk back. The tools are asked before the opening, as at every start ([`crate::foretold`]).
 //!
-//! The loss of the newest file is not drawn: a log cannot tell it from a power loss before the file had its
-//! name, as long as the segment behind it has not been prepared (`docs/formats/segment.md`).
+//! The loss of the newest file is not drawn. A WAL cannot tell it from a power loss before the file had its name, as
+//! long as the next segment has not been prepared (`docs/formats/segment.md`).
 
 use super::Run;
 use super::identity::identity;
@@ -19,19 +19,19 @@ use crate::platter;
 use std::ops::Range;
 use tidelog_types::{Index, PartitionId};
 
-/// What became of the starts on such disks.
+/// The outcomes of the starts on such disks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Segments {
     /// Starts that were refused.
     refused: u64,
-    /// Logs that were opened, and nothing that is wanted was missing.
+    /// WALs that opened with no live entry missing.
     unharmed: u64,
-    /// Logs that were opened and said what they lack.
+    /// WALs that opened and reported the damage.
     named: u64,
 }
 
 impl Segments {
-    /// For the report.
+    /// Returns the counters by their report names.
     pub(super) fn counts(self) -> [(&'static str, u64); 3] {
         [
             ("segment lost or cut: start refused", self.refused),
@@ -42,8 +42,7 @@ impl Segments {
 }
 
 impl Run {
-    /// Ends a node, takes a segment or its end from its log, starts the node, judges what came of it, and
-    /// puts the disk back.
+    /// Ends a node, removes or truncates one of its segments, starts it, checks the result, and restores the disk.
     pub(super) fn take_segment(&mut self, blow: Blow, id: u64) -> Verdict {
         let settled = identity(self, id).is_some_and(|identity| identity.formed.is_some());
         let runs = self.cluster.nodes.get(&id).is_some_and(|node| node.process.is_some());
@@ -67,13 +66,13 @@ impl Run {
         };
         self.cluster.bury(id);
         self.world.kill(id);
-        // What that opening made durable is nothing of the node's own disk.
+        // Discard the ranges that this opening made durable. They do not belong to the node's own disk.
         drop(self.world.take_durable(id));
         self.world.put_back(id, &own);
         verdict
     }
 
-    /// Removes a segment's file, or cuts it short: the positions that are gone.
+    /// Removes or truncates a segment's file. Returns the LSNs that are gone.
     fn spoil_segment(&mut self, blow: Blow, id: u64) -> Option<Range<u64>> {
         let of = |(path, bytes): (String, u64)| Some((platter::segment_base(&path)?, path, bytes));
         let mut files: Vec<_> = platter::files_of(&self.world, id, 0).into_iter().filter_map(of).collect();
@@ -81,7 +80,7 @@ impl Run {
         if blow == Blow::LoseSegment {
             files.pop();
         }
-        // Every other time one with something in it that is wanted.
+        // Half of the time, pick a segment with live entries.
         let disk = self.checkers.disk((id, 0))?;
         let holds = |base: u64, bytes: u64| {
             disk.logs().any(|(_, log)| log.live().any(|(_, e)| (base..base + bytes).contains(&e.batch)))
@@ -97,12 +96,12 @@ impl Run {
         }
     }
 
-    /// The log was opened: its replicas know their promises and every committed entry that the disk had, or
+    /// Checks an opened WAL. Its replicas must know their hard states, and every committed entry that the disk had or
     /// that it is damaged.
     fn judge_opened(&mut self, id: u64, missing: &Range<u64>) -> Verdict {
         let Some(disk) = self.checkers.disk((id, 0)) else { return Ok(()) };
         let shard = self.cluster.nodes.get(&id).and_then(|node| Some(node.process.as_ref()?.shard()));
-        // A disk without space for another segment: the log is opened later.
+        // On a disk without space for another segment, the WAL is opened later.
         let Some(shard) = shard.filter(|shard| shard.wal().is_some()) else { return Ok(()) };
         let named = shard.recovery().is_some_and(|report| !report.findings.is_empty());
         let mut wanted = false;
@@ -123,7 +122,7 @@ impl Run {
             let marks = replica.marks();
             for (index, entry) in log.live().filter(|(index, _)| *index >= marks.low_water.0) {
                 if self.checkers.committed_generation(partition, index) != Some(entry.generation) {
-                    break; // it may be cut by what was on its way to the disk
+                    break; // A write in flight at the crash may have truncated this entry.
                 }
                 ensure(20, index <= marks.last.0, || {
                     format!("{}: it is opened up to {}, and had entry {index}", here(), marks.last)

@@ -3,12 +3,12 @@
 use super::{Run, SECOND};
 use tidelog_sim::DiskFault;
 
-/// The epochs of the logs of node 1.
+/// Returns the epochs of node 1's WALs.
 fn epochs(run: &Run) -> Vec<u64> {
     (0..2).map(|shard| run.cluster.nodes[&1].life_of(shard).1).collect()
 }
 
-/// A failed write fences one shard. The log of the other one stays open, and the process runs on.
+/// A failed write fails one shard. The other shard's WAL stays open, and the process keeps running.
 #[test]
 fn a_shard_whose_write_fails_recovers_alone() {
     let mut fenced = [0; 2];

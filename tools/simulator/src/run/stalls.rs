@@ -12,12 +12,11 @@ use crate::faults::Schedule;
 use std::time::Duration;
 use tidelog_types::PartitionId;
 
-/// Longest time without a new acknowledgement in a partition: the stall time-out, and
-/// so many election time-outs.
+/// A partition must acknowledge a new append within the stall time-out plus this many election time-outs.
 const ELECTION_TIMEOUTS: u32 = 10;
-/// Longest time for which replicas that are behind are waited for.
+/// The longest wait for lagging replicas.
 const CATCH_UP_MAX_NS: u64 = 20 * SECOND;
-/// So many voters bear the loss of one.
+/// The minimum number of voters that tolerates the loss of one.
 const VOTERS_MIN: usize = 3;
 
 impl Run {
@@ -39,7 +38,7 @@ impl Run {
     }
 
     pub(super) fn outlive_stalls(&mut self) -> Verdict {
-        // Entries that nobody has any more keep replicas from leading: another matter.
+        // Entries that no replica has any more keep replicas from leading. That is not tested here.
         if self.profile.replication < VOTERS_MIN || !self.lost.is_empty() {
             return Ok(());
         }
@@ -51,13 +50,12 @@ impl Run {
         if !self.can_spare(node) {
             return Ok(());
         }
-        // Clients of few places may ask that node for records, and for nothing else meanwhile. One more
-        // client appends, and asks the node first who leads.
-        // A slow disk is no stall: an append that waits for the leader's state machine may then take as long as
-        // the batch before its own and its own (seed 20, 8 s).
+        // A client with few request slots may use all of them for reads from that node. So add a client that only
+        // appends, and that first asks this node for the leader. A slow disk is no stall: an append that waits for the
+        // leader's state machine may then take as long as the previous batch and its own (seed 20, 8 s).
         self.workload.add_appender(node, self.profile.stall_timeout() * 2, &mut self.random);
         self.progress()?;
-        // A replica that has yet to get a snapshot is no majority with the others (seed 386, 10 s).
+        // A replica that still needs a snapshot cannot help to form a majority (seed 386, 10 s).
         if !self.until(self.world.now() + CATCH_UP_MAX_NS, |run| run.nobody_needs_a_snapshot())? {
             self.workload.rest_appenders();
             return Ok(());
@@ -92,7 +90,7 @@ impl Run {
         self.workload.rest_appenders();
         self.world.thaw_disk(node);
         self.world.slow_disk(node, 1);
-        // What it lacks it is sent before anything else is judged.
+        // Let the node catch up before anything else is checked.
         self.until(self.world.now() + 2 * nanos(gap) + SECOND, |_| false)?;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! A few short seeds: nothing is broken, and a seed is a run, within a process and across processes.
+//! A few short seeds. They break no invariant, and a seed gives the same run within a process and across processes.
 
 use tidelog_simulator::{Outcome, SimOptions, Summary, run_campaign, run_seed};
 use tidelog_types::Branch;

@@ -42,7 +42,7 @@ fn votes(s: &Scenario, node: u64) -> usize {
     votes.get()
 }
 
-/// The nodes kept the address that sorted higher, and sent clients there.
+/// Regression: the nodes kept the address that sorted higher, and sent clients there.
 #[test]
 fn clients_follow_a_node_to_an_address_that_sorts_lower() {
     scenario_with(
@@ -68,7 +68,7 @@ fn clients_follow_a_node_to_an_address_that_sorts_lower() {
     );
 }
 
-/// The new addresses needed a leader to be recorded, and a leader needed the new addresses.
+/// Regression: recording the new addresses needed a leader, and electing a leader needed the new addresses.
 #[test]
 fn one_seed_is_enough_when_all_nodes_were_replaced_and_all_addresses_change() {
     scenario_with(named, |s| {
@@ -152,7 +152,7 @@ fn a_node_id_that_joins_again_and_again_gets_replicas() {
     );
 }
 
-/// A zone could be named only after the node had begun to get replicas.
+/// Regression: a zone could be named only after the node had begun to get replicas.
 #[test]
 fn a_new_node_gets_replicas_only_from_its_own_zone() {
     scenario_with(
@@ -180,7 +180,7 @@ fn a_new_node_gets_replicas_only_from_its_own_zone() {
     );
 }
 
-/// `member replace` recorded the port of shard 1 as the address of a node.
+/// Regression: `member replace` recorded the port of shard 1 as the address of a node.
 #[test]
 fn a_node_is_admitted_with_the_address_that_it_states() {
     scenario_with(
@@ -199,7 +199,7 @@ fn a_node_is_admitted_with_the_address_that_it_states() {
     );
 }
 
-/// A node knows its own number from a file that it may lose.
+/// A node keeps the number of its address statement in a file that it may lose.
 #[test]
 fn a_node_that_has_forgotten_its_number_is_still_followed() {
     scenario_with(named, |s| {

@@ -20,8 +20,8 @@ fn a_follower_learns_of_commits_and_of_a_base_in_one_turn() {
             s.converge();
             let before = marks(follower).high_water;
 
-            // The follower's confirmation is delayed, so that older heartbeats fill its first receive. The heartbeat that
-            // commits the entry then waits in the socket, together with the base.
+            // The follower's acknowledgement is delayed, so that older heartbeats fill its first receive. The heartbeat
+            // that commits the entry then waits in the socket, together with the base.
             let first = client.append(P0);
             s.until(secs(1), "the follower receives the entry", || marks(follower).last > before);
             s.world.partition_one_way(follower, leader);
@@ -47,8 +47,8 @@ fn a_follower_learns_of_commits_and_of_a_base_in_one_turn() {
     });
 }
 
-/// The log was kept for the follower only up to `retention.follower_bytes`. More than that was appended while it
-/// fetched a snapshot, so it needed the next one, without end.
+/// Regression: the log was kept for the follower only up to `retention.follower_bytes`. More than that was appended
+/// while it fetched a snapshot, so it needed the next one, without end.
 #[test]
 fn a_follower_comes_back_although_its_snapshot_takes_longer_than_retention() {
     scenario_with(

@@ -69,7 +69,7 @@ impl Program {
         self.driver.set_time(self.shared.world.clock(self.shared.id).now);
     }
 
-    /// Orders a turn if there are new requests or tasks.
+    /// Requests a turn if there are new requests or tasks.
     pub(super) fn wake_if_asked(&self) {
         if self.driver.has_work() || !self.shared.spawned.borrow().is_empty() {
             self.shared.world.wake(self.shared.id);
@@ -197,7 +197,7 @@ impl Client {
         })
     }
 
-    /// Follows a partition, and collects everything that the tail says.
+    /// Tails a partition, and collects all items.
     pub(super) fn tail(
         &self,
         partition: PartitionId,
@@ -213,7 +213,7 @@ impl Client {
         })
     }
 
-    /// Runs a future in the background, as a thread of the client's process would. It stands still with the process.
+    /// Runs a future in the background, as a thread of the client's process would. It pauses with the process.
     pub(super) fn spawn<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> Task<T> {
         let result = Rc::new(RefCell::new(None));
         let task = Task(result.clone());

@@ -12,7 +12,7 @@ fn stalled_at(s: &Scenario, node: u64) -> Option<Index> {
     Some(Index(wait.command.strip_prefix("tidelog recover skip-entry ")?.parse().ok()?))
 }
 
-/// Every node has exactly these keys, in a state of its own that is up to date.
+/// Asserts that every node has exactly these keys in its own up-to-date state.
 #[track_caller]
 fn all_have(s: &Scenario, client: &Client, expected: &[&str]) {
     for node in s.nodes() {

@@ -8,7 +8,8 @@ use tidelog_net::Target;
 use tidelog_net::client::{Conflict, Outcome};
 use tidelog_types::{AppendOptions, Index, SessionKey};
 
-/// A program counted partitions from 1, and so appended to the core. One of its records read as a command.
+/// Regression: a program counted partitions from 1, and so appended to the core. One of its records parsed as a
+/// command.
 #[test]
 fn clients_write_to_the_core_by_its_commands_only() {
     scenario_with(
@@ -31,7 +32,7 @@ fn clients_write_to_the_core_by_its_commands_only() {
                 ClientRequest::command(&Command::Left(NodeId(1))),
                 ClientRequest::new(Request::Command { command: "garbage".into() }),
             ] {
-                // Shard 1 hands requests for the core over to shard 0.
+                // Shard 1 forwards requests for the core to shard 0.
                 for port in [PORT, PORT + 1] {
                     let at = Target::Address(s.world.address(s.leader(CORE), port).into());
                     let refused = refusal(request.clone().at(at));
@@ -87,8 +88,8 @@ fn number(value: &[u8]) -> u64 {
     u64::from_le_bytes(value.try_into().expect("a number"))
 }
 
-/// Four programs count in one key, each on condition that nobody else did, while the core's leader is killed. No version
-/// is followed by two changes.
+/// Four programs increment one key by compare-and-set while the core's leader is killed. No version is followed by two
+/// changes.
 #[test]
 fn no_change_of_a_key_is_lost_when_the_leader_of_the_core_dies() {
     /// Returns the version that the change replaced, its own version, and its value.
@@ -120,8 +121,8 @@ fn no_change_of_a_key_is_lost_when_the_leader_of_the_core_dies() {
     });
 }
 
-/// The leader of the core is alone, and takes a change. The client asks again and is refused. It used to say that
-/// nothing was changed.
+/// The core's leader is cut off and accepts a change. The client retries and is refused. It used to report that nothing
+/// was changed.
 #[test]
 fn a_change_that_may_have_been_made_is_not_called_refused() {
     scenario(|s| {
@@ -136,8 +137,8 @@ fn a_change_that_may_have_been_made_is_not_called_refused() {
     });
 }
 
-/// Four programs get, set and delete keys while leaders of the core stand still and die. The checker of linearizability
-/// judges their answers at the end.
+/// Four programs get, set and delete keys while leaders of the core pause and die. The linearizability checker judges
+/// their answers at the end.
 #[test]
 fn the_key_space_is_linearizable_while_leaders_stop_and_die() {
     scenario(|s| {

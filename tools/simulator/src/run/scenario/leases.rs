@@ -1,4 +1,4 @@
-//! Leases, fences and tasks: programs that stand still, die and come back, and a core that loses its leader.
+//! Leases, fences and tasks: programs that pause, die and restart, and a core that loses its leader.
 
 use super::*;
 use tidelog_metadata::Command;
@@ -20,7 +20,7 @@ fn overtaken_by(later: Fence) -> Result<(), ClientError> {
     Err(ClientError::Refused(RequestError::TokenTooOld { newest: later.token }))
 }
 
-/// A member that no node answers hears that it holds nothing when its lease is over, and not when a question fails.
+/// A member that no node answers loses its tasks when its lease ends, and not when a query fails.
 #[test]
 fn a_member_that_hears_nothing_holds_nothing() {
     scenario(|s| {
@@ -43,7 +43,7 @@ fn a_member_hears_at_once_that_its_lease_is_revoked() {
     });
 }
 
-/// All nodes are away for longer than any single request waits. Members of groups, watches and programs that wait for a
+/// All nodes are down for longer than any single request waits. Members of groups, watches and programs that wait for a
 /// lease used to end then.
 #[test]
 fn waiting_programs_go_on_when_the_nodes_are_back() {
@@ -121,7 +121,7 @@ fn a_late_holder_changes_nothing() {
         append(s, &client, P0, first).unwrap();
         assert_eq!(s.wait(core.put_leased("printers/a", "ready", first.token)), Ok(1));
 
-        // The holder shortens its lease and does not keep it. The next program gets the resource, and the key is gone.
+        // The holder shortens its lease and does not renew it. The next program gets the resource, and the key is gone.
         let shortened = s.now();
         assert_eq!(grant("a", secs(2)), Ok(first));
         s.wait_within(secs(3), core.wait_until_free("printer")).unwrap();
@@ -202,7 +202,7 @@ fn every_node_tells_the_partition_of_a_key() {
     });
 }
 
-/// The library keeps leases through a fail-over. If it hears nothing, its own clock says when a lease is over.
+/// The library renews leases through a fail-over. Without answers, its own clock says when a lease is over.
 #[test]
 fn leases_are_kept_until_nobody_answers() {
     scenario(|s| {
@@ -222,7 +222,7 @@ fn leases_are_kept_until_nobody_answers() {
     });
 }
 
-/// The leader of the core is restarted more often than the time of the leases. The lease that nobody keeps never ended.
+/// Regression: if the core's leader restarted more often than the lease duration, an abandoned lease never ended.
 #[test]
 fn changes_of_the_leader_do_not_keep_a_lease_alive() {
     scenario(|s| {
@@ -277,7 +277,7 @@ fn a_watch_goes_on_when_nodes_die() {
     });
 }
 
-/// The node that serves a watch is cut off from the others. The watch waited there for 16 seconds.
+/// Regression: the node that served a watch was cut off from the others, and the watch waited there for 16 seconds.
 #[test]
 fn a_watch_leaves_a_node_that_is_cut_off() {
     scenario(|s| {
@@ -313,7 +313,7 @@ async fn results(client: &Client) -> Vec<u32> {
 async fn work(client: Client, busy: Rc<Cell<bool>>) {
     let session = client.handle.open_session(P0, SessionKey(client.id().into())).await.unwrap();
     let mut sequence = 1;
-    // False: another worker holds the part by now.
+    // Returns false if another worker holds the part by now.
     let mut append = async |task: HeldTask, text: &str| {
         let next = SessionRef { session, sequence: Sequence(sequence) };
         match client.append_with(P0, AppendOptions::new().fence(task.fence).session(next), text).await {
@@ -345,8 +345,8 @@ async fn work(client: Client, busy: Rc<Cell<bool>>) {
     }
 }
 
-/// A worker stands still in the middle of a part, for longer than its lease. Then another worker or the leader of the
-/// core dies.
+/// A worker pauses in the middle of a part, for longer than its lease. Then another worker or the leader of the core
+/// dies.
 #[test]
 fn no_part_of_a_job_is_done_twice_or_left_undone() {
     for kills_a_worker in [true, false] {

@@ -131,7 +131,7 @@ fn a_partition_moves_under_load_while_its_leaders_are_killed() {
     );
 }
 
-/// The leader of the partition has the order, and not its cancellation. It leads from the start, or later.
+/// The partition's leader knows the move, but not its cancellation. It leads from the start, or later.
 #[test]
 fn a_cancelled_move_is_not_carried_out_by_a_leader_with_an_old_map() {
     for leads_from_the_start in [false, true] {
@@ -168,7 +168,7 @@ fn a_cancelled_move_is_not_carried_out_by_a_leader_with_an_old_map() {
     }
 }
 
-/// The drained node kept its vote in the core, while node 4 only learned.
+/// Regression: the drained node kept its vote in the core, while node 4 stayed a learner.
 #[test]
 fn the_core_outlives_one_failure_beside_a_drained_node_that_is_off() {
     scenario_with(four_nodes, |s| {
@@ -188,7 +188,8 @@ fn the_core_outlives_one_failure_beside_a_drained_node_that_is_off() {
     });
 }
 
-/// The new node knows the core before it leads, so it accepts fences. The founder can come back on another directory.
+/// The new node knows the core before it leads, so it accepts fences. The initial member can return with a new
+/// directory.
 #[test]
 fn a_fourth_node_joins_and_a_founder_leaves() {
     scenario_with(
@@ -292,7 +293,7 @@ fn a_node_that_is_emptied_again_at_once_is_replaced_again() {
     });
 }
 
-/// Three voters were taken for enough, and the fourth was left out.
+/// Regression: three voters were taken for enough, and the fourth was left out.
 #[test]
 fn one_of_four_voters_is_replaced_and_votes_again() {
     scenario_with(four_nodes, |s| {
@@ -309,7 +310,7 @@ fn one_of_four_voters_is_replaced_and_votes_again() {
     });
 }
 
-/// The new nodes are killed again and again. In the end the cluster starts without a single founder's directory.
+/// The new nodes are killed repeatedly. In the end the cluster starts without any initial member's directory.
 #[test]
 fn all_founders_are_replaced_one_by_one() {
     scenario(|s| {
@@ -335,7 +336,7 @@ fn all_founders_are_replaced_one_by_one() {
     });
 }
 
-/// Two of five nodes are down, so some partitions have no leader. These hold up no other one, and are not passed over.
+/// Two of five nodes are down, so some partitions have no leader. They neither delay the others nor are skipped.
 #[test]
 fn a_replacement_waits_for_partitions_that_nobody_leads() {
     scenario_with(
@@ -362,7 +363,8 @@ fn a_replacement_waits_for_partitions_that_nobody_leads() {
     );
 }
 
-/// Clients that know only the founders are sent to the nodes that joined. These find each other without the founders.
+/// Clients that know only the initial members are redirected to the joined nodes. Those find each other without the
+/// initial members.
 #[test]
 fn a_cluster_moves_to_nodes_that_joined_later() {
     scenario_with(
@@ -448,7 +450,8 @@ fn the_status_names_the_way_out_of_a_move_and_of_a_replacement_that_wait() {
     });
 }
 
-/// They were replaced one after the other. The goal is 1,000 in 15 seconds; the checkers are too slow for so many.
+/// Regression: replicas were replaced one after the other. The goal is 1,000 in 15 seconds; the checkers are too slow
+/// for so many.
 #[test]
 fn two_hundred_small_partitions_have_all_their_copies_again_within_three_seconds() {
     scenario_with(

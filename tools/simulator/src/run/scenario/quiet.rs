@@ -1,8 +1,8 @@
-//! Leaders of idle partitions, which hear their followers only through the heartbeats of the shards.
+//! Leaders of idle partitions, which hear from their followers only through shard heartbeats.
 
 use super::*;
 
-/// The leaders had not looked at the answers to these heartbeats for seconds, and the reset dropped the answers.
+/// Regression: the leaders had not read the answers to shard heartbeats for seconds, and the reset dropped them.
 #[test]
 fn a_reset_between_the_last_two_nodes_deposes_no_idle_leader() {
     scenario_with(

@@ -40,7 +40,7 @@ fn a_tail_goes_on_when_its_leader_is_killed() {
     scenario(|s| {
         let (writer, leader) = (s.client(), s.leader(P0));
         let append = || Some(s.wait(writer.append(P0)).unwrap().index);
-        // None stands for the word that the tail has caught up.
+        // `None` stands for the tail's notice that it has caught up.
         let mut expected = vec![append(), append(), None];
         let tail = s.client_with(s.options(&[leader])).tail(P0, From::First, Target::Leader);
         s.progress(&tail, 3);
@@ -85,7 +85,7 @@ fn reads_of_all_nodes_are_linearizable_while_leaders_stop_and_die() {
     );
 }
 
-/// The reads of tails used up the requests that a node takes of a connection, also after the tails were dropped.
+/// Regression: the reads of tails used up a connection's request limit, even after the tails were dropped.
 #[test]
 fn tails_hold_up_no_append_and_dropped_ones_are_cancelled() {
     scenario_with(

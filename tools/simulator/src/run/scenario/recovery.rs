@@ -1,4 +1,4 @@
-//! Partitions that cannot go on by themselves, and the recovery planner that an operator uses for them.
+//! Partitions that cannot recover by themselves, and the recovery planner that an operator uses for them.
 
 use super::*;
 use crate::platter::{self, Item, kind};
@@ -23,7 +23,7 @@ fn replica(s: &Scenario, node: u64, partition: PartitionId) -> Option<PartitionS
     s.status(node).partitions.into_iter().find(|p| p.partition == partition.0)
 }
 
-/// The wait of a node's replica of the first partition.
+/// Returns the wait that a node's status lists for the first partition.
 fn wait(s: &Scenario, node: u64) -> tidelog::WaitStatus {
     s.status(node).waits.into_iter().find(|wait| wait.partition == Some(P0.0)).expect("it waits")
 }
@@ -157,7 +157,7 @@ fn tear_a_write(s: &Scenario, leader: u64) -> u64 {
     index
 }
 
-/// The partition had no leader for ever, and the plan said that it needed no recovery.
+/// Regression: the partition never got a leader, and the plan said that it needed no recovery.
 #[test]
 fn a_torn_write_beside_a_lost_node_is_named_and_dropped() {
     scenario(|s| {
@@ -180,7 +180,8 @@ fn a_torn_write_beside_a_lost_node_is_named_and_dropped() {
     });
 }
 
-/// After a recovery, a power failure stopped the partition for good. A cluster that was formed with one replica went on.
+/// Regression: after a recovery, a power failure stopped the partition for good. A cluster bootstrapped with one
+/// replica was not affected.
 #[test]
 fn the_only_voter_cuts_a_torn_write_by_itself() {
     for learners in [&[][..], &[2]] {
@@ -222,8 +223,8 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
     });
 }
 
-/// A node came back with a replica that had been removed meanwhile, and whose other voters were gone. It went on alone,
-/// though the true voters were only down. All records since its removal were lost.
+/// Regression: a node returned with a replica that had been removed meanwhile, and whose other voters were gone. It
+/// continued alone, though the true voters were only down. All records since its removal were lost.
 #[test]
 fn a_replica_that_was_removed_while_it_was_away_does_not_go_on_alone() {
     scenario_with(of_nodes(7), |s| {
@@ -245,7 +246,7 @@ fn a_replica_that_was_removed_while_it_was_away_does_not_go_on_alone() {
     });
 }
 
-/// Node 1 was away when node 4 took its replica. It went on alone, or it never learned that node 4 had.
+/// Regression: node 1 was down when node 4 took its replica. It continued alone, or never learned that node 4 had.
 #[test]
 fn a_survivor_that_the_chosen_replica_does_not_know_begins_anew() {
     scenario_with(of_nodes(4), |s| {
@@ -263,8 +264,8 @@ fn a_survivor_that_the_chosen_replica_does_not_know_begins_anew() {
     });
 }
 
-/// The other survivor's log was deleted and copied anew. If the chosen node was lost meanwhile, all records were. And a recovery
-/// that was interrupted left it without a vote.
+/// Regression: the other survivor's log was deleted and copied again. Losing the chosen node meanwhile lost all
+/// records. An interrupted recovery also left the survivor without a vote.
 #[test]
 fn the_other_survivor_keeps_its_log() {
     scenario_with(five_replicas, |s| {
@@ -295,7 +296,8 @@ fn the_other_survivor_keeps_its_log() {
     });
 }
 
-/// A survivor without the recovery's entry followed the lost majority, and carried generations from one log to the other.
+/// Regression: a survivor without the recovery's entry followed the lost majority, and carried generations from one log
+/// to the other.
 #[test]
 fn a_survivor_waits_for_the_recovery_until_it_is_released() {
     scenario(|s| {
@@ -319,7 +321,7 @@ fn a_survivor_waits_for_the_recovery_until_it_is_released() {
     });
 }
 
-/// A new session got the id of a lost one. Two clients were told the same index for their records.
+/// Regression: a new session got the id of a lost one. Two clients were told the same index for their records.
 #[test]
 fn a_lost_session_is_not_taken_for_a_later_one() {
     scenario(|s| {
@@ -329,7 +331,7 @@ fn a_lost_session_is_not_taken_for_a_later_one() {
         s.leader(P0);
         let client = s.client().handle;
         let open = |key| s.wait(client.open_session(P0, SessionKey(key))).unwrap();
-        // Behind the entries that the recovery will write.
+        // Open the session after the indexes that the recovery will write.
         (0..10).for_each(|_| _ = s.wait(client.append(P0, "lost")).unwrap());
         let lost = open(0);
         [2, 3].into_iter().for_each(|node| s.kill(node));
@@ -346,7 +348,8 @@ fn a_lost_session_is_not_taken_for_a_later_one() {
     });
 }
 
-/// The core had no majority when the members changed, so no map knew the new voter. A removed replica went on alone.
+/// Regression: the core had no majority when the members changed, so no map knew the new voter. A removed replica
+/// continued alone.
 #[test]
 fn a_silent_node_that_no_map_names_holds_up_a_recovery() {
     scenario_with(of_nodes(6), |s| {
@@ -366,7 +369,8 @@ fn a_silent_node_that_no_map_names_holds_up_a_recovery() {
     });
 }
 
-/// All nodes were restored from a backup. Tokens and versions were given twice, and a watch skipped changes without a word.
+/// Regression: after all nodes were restored from a backup, tokens and versions were issued twice, and a watch silently
+/// skipped changes.
 #[test]
 fn a_restored_cluster_begins_a_new_era() {
     scenario(|s| {
@@ -405,7 +409,7 @@ fn a_restored_cluster_begins_a_new_era() {
     });
 }
 
-/// The tail said nothing until the new log had passed its place.
+/// Regression: the tail reported nothing until the new log had passed its position.
 #[test]
 fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
     use tidelog_net::client::{From, TailError, Tailed, Target};

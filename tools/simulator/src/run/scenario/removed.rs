@@ -1,4 +1,4 @@
-//! The logs of removed replicas. They were deleted at once, so one wrong change of members erased every copy.
+//! The logs of removed replicas. They used to be deleted at once, so one wrong membership change erased every copy.
 
 use super::*;
 use tidelog_net::Target;

@@ -4,7 +4,7 @@ use super::*;
 use tidelog_net::Target;
 use tidelog_net::client::{AppendOptions, Index, Level, Outcome, Sequence, SessionKey, SessionRef};
 
-/// The first address had three seconds to greet, so a shorter time-out never reached the second.
+/// Regression: the handshake with the first address had three seconds, so a shorter time-out never reached the second.
 #[test]
 fn a_stopped_first_address_leaves_time_for_the_others() {
     scenario(|s| {
@@ -20,7 +20,7 @@ fn a_stopped_first_address_leaves_time_for_the_others() {
     });
 }
 
-/// A client held on to a leader that had stopped, until the connection timed out. Each attempt takes half a second at
+/// Regression: a client held on to a stopped leader until the connection timed out. Each attempt takes half a second at
 /// most, and an election less than two seconds.
 #[test]
 fn a_stopped_leader_costs_a_few_attempts() {
@@ -41,8 +41,8 @@ fn a_stopped_leader_costs_a_few_attempts() {
     }
 }
 
-/// With as many plain records under way as may be, nothing asked for the next leader. The records under way are unknown,
-/// all later ones go on, and none is in the log twice.
+/// Regression: with the maximum of plain records in flight, the client never looked for the next leader. Those records
+/// get an unknown outcome, all later ones succeed, and none is in the log twice.
 #[test]
 fn plain_records_under_way_to_a_stopped_leader_hold_nothing_up() {
     scenario(|s| {
@@ -69,7 +69,7 @@ fn plain_records_under_way_to_a_stopped_leader_hold_nothing_up() {
     });
 }
 
-/// Records of a session may be sent again, and waited for the stopped leader all the same.
+/// Regression: records of a session waited for the stopped leader, although they may safely be resent.
 #[test]
 fn a_session_goes_on_at_the_next_leader() {
     for is_a_new_program in [false, true] {

@@ -56,7 +56,7 @@ impl Scenario {
     }
 }
 
-/// Records were stamped a year ahead. That expired everything, and then nothing for a year.
+/// Regression: records got timestamps a year ahead. That expired everything, and then nothing for a year.
 #[test]
 fn clocks_that_are_a_year_ahead_for_a_moment_leave_no_trace() {
     on_one_and_three(|s| {

@@ -1,9 +1,9 @@
-//! Scripted runs about replicas that rely on beats.
+//! Scripted runs about replicas that rely on shard heartbeats.
 
 use super::*;
 use std::task::{Context, Poll, Waker};
 
-/// The end of a leadership was told to the members of the leader's newest configuration only.
+/// Regression: only the members of the leader's newest configuration were told that its leadership had ended.
 #[test]
 fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended() {
     let mut stage = Stage::new(3);
@@ -30,11 +30,11 @@ fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended(
     assert!(stage.until(100, |stage| !stage.replica(goes).is_vouched()));
 }
 
-/// A majority has answered the leader's newest beat. Then the leader is cut off, and a read comes. The others may
-/// elect another leader at any time after their answers, so these answers prove nothing about the read.
+/// A majority has answered the leader's newest shard heartbeat. Then the leader is cut off, and a read arrives. The
+/// others may elect another leader at any time after their answers, so these answers prove nothing about the read.
 #[test]
 fn a_beat_that_left_before_a_read_does_not_confirm_it() {
-    // The two moments are half an interval apart, so no beat is under way in at least one of them.
+    // The two moments are half an interval apart, so no shard heartbeat is in flight in at least one of them.
     for wait_ms in [0, 25] {
         let mut stage = Stage::with(1, |profile| {
             profile.embedded = true;

@@ -78,7 +78,7 @@ fn lose_the_installation(stage: &mut Stage, behind: u64) -> [(u64, u64); 2] {
     links
 }
 
-/// The installation ended all pins. Retention then removed entries behind the snapshot, and no state machine
+/// Regression: the installation ended all pins. Retention then removed entries after the snapshot, and no state machine
 /// could be attached any more.
 #[test]
 fn a_detached_state_machine_holds_the_entries_behind_an_installed_snapshot() {
@@ -101,7 +101,7 @@ fn a_detached_state_machine_holds_the_old_log_until_an_installation_is_durable()
     attach_late(stage, node, machine);
 }
 
-/// The pins had given up the old log, so a later one held only the entries behind the lost snapshot.
+/// Regression: the pins had released the old log, so a later pin held only the entries after the lost snapshot.
 #[test]
 fn a_state_machine_that_is_detached_after_a_lost_installation_holds_the_old_log() {
     let mut stage = embedded(Profile::leave_behind);
@@ -113,8 +113,8 @@ fn a_state_machine_that_is_detached_after_a_lost_installation_holds_the_old_log(
     attach_late(stage, node, machine);
 }
 
-/// The checker knew a new replica only by an applied index below that of the old one. It missed a replica that
-/// had caught up when it looked.
+/// Regression: the checker recognised a new replica only by an applied index below that of the old one. It missed a
+/// replica that had already caught up.
 #[test]
 fn a_replica_that_was_added_again_and_has_caught_up_refuses_the_old_state_machine() {
     let mut stage = embedded(|_| {});

@@ -3,8 +3,8 @@
 use super::*;
 use tidelog_types::NodeId;
 
-/// The third failure of a log came before the calm, and the node ended only in the calm. The checker took that for
-/// an end without a reason.
+/// Regression: the third failure of a WAL came before the calm, and the node ended only in the calm. The checker took
+/// that for an end without a reason.
 #[test]
 fn a_node_may_end_in_the_calm_for_a_failure_that_came_before_it() {
     let mut stage = Stage::new(3);
@@ -41,9 +41,9 @@ fn an_earlier_failure_does_not_explain_another_end_in_the_calm() {
     assert_eq!(verdict.unwrap_err().invariant, 17);
 }
 
-/// The log has let go of entries as soon as a low-water mark is on its way, and the replica only when the mark is
-/// durable. A leader that read such entries for a peer asked again in each turn, and its thread never slept. The
-/// checkers count such turns (invariant 26).
+/// Regression: the WAL drops entries as soon as a low-water mark is submitted, and the replica only when the mark is
+/// durable. A leader that read such entries for a peer retried in each turn, and its thread never slept. The checkers
+/// count such turns (invariant 26).
 #[test]
 fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
     let mut stage = Stage::with(7, |profile| {
@@ -70,7 +70,8 @@ fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
     stage.run.catch_up().unwrap();
 }
 
-/// The run took such a disagreement for a node that gives up, and excused it if any disk had had an error before.
+/// Regression: the run took a disagreement with the tools for a failed node, and excused it after any earlier disk
+/// error.
 #[test]
 fn an_earlier_failure_does_not_excuse_tools_that_disagree_with_a_start() {
     let mut stage = Stage::new(3);
@@ -80,7 +81,7 @@ fn an_earlier_failure_does_not_excuse_tools_that_disagree_with_a_start() {
     assert_eq!(verdict.unwrap_err().invariant, 23);
 }
 
-/// The checker knew that a failed write explains a refused start, but did not count a short write as one.
+/// Regression: the checker knew that a failed write explains a refused start, but did not count a short write as one.
 #[test]
 fn a_short_write_explains_a_start_that_the_tools_did_not_foretell() {
     let mut stage = Stage::new(3);

@@ -1,12 +1,12 @@
-//! Lease reads from a leader that is cut off, with clocks that run wrong and a process that pauses.
+//! Lease reads from a leader that is cut off, with drifting clocks and a process that pauses.
 //!
 //! `TIDELOG_TEST_ROUNDS=84` makes over 1,000 seeds of each test.
 
 use super::*;
 
-/// Clients go on to read from a leader that the others do not reach, while these elect another one. The clock of the
-/// old leader loses so many millionths, and those of the others gain as many; `declared` is what the nodes count on.
-/// Returns the rules that were broken.
+/// Clients keep reading from an isolated leader while the others elect a new one. The old leader's clock loses
+/// `wrong_ppm` parts per million, and the other clocks gain as much. `declared` is the drift that the nodes assume.
+/// Returns the violated invariants.
 fn read_from_a_lost_leader(seed: u64, wrong_ppm: i64, declared: u32) -> Vec<u8> {
     let mut stage = Stage::with(seed, |profile| {
         profile.leases = Some(declared);
@@ -27,7 +27,7 @@ fn read_from_a_lost_leader(seed: u64, wrong_ppm: i64, declared: u32) -> Vec<u8> 
     stage.cut(&[(old, one), (old, other)]);
     let end = stage.run.world.now() + 1000 * MILLI;
     stage.run.workload.leader_lost(old, end);
-    // In two runs of three the old leader stands still for a while. It may wake with reads in its sockets.
+    // In two runs of three the old leader pauses for a while. It may wake with reads in its sockets.
     let begins = stage.run.world.now() + stage.run.random.between((0, 250 * MILLI));
     let mut pause = (!seed.is_multiple_of(3)).then(|| stage.run.random.between((MILLI, 500 * MILLI)));
     while let Some(step) = stage.run.world.step_until(end) {
@@ -50,7 +50,7 @@ fn leases_end_before_another_leader_is_elected_if_clocks_are_as_good_as_declared
     }
 }
 
-/// Otherwise the run above would prove nothing.
+/// Without this, the test above would prove nothing.
 #[test]
 fn clocks_that_are_worse_than_declared_lead_to_stale_reads() {
     let mut broken = Vec::new();

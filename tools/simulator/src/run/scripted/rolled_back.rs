@@ -1,4 +1,4 @@
-//! A disk that goes back in time while nobody can tell: the loss that `docs/guarantees.md` lists under *Not caught*.
+//! An undetectable rollback of a disk: the loss that `docs/guarantees.md` lists under *Not caught*.
 
 use super::identity::Impostor;
 use super::*;
