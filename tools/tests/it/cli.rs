@@ -12,7 +12,7 @@ fn said(output: &Output) -> (i32, String, String) {
     (output.status.code().expect("an exit code"), text(&output.stdout), text(&output.stderr))
 }
 
-/// A file in a directory of its own, gone with the value.
+/// A file in a temporary directory that is deleted on drop.
 struct File {
     _dir: tempfile::TempDir,
     path: PathBuf,
@@ -171,7 +171,7 @@ fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
         (&["bench", "append"], "--cluster"),
         (&["demo", "--nodes", "0"], "--nodes"),
         (&["wal", "verify"], "<DIR>"),
-        // As a script says it whose variable is not set.
+        // A script with an unset variable passes an empty argument.
         (&["wal", "verify", ""], "a value is required for '<DIR>"),
         (&["wal", "dump", ""], "a value is required for '<DIR>"),
         (&["wal", "repair", ""], "a value is required for '<DIR>"),
@@ -193,7 +193,7 @@ fn what_does_not_exist_is_not_listed() {
     assert!(!help.contains("\n  tune "), "{help}");
 }
 
-/// Nothing was done where no node answers, and the exit code says so.
+/// If no node answers, nothing is done and the exit code says so.
 #[test]
 fn a_cluster_that_does_not_answer_is_a_failure() {
     for args in [

@@ -70,7 +70,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// A path without `.` and `..`; none if it leads out of the repository.
+/// Returns a path without `.` and `..`, or `None` if it leads out of the repository.
 fn plain(path: &Path) -> Option<PathBuf> {
     let mut plain = PathBuf::new();
     for part in path.components() {
@@ -88,7 +88,7 @@ fn plain(path: &Path) -> Option<PathBuf> {
     Some(plain)
 }
 
-/// Why a link leads nowhere; none if it is good, or leads to another site.
+/// Returns why a link is broken, or `None` if it is good or leads to another site.
 fn fault(from: &Path, target: &str, pages: &BTreeMap<PathBuf, String>) -> Option<String> {
     if target.contains("://") || target.starts_with("mailto:") {
         return None;
@@ -137,7 +137,7 @@ fn the_summary_lists_every_page() {
     assert!(missing.is_empty(), "pages that docs/SUMMARY.md does not list: {missing:?}");
 }
 
-/// The code of the program without comments and tests, with the values in its texts left out.
+/// Returns the program's source without comments and tests.
 fn program() -> String {
     let (root, mut code) = (root(), String::new());
     let mut folders = ["engine", "net", "tools"].map(|name| root.join(name)).to_vec();
@@ -160,8 +160,8 @@ fn program() -> String {
     code
 }
 
-/// The parts of a quoted message that stand in one piece in the source: what lies between `…`, names and numbers,
-/// and before or behind a colon, where the program puts a subject and its problem together.
+/// Returns the parts of a quoted message that are contiguous in the source. A message is split at `…`, names and
+/// numbers, and at colons, where the program joins a subject and its problem.
 fn fixed_parts(message: &str) -> Vec<String> {
     let varies = |word: &str| {
         let word = word.trim_matches(|c: char| c.is_ascii_punctuation());

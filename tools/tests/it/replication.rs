@@ -12,7 +12,7 @@ fn keys(object: &Value) -> Vec<&str> {
     keys
 }
 
-/// What is appended comes back from every node, in the fields that scripts rely on.
+/// Appended records come back from every node, in the fields that scripts rely on.
 #[test]
 fn a_round_trip_through_three_nodes() {
     let mut cluster = Cluster::prepare(&Shape { partitions: 2, ..Shape::default() });
@@ -54,7 +54,7 @@ fn a_round_trip_through_three_nodes() {
         assert_eq!((&lines[3]["event"], lines.len()), (&json!("end"), 4));
     }
 
-    // The bytes themselves, as lines and with their lengths; from any node the leader answers.
+    // Read the raw bytes, as lines and with length prefixes. The leader answers, whichever node is contacted.
     for node in cluster.nodes() {
         let contact = cluster.address(node).to_string();
         let read = ["read", "--cluster", &contact, "--partition", "1"];
@@ -93,7 +93,7 @@ fn a_round_trip_through_three_nodes() {
     }
 }
 
-/// What a client asks wrongly is refused at once, in words, with exit code 1.
+/// Invalid requests are refused at once, with a message and exit code 1.
 #[test]
 fn wrong_requests_are_refused_in_words() {
     let cluster = Cluster::start(&Shape { nodes: 1, partitions: 2, ..Shape::default() });
@@ -107,7 +107,7 @@ fn wrong_requests_are_refused_in_words() {
     let said = cluster.append("x\n", &["--partition", "2"]);
     assert_eq!((said.code, &said.json()[0]["outcome"]), (1, &json!("refused")), "{said:?}");
     assert!(said.stdout.contains("this node has no partition 2"), "{said:?}");
-    // `--to` above the mark is no wish for records that are not there.
+    // A `--to` above the high-water mark is not an error.
     assert_eq!(cluster.tidelog("read", &["--to", &beyond]).code, 0);
 
     let nobody = crate::node::free_address().to_string();
@@ -179,8 +179,7 @@ fn a_clean_stop_under_load_loses_nothing() {
     cluster.stop();
 }
 
-/// The newcomer's command on a real file: every replica has its lines once and in order,
-/// though the leader is killed.
+/// The demo on a real file. Every replica has its lines once and in order, although the leader is killed.
 #[test]
 fn the_demo_with_a_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -231,8 +230,7 @@ fn the_demo_with_a_file_of_a_few_lines() {
     }
 }
 
-/// A node that no configuration names: said at once, with those that there are, and not
-/// after the time for an answer.
+/// A read from an unknown node fails at once and lists the existing nodes. It does not wait for the time-out.
 #[test]
 fn reading_from_a_node_that_is_not_there() {
     let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
@@ -243,7 +241,7 @@ fn reading_from_a_node_that_is_not_there() {
     cluster.stop();
 }
 
-/// A read that no majority confirms ends when its own time is up, and says how long it had.
+/// A read that no majority confirms ends at its own time-out, and the message names that time-out.
 #[test]
 fn a_read_has_the_time_that_it_is_given() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -261,8 +259,7 @@ fn a_read_has_the_time_that_it_is_given() {
     assert_eq!((local.code, &local.json()[0]["index"]), (0, &index.into()), "{local:?}");
 }
 
-/// What retention lets go of goes on the followers as well, while their leader is well
-/// and nothing happens to them.
+/// Retention also removes entries on followers, while their leader is healthy and nothing else happens.
 #[test]
 fn followers_let_go_of_what_retention_does_not_want() {
     let extra = &format!("{STEADY}[retention]\nbytes = \"64KiB\"\nfollower_bytes = \"64KiB\"\n");
@@ -272,7 +269,7 @@ fn followers_let_go_of_what_retention_does_not_want() {
     let lines: Vec<String> = (0..2000).map(|n| format!("{n}:{}", "r".repeat(500))).collect();
     assert_eq!(cluster.append(&lines.join("\n"), &[]).code, 0);
     for node in cluster.nodes() {
-        // As far as its log is long enough: a follower keeps its own 64 KiB, and a sample's distance.
+        // The exact mark varies: a follower keeps its own 64 KiB, plus the distance between two samples.
         wait_for(&format!("node {node} to let go"), || {
             let low_water = cluster.status(node)?["partitions"][0]["low_water"].as_u64()?;
             (low_water > 1000).then_some(())

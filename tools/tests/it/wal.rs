@@ -1,4 +1,4 @@
-//! `tidelog wal dump` and `verify`, from outside, on logs written by the log itself and then damaged.
+//! `tidelog wal dump` and `verify`, from outside, on WALs written by the production code and then damaged.
 
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
@@ -24,14 +24,14 @@ impl Replay for Nothing {
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 }
 
-/// A data directory with one shard's log being written.
+/// A writer of one shard's WAL in a data directory.
 struct Writing {
     io: Box<dyn Io>,
     wal: Wal,
     ticket: u64,
     last: [u64; 2],
     generation: [u64; 2],
-    /// Of each partition's last entry.
+    /// The generation of each partition's last entry.
     last_generation: [u64; 2],
 }
 
@@ -77,7 +77,7 @@ impl Writing {
         self.wal.append_entry(ticket, header, payload).expect("room");
     }
 
-    /// Ends it as a clean stop does: hints are written, and a seal proves the last batch.
+    /// Closes the WAL as a clean stop does. Hints are written, and a seal proves the last batch.
     fn close(&mut self) {
         self.wal.close(self.io.as_mut());
     }
@@ -110,8 +110,8 @@ impl Writing {
     }
 }
 
-/// Three batches: a promise and entries 1 and 2 of partition 0, the same with entry 1 of partition 1, entry 3
-/// of partition 0.
+/// Writes three batches: a hard state and entries 1 and 2 of partition 0; a hard state and entry 1 of partition 1;
+/// entry 3 of partition 0.
 fn three_batches(data_dir: &Path) -> Writing {
     let mut log = Writing::new(data_dir);
     log.promise(0);
@@ -201,7 +201,7 @@ fn a_whole_log_is_shown_and_sound() {
         (&1.into(), &2.into(), &1.into())
     );
 
-    // The shard's own directory will do, and several are looked at one after the other.
+    // The shard's own directory is accepted too, and several directories are verified in turn.
     let shard = tidelog::internal::wal_dir(dir.path(), ShardId(0));
     let (code, stdout, _) = tidelog(&["wal", "verify", name(&shard), name(dir.path()), "--output", "json"]);
     assert_eq!((code, stdout.lines().count()), (0, 2));
@@ -233,7 +233,7 @@ fn damage_in_the_middle_is_exit_code_1_with_file_offset_partition_and_index() {
     {
         assert!(text.contains(part), "{part}: {text}");
     }
-    // What is good is still shown.
+    // Intact records are still shown.
     let shown = dump(dir.path(), &["--partition", "1"]);
     assert!(shown.iter().any(|l| l["event"] == "record"), "{shown:?}");
     assert!(shown.iter().any(|l| l["event"] == "bad"), "{shown:?}");
@@ -320,7 +320,7 @@ fn a_dump_shows_what_is_asked_for() {
     assert_eq!(code, 2, "{stderr}");
 }
 
-/// A segment's header is there twice: one bad copy is named and loses nothing.
+/// A segment's header has two copies. One bad copy is reported and loses nothing.
 #[test]
 fn a_damaged_copy_of_a_header_and_a_damaged_footer_are_notes() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -345,7 +345,7 @@ fn diff(a: &Path, b: &Path) -> (i32, Value) {
     (code, serde_json::from_str(&stdout).unwrap_or_else(|e| panic!("{e}: {stdout} {stderr}")))
 }
 
-/// Two logs of the same first two entries.
+/// Creates two WALs with the same first two entries.
 fn two_logs() -> [(tempfile::TempDir, Writing); 2] {
     [(), ()].map(|()| {
         let dir = tempfile::tempdir().expect("a directory");
@@ -386,7 +386,7 @@ fn logs_that_are_the_same_or_one_the_beginning_of_the_other() {
 #[test]
 fn logs_that_part_where_they_may_and_where_they_must_not() {
     let [(a, mut a_log), (b, mut b_log)] = two_logs();
-    // `a` was a leader of generation 1 that nobody heard; the others went on in generation 2.
+    // `a` was an isolated leader of generation 1. The others continued in generation 2.
     a_log.entry(0, b"never committed");
     a_log.batch();
     b_log.generation = [2; 2];
@@ -402,14 +402,14 @@ fn logs_that_part_where_they_may_and_where_they_must_not() {
     assert_eq!((&differing["index"], &differing["committed_in"]), (&3.into(), &"b".into()), "{answer}");
     assert_eq!((&differing["a_generation"], &differing["b_generation"]), (&1.into(), &2.into()));
 
-    // Once `a` is sure of its own entry as well, one of the two has lost an acknowledged one.
+    // Once `a` considers its own entry committed too, one of the two has lost an acknowledged entry.
     a_log.high_water(0, 3);
     a_log.close();
     let (code, answer) = diff(a.path(), b.path());
     assert_eq!((code, &answer["outcome"]), (1, &"contradiction".into()), "{answer}");
     assert_eq!(answer["partitions"][0]["first_differing"]["committed_in"], "both", "{answer}");
 
-    // A cut takes the difference away: `b` has what `a` has not, and nothing else.
+    // A truncation removes the difference. `a` is then a prefix of `b`.
     let [(a, mut a_log), _] = two_logs();
     a_log.entry(0, b"never committed");
     a_log.batch();
@@ -444,7 +444,7 @@ fn one_index_and_generation_with_two_contents_is_a_contradiction_and_damage_is_s
     drop(a_log);
 }
 
-/// A whole data directory of a formed cluster of so many nodes, each partition on all of them.
+/// Adds the identity file of a bootstrapped cluster of `replication` nodes, with each partition on all of them.
 fn with_identity(data_dir: &Path, replication: u64) {
     use tidelog::internal::formation::{Formed, Member};
     let members =
@@ -497,7 +497,7 @@ fn steps(plan: &Value) -> Vec<&str> {
     plan["steps"].as_array().expect("steps").iter().filter_map(|step| step["step"].as_str()).collect()
 }
 
-/// The torn end of the third batch, as a cut of the power leaves it.
+/// Tears the end of the last batch, as a power failure would.
 fn tear(dir: &Path) -> PathBuf {
     let (file, offset, bytes) = batches(&dump(dir, &[])).pop().expect("a batch");
     overwrite(&file, offset + 4096, &vec![0; usize::try_from(bytes - 4096).expect("a size")]);
@@ -543,8 +543,8 @@ fn a_repair_plans_backs_up_and_cuts_the_tail_of_an_only_copy() {
     assert_eq!((code, &again["outcome"], &again["backup"]), (0, &"sound".into(), &Value::Null), "{again}");
 }
 
-/// A voter among several may have promised or acknowledged what a tail held: its own start
-/// judges it, with its peers.
+/// A voter among several may have voted or acknowledged on the strength of its tail. Its own start judges the tail,
+/// with its peers.
 #[test]
 fn a_repair_leaves_the_tail_of_a_voter_among_several() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -555,7 +555,8 @@ fn a_repair_leaves_the_tail_of_a_voter_among_several() {
     assert_eq!((code, &plan["outcome"]), (0, &"sound".into()), "{plan}");
 }
 
-/// After a start, no bad batch shows a suspect entry any more. `verify` said "damaged" without a reason, and `repair` "no damage".
+/// Regression: after a start, no bad batch shows a suspect entry any more. `verify` said "damaged" without a reason,
+/// and `repair` "no damage".
 #[test]
 fn verify_and_repair_name_an_entry_that_an_earlier_start_found_suspect() {
     let dir = tempfile::tempdir().expect("a directory");

@@ -1,13 +1,13 @@
-//! Waiting, always with an end.
+//! Waits with time limits.
 
 use std::io::Write as _;
 use std::sync::mpsc::{RecvTimeoutError, Sender};
 use std::time::Duration;
 use tidelog_bench::clock::{self, Moment};
 
-/// After this, a test that waits for something has failed. Long: the machine may be busy with other things.
+/// The time limit of a wait. It is long, because the machine may be busy with other things.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks.
+/// The interval between two polls.
 const STEP: Duration = Duration::from_millis(20);
 
 /// A time by which something must have happened.
@@ -24,7 +24,7 @@ impl Deadline {
     }
 }
 
-/// Looks again and again until there is something to see.
+/// Polls `look` until it returns a value.
 pub(crate) fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Deadline::after(PATIENCE);
     loop {
@@ -32,12 +32,12 @@ pub(crate) fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T 
             return seen;
         }
         assert!(!deadline.is_over(), "after {PATIENCE:?} still waiting for: {what}");
-        // Nothing wakes this thread: it gives the processor to those it waits for.
+        // Nothing unparks this thread. It sleeps to leave the processor to the processes that it waits for.
         std::thread::park_timeout(STEP);
     }
 }
 
-/// After this a test with a cluster has lost itself: the longest takes a minute and a half of a busy machine.
+/// The time limit of a whole test with a cluster. The longest takes a minute and a half on a busy machine.
 const WHOLE_TEST: Duration = Duration::from_secs(15 * 60);
 
 /// Ends this process, and the nodes that it started, if a test does not end. A deadline for each wait does
@@ -52,7 +52,7 @@ impl Watch {
         let name = std::thread::current().name().unwrap_or("a test").to_owned();
         std::thread::spawn(move || {
             if ended.recv_timeout(WHOLE_TEST) == Err(RecvTimeoutError::Timeout) {
-                // Not by a macro: the harness shows what a test prints by those when the test ends.
+                // Write directly, because the harness holds back the output of print macros until the test ends.
                 let words =
                     format!("error: {name} has not ended after {WHOLE_TEST:?}: this test program ends\n");
                 let _ = std::io::stderr().write_all(words.as_bytes());

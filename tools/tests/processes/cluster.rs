@@ -13,7 +13,7 @@ use tempfile::TempDir;
 /// The id of the consistent core.
 pub(crate) const CORE: u64 = tidelog_types::PartitionId::CORE.get();
 
-/// What a cluster is to be.
+/// The configuration of a test cluster.
 #[derive(Clone)]
 pub(crate) struct Shape<'a> {
     pub(crate) name: &'a str,
@@ -29,7 +29,7 @@ impl Default for Shape<'_> {
     }
 }
 
-/// For tests that count elections, or must not see one: a host that stands still for a second changes no leader.
+/// Settings for tests that count elections or must not see one. A host that pauses for a second then changes no leader.
 pub(crate) const STEADY: &str =
     "[replication]\nelection_timeout = \"2s\"\nchannel_timeout = \"2s\"\nstall_timeout = \"5s\"\n";
 
@@ -54,7 +54,7 @@ impl Cluster {
         cluster
     }
 
-    /// The same in a directory that is there already, and stays.
+    /// Like `prepare`, in an existing directory that is not deleted.
     pub(crate) fn prepare_in(dir: &Path, shape: &Shape<'_>) -> Cluster {
         let addresses: Vec<_> = (0..shape.nodes).map(|_| free_address()).collect();
         let mut founders = String::new();
@@ -80,7 +80,7 @@ impl Cluster {
         Cluster { addresses, places, running, _dir: None, _watch: Watch::over_this_test() }
     }
 
-    /// Writes the configuration of one more node, which the cluster is not formed with.
+    /// Writes the configuration of one more node, which is not an initial member.
     pub(crate) fn prepare_newcomer(&mut self) -> u64 {
         let id = self.places.len() as u64 + 1;
         let (address, first) = (free_address(), self.place(1));
@@ -155,7 +155,7 @@ impl Cluster {
         self.begin_logging_to(node, Stdio::piped());
     }
 
-    /// The same with another stderr.
+    /// Like `begin`, with another stderr.
     pub(crate) fn begin_logging_to(&mut self, node: u64, stderr: Stdio) {
         let process = Process::start(&self.places[slot(node)].config, stderr);
         assert!(self.running[slot(node)].replace(process).is_none(), "node {node} runs already");
@@ -171,12 +171,12 @@ impl Cluster {
         self.nodes().for_each(|node| drop(self.node(node).wait_ready()));
     }
 
-    /// Takes a node's process out of the cluster's hands.
+    /// Takes ownership of a node's process.
     pub(crate) fn take(&mut self, node: u64) -> Process {
         self.running[slot(node)].take().expect("the node runs")
     }
 
-    /// SIGKILL to all, none of them having time to notice the others' end.
+    /// Sends SIGKILL to all nodes, so that none has time to notice the others' end.
     pub(crate) fn kill_all(&mut self) {
         for process in self.running.iter().flatten() {
             process.signal(nix::sys::signal::Signal::SIGKILL);
@@ -195,17 +195,17 @@ impl Cluster {
         }
     }
 
-    /// A client command against all nodes.
+    /// Runs a client command against all nodes.
     pub(crate) fn tidelog(&self, command: &str, args: &[&str]) -> Said {
         self.command(&[&[command], args].concat())
     }
 
-    /// The same for a command of several words, with its arguments.
+    /// Like `tidelog`, for a command of several words with its arguments.
     pub(crate) fn command(&self, args: &[&str]) -> Said {
         tidelog(&[args, &["--cluster", &self.contact(), "--output", "json"]].concat())
     }
 
-    /// The lines of such a command, which must succeed.
+    /// Runs a client command that must succeed, and returns its JSON lines.
     pub(crate) fn done(&self, args: &[&str]) -> Vec<Value> {
         let said = self.command(args);
         assert_eq!(said.code, 0, "{said:?}");
@@ -231,14 +231,14 @@ impl Cluster {
         said.json().iter().map(index).collect()
     }
 
-    /// What a node says of itself; nothing while it does not answer.
+    /// Returns a node's status, or `None` if it does not answer.
     pub(crate) fn status(&self, node: u64) -> Option<Value> {
         let said = tidelog(&["status", "--cluster", &self.address(node).to_string(), "--output", "json"]);
         let line = said.json().into_iter().next().expect("a line for the node asked");
         (line["reachable"] == true).then_some(line)
     }
 
-    /// What a node says of a partition.
+    /// Returns a node's status of one partition.
     pub(crate) fn partition(&self, node: u64, partition: u64) -> Option<Value> {
         let status = self.status(node)?;
         status["partitions"].as_array()?.iter().find(|p| p["partition"] == partition).cloned()
@@ -254,7 +254,7 @@ impl Cluster {
         self.nodes().filter(|node| self.running[slot(*node)].is_some()).collect()
     }
 
-    /// The same, of some nodes only.
+    /// Like `wait_leader`, among the given nodes only.
     pub(crate) fn wait_leader_among(&self, partition: u64, nodes: &[u64]) -> u64 {
         wait_for("one leader that all know", || {
             let views: Option<Vec<Value>> =

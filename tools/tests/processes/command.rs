@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_tidelog");
 
-/// What a run of the program came to.
+/// The exit code and output of one run of the program.
 #[derive(Debug)]
 pub(crate) struct Said {
     pub(crate) code: i32,
@@ -16,12 +16,12 @@ pub(crate) struct Said {
 }
 
 impl Said {
-    /// Its stdout as one JSON object a line.
+    /// Parses stdout as one JSON object per line.
     pub(crate) fn json(&self) -> Vec<Value> {
         json_lines(&self.stdout)
     }
 
-    /// Fails unless it ended with this code, and its complaint has all these parts.
+    /// Asserts that the run ended with this code, and that its error message has all these parts.
     pub(crate) fn refused(&self, code: i32, parts: &[&str]) {
         assert_eq!(self.code, code, "{self:?}");
         let complaint = self.stderr.lines().find(|line| line.starts_with("error: "));
@@ -103,7 +103,7 @@ impl Drop for Running {
     }
 }
 
-/// Its status, or nothing after it had to be killed.
+/// Waits for a child and returns its status, or `None` if it had to be killed.
 fn ended_in_time(child: &mut Child) -> Option<ExitStatus> {
     let deadline = crate::clock::Deadline::after(PATIENCE);
     wait_for("a command", || match child.try_wait().expect("a child") {

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-/// A record that a client was told about.
+/// A record and the outcome that its client was told.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Told {
     pub(crate) payload: String,
@@ -21,7 +21,7 @@ pub(crate) struct Told {
     pub(crate) generation: Option<u64>,
 }
 
-/// `tidelog append` under way: an endless stream of records, as fast as they are acknowledged.
+/// A running `tidelog append` that sends an endless stream of records, as fast as they are acknowledged.
 pub(crate) struct Load {
     child: Child,
     stop: Arc<AtomicBool>,
@@ -32,12 +32,12 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// The record with a sequence, of the load with a name: never twice the same.
+    /// Returns the unique payload for a load's name and a sequence.
     fn payload(name: &str, sequence: u64) -> String {
         format!("{name}:{sequence}:{:0>80}", sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15))
     }
 
-    /// Starts appending records of `name`'s own to partition 0, from sequence 1.
+    /// Starts appending records labelled `name` to partition 0, from sequence 1.
     pub(crate) fn start(cluster: &Cluster, name: &str, args: &[&str]) -> Load {
         let mut child = Command::new(PROGRAM)
             .args(["append", "--cluster", &cluster.contact(), "--output", "json"])
@@ -52,7 +52,7 @@ impl Load {
         let (stop, printed) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
         let (stopped, into, of) = (Arc::clone(&stop), Arc::clone(&printed), name.to_owned());
         let feeder = std::thread::spawn(move || {
-            // The pipe's bound and the client's are the only brakes.
+            // Only the pipe's capacity and the client's limit slow this loop down.
             for sequence in 1.. {
                 let line = format!("{}\n", Load::payload(&of, sequence));
                 if stopped.load(Ordering::Relaxed) || stdin.write_all(line.as_bytes()).is_err() {
@@ -96,7 +96,7 @@ impl Load {
     /// Ends the input, waits for the outcome of everything, and returns it.
     pub(crate) fn finish(mut self) -> Vec<Told> {
         self.stop.store(true, Ordering::Relaxed);
-        // The feeder may wait for room in the pipe, the client for an answer: both have an end.
+        // The feeder may wait for room in the pipe, and the client for an answer. Both waits are bounded.
         wait_for("the load's feeder", || self.feeder.is_finished().then_some(()));
         drop(self.feeder.join().expect("no panic"));
         wait_for("the load's end", || self.child.try_wait().expect("a child"));
@@ -116,7 +116,7 @@ impl Load {
     }
 }
 
-/// A record as a node gives it back.
+/// A record as read from a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Record {
     pub(crate) index: u64,
@@ -124,17 +124,17 @@ pub(crate) struct Record {
     pub(crate) payload: String,
 }
 
-/// Everything that a node has of partition 0 in its own log.
+/// Reads all records of partition 0 from a node's own log.
 pub(crate) fn read_local(cluster: &Cluster, node: u64) -> Vec<Record> {
     read_local_from(cluster, node, None)
 }
 
-/// The same of a log whose beginning was let go: from the index that it is said to begin at.
+/// Like `read_local`, from a given index on. For logs whose beginning was removed.
 pub(crate) fn read_local_from(cluster: &Cluster, node: u64, from: Option<u64>) -> Vec<Record> {
     read_partition(cluster, node, 0, from)
 }
 
-/// The same of any partition.
+/// Like `read_local_from`, for any partition.
 pub(crate) fn read_partition(cluster: &Cluster, node: u64, partition: u64, from: Option<u64>) -> Vec<Record> {
     let (node_name, from) = (node.to_string(), from.map(|from| from.to_string()));
     let partition = partition.to_string();
@@ -142,7 +142,7 @@ pub(crate) fn read_partition(cluster: &Cluster, node: u64, partition: u64, from:
     args.extend(from.iter().flat_map(|from| ["--from", from.as_str()]));
     let said = wait_for("a read that retention does not overtake", || {
         let said = cluster.tidelog("read", &args);
-        // A log that is let go of piece by piece may lose its beginning between two pieces of the read.
+        // Retention may remove the beginning of the log between two pieces of the read.
         let overtaken = from.is_none() && said.code == 1 && said.stderr.contains(": truncated: ");
         (!overtaken).then_some(said)
     });
@@ -170,9 +170,9 @@ fn record(line: &Value) -> Record {
     }
 }
 
-/// Judges a log against all that clients were told of it: what was acknowledged is there once, at its index,
-/// in its generation, unchanged; what was refused is not there; what is unknown is there at most once; and
-/// nothing else is. Returns how many were acknowledged.
+/// Checks a log against the outcomes that clients were told. An acknowledged record is there once, unchanged, at its
+/// index and generation. A refused one is absent, an unknown one is there at most once, and there are no others.
+/// Returns how many were acknowledged.
 pub(crate) fn judge(log: &[Record], told: &[Told]) -> usize {
     let mut places: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
     for record in log {
@@ -207,11 +207,11 @@ pub(crate) fn last_acked(told: &[Told]) -> u64 {
     told.iter().filter(|one| one.outcome == "acked").filter_map(|one| one.index).max().unwrap_or(0)
 }
 
-/// Waits until every running node has all that was acknowledged, and judges each one's own log. All must be
-/// equal up to there.
+/// Waits until every running node has all acknowledged records, and checks each node's own log. The logs must be equal
+/// up to the last acknowledged record.
 pub(crate) fn judge_all(cluster: &Cluster, told: &[Told]) -> usize {
     let last = last_acked(told);
-    // The mark of a restarted cluster needs a leader of its own generation.
+    // After a restart, the high-water mark rises only once a new leader has committed in its own generation.
     cluster.wait_leader(0);
     let mut first: Option<Vec<Record>> = None;
     let mut acked = 0;

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// What a process has printed so far.
+/// The output of a process so far.
 #[derive(Clone, Default)]
 struct Printed(Arc<Mutex<String>>);
 
@@ -49,21 +49,21 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts it with this stderr; [`Process::log`] follows it if it is a pipe made here.
+    /// Starts a node with this stderr. [`Process::log`] follows it if it is a pipe made here.
     pub(crate) fn start(config: &Path, stderr: Stdio) -> Process {
         let mut command = Command::new(PROGRAM);
         command.args(["serve", "--config"]).arg(config);
         Process::of(command, stderr)
     }
 
-    /// Starts one that joins a running cluster.
+    /// Starts a node that joins a running cluster.
     pub(crate) fn joining(config: &Path, join: &str) -> Process {
         let mut command = Command::new(PROGRAM);
         command.args(["serve", "--join", join, "--config"]).arg(config);
         Process::of(command, Stdio::piped())
     }
 
-    /// A command that becomes a node.
+    /// Spawns a command that runs a node.
     pub(crate) fn of(mut command: Command, stderr: Stdio) -> Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr);
         let mut child = command.spawn().expect("the program starts");
@@ -72,7 +72,7 @@ impl Process {
         Process { child, stdout, stderr }
     }
 
-    /// Its line on stdout that it is ready. Before it stands only why it waits.
+    /// Waits for the ready line on stdout and returns it. Only `waiting` lines may precede it.
     pub(crate) fn wait_ready(&mut self) -> Value {
         let line = wait_for("the ready line", || {
             let text = self.stdout.text();
@@ -87,7 +87,7 @@ impl Process {
         serde_json::from_str(&line).unwrap_or_else(|e| panic!("{line:?} is not JSON: {e}"))
     }
 
-    /// Its ready line; or, if it ends before it is ready, its exit code and its log.
+    /// Returns the ready line, or the exit code and the log if the process ends before it is ready.
     pub(crate) fn ready_or_ended(&mut self) -> Result<Value, (Option<i32>, String)> {
         let ended = wait_for("the ready line or the end", || {
             if self.stdout.text().contains("\"event\":\"ready\"") {
@@ -101,17 +101,17 @@ impl Process {
         }
     }
 
-    /// The log of a process that has ended. Its last words may still be on their way.
+    /// Returns the complete log of a process that has ended. Its last lines may still be in the pipe.
     fn whole_log(&self) -> String {
         wait_for("its last words", || self.stderr.is_whole().then(|| self.log()))
     }
 
-    /// What it has logged so far.
+    /// Returns the log so far.
     pub(crate) fn log(&self) -> String {
         self.stderr.text()
     }
 
-    /// Waits until it says that it waits, for a reason with all these parts. It has not been ready by then.
+    /// Waits until the node reports a reason to wait that has all these parts. It must not be ready by then.
     pub(crate) fn wait_waiting(&self, parts: &[&str]) {
         wait_for(&format!("{parts:?} as a reason to wait"), || {
             let text = self.stdout.text();
@@ -140,7 +140,7 @@ impl Process {
         kill(pid, signal).expect("the process is there");
     }
 
-    /// SIGKILL; it is gone when this returns.
+    /// Sends SIGKILL and waits for the process to end.
     pub(crate) fn kill(mut self) {
         self.end();
     }
@@ -175,7 +175,7 @@ pub(crate) fn free_address() -> SocketAddr {
     SocketAddr::from(([127, 64 + high % 64, middle, low], port))
 }
 
-/// Where a node's configuration and data lie.
+/// The paths of a node's configuration and data.
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub(crate) config: PathBuf,

@@ -1,7 +1,7 @@
-//! Where each kind of structure lies in a node's files: what a test of damage aims at.
+//! Locates each kind of structure in a node's files, as targets for tests of damage.
 //!
-//! It reads the log by `wal dump` and, for what a dump does not show (headers, footers), by the formats under
-//! `docs/formats`. It knows nothing of what is still live: what was written is there to be hit.
+//! It reads the WAL with `wal dump`. Headers and footers, which a dump does not show, are found by the formats under
+//! `docs/formats`. It does not know which data is still live; everything that was written is a target.
 
 use crate::clock::wait_for;
 use crate::command::tidelog;
@@ -30,24 +30,24 @@ pub(crate) enum Kind {
     CheckpointEnd,
     /// A batch that an opening wrote.
     Opening,
-    /// The last batch of an earlier life.
+    /// The last batch of an earlier epoch.
     LastOfALife,
-    /// The last one that there is.
+    /// The last batch of the WAL.
     Last,
 }
 
-/// The bytes of one structure; all but zeros that nobody looks at.
+/// The bytes of one structure, without unchecked zeros.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub(crate) file: PathBuf,
     pub(crate) bytes: Range<u64>,
-    /// Where a report would say that it lies: the batch's offset, or the structure's own.
+    /// The offset that a report would name: that of the batch, or the structure's own.
     pub(crate) at: u64,
 }
 
 pub(crate) type Targets = BTreeMap<Kind, Vec<Target>>;
 
-/// What there is to aim at in a data directory.
+/// Returns the targets in a data directory.
 pub(crate) fn targets(data: &Path) -> Targets {
     wait_for("a look during which the node gives no segment back", || look(data))
 }
@@ -101,8 +101,7 @@ fn look(data: &Path) -> Option<Targets> {
             "record" => {
                 let batch = batch.expect("a record lies in a batch");
                 let at = number("offset");
-                // A header without its zero at the end; an extension is hit as part of the payload would be,
-                // never here.
+                // The header's trailing zeros and the extension are not targets.
                 let header = at..at + 60;
                 let behind = at + 64 + if extended(&file(), at)? { 64 } else { 0 };
                 let payload = behind..behind + number("payload_bytes");
@@ -139,7 +138,7 @@ fn little(file: &Path, at: u64) -> Option<u64> {
     Some(u64::from(u32::from_le_bytes(bytes)))
 }
 
-/// None if the node has given the file back.
+/// Opens a file. Returns `None` if the node has released it.
 fn open(file: &Path) -> Option<std::fs::File> {
     match std::fs::OpenOptions::new().read(true).write(true).open(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
@@ -147,7 +146,7 @@ fn open(file: &Path) -> Option<std::fs::File> {
     }
 }
 
-/// A batch's footer: its head with what it says of its own batch, and what it says of the one before.
+/// Returns two ranges of a batch's footer: its head with the batch's own spans, and the spans of the previous batch.
 fn footer(file: &Path, batch: u64) -> Option<(Range<u64>, Range<u64>)> {
     let at = batch + little(file, batch + 84)?;
     let own_end = at + 64 + 40 * little(file, at + 40)?;
@@ -159,12 +158,12 @@ fn extended(file: &Path, record: u64) -> Option<bool> {
     Some((little(file, record + 12)? >> 16) & 1 != 0)
 }
 
-/// Turns one bit over.
+/// Flips one bit.
 pub(crate) fn flip(file: &Path, at: u64, bit: u32) {
     try_flip(file, at, bit).expect("the file");
 }
 
-/// The same in a file that its node may have given back.
+/// Flips one bit. Returns `None` if the node has released the file.
 pub(crate) fn try_flip(file: &Path, at: u64, bit: u32) -> Option<()> {
     let handle = open(file)?;
     let mut byte = [0];

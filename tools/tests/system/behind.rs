@@ -1,4 +1,5 @@
-//! Replicas that were away until the others had removed what they lack: they begin behind it, and catch up.
+//! Replicas that were down until the others had removed the entries that they lack. They restart their logs after those
+//! entries, and catch up.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
@@ -6,7 +7,7 @@ use crate::command::tidelog;
 use crate::history::{Load, Record, judge, last_acked, read_local};
 use serde_json::{Value, json};
 
-/// Little is kept, and less for those who are away.
+/// Short retention, and shorter still for absent followers.
 const SHORT: &str = "[retention]\nbytes = \"256KiB\"\nfollower_bytes = \"64KiB\"\nfollower_age = \"1s\"\n";
 
 /// How often the follower is killed; `TIDELOG_TEST_ROUNDS` asks for more.
@@ -27,7 +28,7 @@ fn wait_removed(cluster: &Cluster, last: u64) {
     }
 }
 
-/// The end of a node's log while the node is down. One that has just begun anew may hold no entry yet.
+/// Returns the end of a node's log while the node is down. A log that has just restarted may hold no entry yet.
 fn end_of(cluster: &Cluster, node: u64) -> u64 {
     let said = tidelog(&["wal", "dump", "--output", "json", cluster.place(node).data_name()]);
     assert_eq!(said.code, 0, "{said:?}");
@@ -40,8 +41,8 @@ fn end_of(cluster: &Cluster, node: u64) -> u64 {
     ends.max().expect("an entry, or the place of the next one")
 }
 
-/// The follower dies in the middle, again and again, and each time the others go on without it. In the end
-/// it has what its leader has.
+/// The follower is killed repeatedly while it catches up, and each time the others move on. In the end its log matches
+/// the leader's.
 #[test]
 fn a_follower_that_is_left_behind_comes_back_although_it_is_killed_meanwhile() {
     let mut cluster = Cluster::start(&Shape { extra: SHORT, ..Shape::default() });
@@ -82,14 +83,14 @@ fn a_follower_that_is_left_behind_comes_back_although_it_is_killed_meanwhile() {
     });
     same_end(&cluster, [leader, behind]);
 
-    // It counts as any other: with it alone, the leader commits.
+    // The follower now forms a quorum with the leader alone.
     let other = cluster.nodes().find(|node| ![leader, behind].contains(node)).expect("three nodes");
     cluster.take(other).kill();
     assert_eq!(cluster.append_all("one more\n", &[]).len(), 1);
     cluster.stop();
 }
 
-/// What both keep is the same, up to the last record.
+/// Asserts that the records that both nodes keep are equal, up to the last one.
 fn same_end(cluster: &Cluster, nodes: [u64; 2]) {
     let logs: Vec<Vec<Record>> = nodes.iter().map(|node| read_local(cluster, *node)).collect();
     let first = logs.iter().filter_map(|log| log.first()).map(|record| record.index).max().expect("records");

@@ -1,5 +1,5 @@
-//! Commands that people run by hand or from a script: what they say while they run, how they end, and what they
-//! leave behind.
+//! Commands that people run by hand or from a script: their output while they run, how they end, and what they leave
+//! behind.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
@@ -95,7 +95,7 @@ fn a_bench_that_does_not_reach_its_rate_says_so_and_fails() {
     assert_eq!((said.code, said.stderr.as_str()), (0, ""));
 }
 
-/// More is to be kept than any disk has.
+/// The retention setting exceeds any disk.
 #[test]
 fn every_command_that_looks_at_a_node_says_how_much_space_it_needs() {
     let extra = "[retention]\nbytes = \"1000000GiB\"\n";

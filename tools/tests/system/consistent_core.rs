@@ -32,7 +32,7 @@ fn partitions_follow_nodes_that_come_and_go() {
     let mut cluster = Cluster::start(&Shape { partitions: 8, ..Shape::default() });
     let load = Load::start(&cluster, "load", &["--in-flight", "16", "--timeout", "20s"]);
     load.wait_acked(100);
-    // A client that was told of no node but the one that will leave.
+    // This client knows only the node that will leave.
     let client = Client::connect(ClientOptions::new(vec![cluster.address(2)])).expect("a client");
     let partition = client.partition_of("a key").wait().expect("an answer");
     let explained = &cluster.done(&["partition", "explain", "--key", "a key"])[0];
@@ -58,7 +58,7 @@ fn partitions_follow_nodes_that_come_and_go() {
     let members = |cluster: &Cluster| joined_now(cluster)[0]["configuration"].clone();
     let before = members(&cluster);
     for node in ["1", "2", "3", "4"] {
-        // Whoever leads the core is a member like the others.
+        // The core's leader is a member like the others.
         cluster.done(&["member", "add", node]);
         assert_eq!(members(&cluster), before, "{node} is a member");
     }
@@ -72,7 +72,7 @@ fn partitions_follow_nodes_that_come_and_go() {
     assert!(!drained, "a dry run changes nothing: {explained}");
     assert_eq!(explained["nodes"].as_array().map(Vec::len), Some(4), "{explained}");
 
-    // It is dead, and leaves all the same.
+    // A dead node can still be removed.
     cluster.take(2).kill();
     cluster.done(&["member", "remove", "2", "--timeout", "60s"]);
     assert_eq!(loads(&cluster), [(1, 8), (3, 8), (4, 8)].into());
@@ -86,7 +86,7 @@ fn partitions_follow_nodes_that_come_and_go() {
     let nodes: Vec<_> = statuses.iter().map(|line| line["node"].clone()).collect();
     assert!(!nodes.contains(&json!(2)), "it has left: {nodes:?}");
 
-    // Nobody else could hold the replicas: only the leaderships move.
+    // No other node could hold the replicas, so only the leaderships move.
     let drained = &cluster.done(&["node", "drain", "4"])[0];
     assert_eq!(
         (&drained["leads"], &drained["holds"], &drained["keeps"]),
@@ -166,8 +166,8 @@ fn operators_decide_about_zones_and_balance() {
     cluster.stop();
 }
 
-/// The old replica asked only the members that it knew, and these had left as well. So it never ended, and stood in the
-/// way of the next replica on its node.
+/// Regression: the old replica asked only the members that it knew, and these had left as well. So it never ended, and
+/// blocked the next replica on its node.
 #[test]
 fn a_replica_ends_though_all_members_that_it_knew_left_while_it_was_away() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 6, ..Shape::default() });

@@ -6,7 +6,7 @@ use crate::command::tidelog;
 use crate::history::{Load, judge_all};
 use nix::sys::signal::Signal;
 
-/// What is in flight when nobody is left to answer ends soon, and all at once.
+/// A short time-out, so that the appends in flight end soon after all nodes are killed.
 const LOAD: [&str; 4] = ["--in-flight", "1024", "--timeout", "2s"];
 
 /// How often all nodes are killed; `TIDELOG_TEST_ROUNDS` asks for more.
@@ -14,7 +14,7 @@ fn rounds() -> usize {
     std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(3)
 }
 
-/// All three at once, again and again: nothing acknowledged is missing, doubled or changed.
+/// All three nodes are killed at once, repeatedly. No acknowledged record is missing, duplicated or changed.
 #[test]
 fn all_nodes_killed_at_once_under_load() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -24,7 +24,7 @@ fn all_nodes_killed_at_once_under_load() {
         load.wait_acked(1000);
         cluster.kill_all();
         told.extend(load.finish());
-        // What the files hold is judged before a new life touches them.
+        // Verify the files before a new process touches them.
         for node in cluster.nodes() {
             let said = tidelog(&["wal", "verify", cluster.place(node).data_name()]);
             assert_eq!(said.code, 0, "a killed process is not damage: {said:?}");
@@ -36,8 +36,7 @@ fn all_nodes_killed_at_once_under_load() {
     cluster.stop();
 }
 
-/// The leader alone: what is acknowledged before and after is in every log, the unknown at most once, the
-/// refused never.
+/// Only the leader is killed. Acknowledged records are in every log, unknown ones at most once, and refused ones never.
 #[test]
 fn the_leader_killed_under_load() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -83,7 +82,7 @@ fn a_leader_that_sleeps_acknowledges_nothing_stale() {
     cluster.stop();
 }
 
-/// Asked to stop while it opens its log, a node ends at once, with exit code 0, and has lost nothing.
+/// A node that is asked to stop while it opens its WAL ends at once, with exit code 0, and loses nothing.
 #[test]
 fn stopped_while_it_starts() {
     let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });

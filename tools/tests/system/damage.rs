@@ -1,5 +1,5 @@
-//! Bytes of a log changed behind its node's back: a torn tail is cut and reported, damage
-//! stops the node and is named.
+//! Bytes of a WAL are changed without its node knowing. A torn tail is truncated and reported. Damage is reported, and
+//! repaired from other nodes if there are any.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Within a record, a byte of its payload.
+/// The offset of a payload byte within a record.
 const HIT: u64 = 64 + 5;
 
 /// A batch in a file.
@@ -20,14 +20,14 @@ pub(crate) struct Batch {
     pub(crate) file: PathBuf,
     pub(crate) offset: u64,
     bytes: u64,
-    /// Where the record lies that the batch was found by.
+    /// The offset of the record by which the batch was found.
     record: u64,
 }
 
 fn dump(dir: &Path) -> Vec<Value> {
     let said = tidelog(&["wal", "dump", "--output", "json", dir.to_str().expect("UTF-8")]);
     assert_eq!(said.code, 0, "{said:?}");
-    // Of a bad checkpoint, which it does without, it warns.
+    // The only permitted warning is about a bad checkpoint, which the dump does not need.
     let warned = |line: &str| line.contains("a checkpoint is bad");
     assert!(said.stderr.lines().all(warned), "{}", said.stderr);
     said.json()
@@ -48,7 +48,7 @@ pub(crate) fn batch_of(dir: &Path, index: u64) -> Batch {
     panic!("index {index} is not in {}", dir.display());
 }
 
-/// The end of what has been written.
+/// Returns the file and offset at which the WAL ends.
 fn end_of(dir: &Path) -> (PathBuf, u64) {
     let lines = dump(dir);
     let last = lines.iter().rfind(|line| line["event"] == "batch").expect("a batch");
@@ -77,8 +77,8 @@ fn payloads(cluster: &Cluster, node: u64) -> Vec<String> {
     read_local(cluster, node).into_iter().map(|record| record.payload).collect()
 }
 
-/// One flipped bit in the middle: the node starts, names the place, gets the entry from
-/// the others, and is whole.
+/// One bit is flipped in the middle of the WAL. The node starts, reports the place, and repairs the entry from the
+/// others.
 #[test]
 fn a_flipped_bit_in_the_middle_of_the_log() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -100,7 +100,7 @@ fn a_flipped_bit_in_the_middle_of_the_log() {
     }
     assert_eq!(tidelog(&["wal", "verify", cluster.place(1).data_name()]).code, 0);
 
-    // Alone it cannot be whole, and does not pretend to be.
+    // Alone, the node cannot repair the entry, and reports the damage.
     let ready = cluster.start_node(2);
     let recovery = ready["recovery"].as_str().expect("what was found");
     for part in place {
@@ -118,8 +118,8 @@ fn a_flipped_bit_in_the_middle_of_the_log() {
     assert_eq!(verdict.code, 0, "what was written again is not damage any more: {verdict:?}");
 }
 
-/// Bytes of old batches go bad under a running node that nobody reads: it finds them,
-/// names one, and is whole again.
+/// Old batches are corrupted under a running node that no client reads. The node finds the damage, reports a place, and
+/// repairs it.
 #[test]
 fn damage_that_nobody_reads() {
     let extra = "[scrub]\nrate = \"4MiB\"\nevery = \"500ms\"\n";
@@ -134,7 +134,7 @@ fn damage_that_nobody_reads() {
         cluster.wait_high_water(node, 0, last);
     }
     let data = cluster.place(2).data.clone();
-    // Every third one: neighbours keep each other's lists of what they hold.
+    // Hit only every third batch, because neighbours keep each other's lists of contents.
     let hits: Vec<u64> = indexes.iter().copied().skip(2).step_by(3).take(8).collect();
     for index in &hits {
         let batch = batch_of(&data, *index);
@@ -159,7 +159,8 @@ fn damage_that_nobody_reads() {
     }
 }
 
-/// The same on a cluster of one, which has nobody to ask: what lies before it is read, nothing is appended.
+/// A flipped bit in a cluster of one node, which has no peer to ask. Earlier records can be read, and nothing can be
+/// appended.
 #[test]
 fn a_flipped_bit_in_the_only_copy() {
     let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
@@ -184,7 +185,7 @@ fn a_flipped_bit_in_the_only_copy() {
     let before = cluster.tidelog("read", &["--node", "1", "--to", &(hit - 1).to_string()]);
     assert_eq!(before.code, 0, "{before:?}");
     assert_eq!(before.json()[0]["payload"], "YmVmb3Jl", "the text `before`");
-    // Put back, it is sound again.
+    // With the bit restored, the node is sound again.
     cluster.stop();
     overwrite(&batch.file, batch.record + HIT, |bytes| bytes[0] ^= 0x10, 1);
     cluster.start_node(1);
@@ -193,7 +194,7 @@ fn a_flipped_bit_in_the_only_copy() {
     cluster.stop();
 }
 
-/// Other entries are damaged on every node: nobody can lead, and all are whole without anybody's help.
+/// Each node has different damaged entries. None can lead at first, yet all are repaired without an operator.
 #[test]
 fn different_damage_on_every_node() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -227,14 +228,14 @@ fn different_damage_on_every_node() {
     }
 }
 
-/// Two hundred flipped bytes, at most twenty in a round, anywhere in the batches of one node: headers,
-/// records, footers, checkpoints, the ends of lives, and the neighbours of those of earlier rounds, which the
-/// scrubber has moved what counts away from.
+/// Flips two hundred bytes, at most twenty in a round, anywhere in the batches of one node: headers, records, footers,
+/// checkpoints and the ends of epochs. Neighbours of batches hit in earlier rounds are included, because the scrubber
+/// has moved the live data away from those.
 ///
-/// Within a round, that is between two passes of the scrubber, two restrictions remain, for both are two
-/// faults at once. Never neighbouring batches: each tells what the other held, and a batch of which nobody
-/// tells that is *unknown*, and the node refuses. And of the checkpoints only one: the log names two, so that
-/// one may go. It is replaced after a second at the earliest, so none is hit until there are newer ones.
+/// A round lies between two passes of the scrubber, and avoids two kinds of double fault. It never hits neighbouring
+/// batches: each lists the other's contents, and the node refuses a batch whose contents are *unknown*. It hits only
+/// one checkpoint: the WAL names two, so that one may be lost. A checkpoint is replaced after a second at the earliest,
+/// so none is hit until there are newer ones.
 #[test]
 fn two_hundred_flipped_bytes() {
     let extra = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"1MiB\"\n\
@@ -270,14 +271,13 @@ fn two_hundred_flipped_bytes() {
             }
         }
         let mut hit: BTreeSet<usize> = BTreeSet::new();
-        // Two that are whole and newer than the one that was hit last, and one that may not be finished.
+        // Require two intact checkpoints newer than the one hit last, plus one that may be unfinished.
         let known: BTreeSet<u64> = batches.iter().flat_map(|(_, of)| of.iter().copied()).collect();
         let newer = known.iter().filter(|number| checkpoints.last().is_none_or(|hit| *number > hit)).count();
         if newer >= 3 {
             checkpoints.clear();
         }
-        // Each batch has one turn, in a random order: a log of few batches, which is what a reclaimed one is,
-        // has not room for twenty.
+        // Try each batch once, in random order. A reclaimed WAL has too few batches for twenty hits.
         let mut order: Vec<usize> = (0..batches.len()).collect();
         for i in (1..order.len()).rev() {
             order.swap(i, usize::try_from(below(i as u64 + 1)).expect("small"));
@@ -310,8 +310,8 @@ fn two_hundred_flipped_bytes() {
     assert_eq!(flips, 200);
     assert_eq!(payloads(&cluster, 2), lines);
     cluster.stop();
-    // The node begins behind them and has moved what counted. Who looks from outside at a batch that was hit,
-    // and whose teller was hit, cannot know that, and says so; but of no other.
+    // The node starts after these batches and has moved their live data. `wal verify` cannot know that if both a batch
+    // and its successor were hit, and reports such a batch as unknown, but no other.
     let verdict = tidelog(&["wal", "verify", "--output", "json", cluster.place(2).data_name()]);
     let told = &verdict.json()[0];
     assert!(told["stopped"].is_null() && told["headers_bad"].as_array().is_some_and(Vec::is_empty), "{told}");
@@ -332,8 +332,8 @@ fn two_hundred_flipped_bytes() {
     assert_eq!(verdict.code, i32::from(unknown > 0), "{told}");
 }
 
-/// What a power cut leaves: the last batch half there. The node starts, says so, and gets
-/// the record from the others.
+/// A power failure leaves the last batch half written. The node starts, reports it, and gets the record from the
+/// others.
 #[test]
 fn a_torn_tail() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -347,7 +347,7 @@ fn a_torn_tail() {
 
     let batch = batch_of(&cluster.place(node).data, last);
     assert!(batch.bytes > 8192, "its end can be torn off");
-    // What came after it would prove that it was whole once: a cut of the power takes that, too.
+    // Later batches would prove that this one was once complete. A power failure loses them too.
     let (end_file, end) = end_of(&cluster.place(node).data);
     assert_eq!(end_file, batch.file);
     let torn = batch.offset + 4096;

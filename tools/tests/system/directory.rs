@@ -1,5 +1,4 @@
-//! Directories and configurations that are not this node's, or not whole: each is refused in
-//! words, and stays as it is.
+//! Directories and configurations that are foreign or incomplete. Each is refused with a message, and stays unchanged.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, STEADY, Shape};
@@ -7,7 +6,7 @@ use crate::command::{PROGRAM, Said, run, tidelog, tidelog_with};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// What lies in a directory: each file's bytes. The lock names its last holder, and is left out.
+/// Returns the bytes of each file in a directory. The lock file names its last holder, and is left out.
 fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];
@@ -32,8 +31,7 @@ fn serve(cluster: &Cluster, node: u64) -> Said {
     tidelog(&["serve", "--config", cluster.place(node).config_name()])
 }
 
-/// The node is refused, twice in a row, as the check of its configuration foretells, and nothing in its
-/// directory changes by that.
+/// Asserts that the node is refused twice in a row, as `config check` predicts, and that its directory is unchanged.
 fn refused_unchanged(cluster: &Cluster, node: u64, parts: &[&str]) {
     let before = content(&cluster.place(node).data);
     check(cluster, node).refused(2, parts);
@@ -101,7 +99,7 @@ fn an_address_in_use_and_a_directory_in_use() {
     other.place(1).edit(&other.address(1).to_string(), &cluster.address(1).to_string());
     serve(&other, 1).refused(1, &["cannot listen", &cluster.address(1).to_string(), "is in use"]);
     assert!(!other.place(1).data.exists(), "nothing is made for a node that cannot listen");
-    // The one that was there first is not touched by either.
+    // Neither attempt disturbs the running node.
     assert_eq!(cluster.append_all("there\n", &[]), [index + 1]);
     cluster.stop();
 }
@@ -111,14 +109,14 @@ fn directories_of_others() {
     let mut cluster = Cluster::start(&Shape::default());
     let index = cluster.append_all("here\n", &[])[0];
     cluster.stop();
-    // Another node's.
+    // Another node's directory.
     let (one, two) = (cluster.place(1).data_name().to_owned(), cluster.place(2).data_name().to_owned());
     cluster.place(1).edit(&format!("{one:?}"), &format!("{two:?}"));
     let before = content(&cluster.place(2).data);
     serve(&cluster, 1).refused(1, &[&two, "belongs to node 2", "node 1"]);
     assert!(content(&cluster.place(2).data) == before);
     cluster.place(1).edit(&format!("{two:?}"), &format!("{one:?}"));
-    // Another cluster's, by name, by its number of partitions, by its members.
+    // Another cluster's directory, which differs in name, number of partitions or members.
     for (from, to, parts) in [
         ("\"acceptance\"", "\"elsewhere\"", ["\"acceptance\"", "\"elsewhere\""]),
         ("partitions = 1", "partitions = 2", ["[cluster] partitions = 1", "cannot be changed later"]),
@@ -128,7 +126,7 @@ fn directories_of_others() {
         refused_unchanged(&cluster, 1, &parts);
         cluster.place(1).edit(to, from);
     }
-    // After all that it starts, and has what it had.
+    // Afterwards the node starts and still has its data.
     cluster.start_all();
     cluster.wait_leader(0);
     assert!(cluster.append_all("there\n", &[])[0] > index);
@@ -137,8 +135,8 @@ fn directories_of_others() {
     }
 }
 
-/// The check of a configuration called directories sound that the start then refused. It does not mind a node
-/// that runs, and makes nothing.
+/// Regression: `config check` accepted directories that the start then refused. The check tolerates a running node, and
+/// creates nothing.
 #[test]
 fn a_configuration_is_not_sound_if_its_directory_is_not() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
@@ -156,7 +154,7 @@ fn a_configuration_is_not_sound_if_its_directory_is_not() {
     let before = content(&place.data);
     sound(&cluster);
     assert!(content(&place.data) == before);
-    // A file, something below a file, a directory of something else.
+    // A file, a path below a file, and an unrelated directory.
     let config = place.config.to_str().expect("UTF-8").to_owned();
     let top = place.config.parent().expect("a directory").to_str().expect("UTF-8").to_owned();
     for (dir, why) in [
@@ -173,8 +171,8 @@ fn a_configuration_is_not_sound_if_its_directory_is_not() {
     sound(&cluster);
 }
 
-/// Same name, formed on its own: told apart by the cluster's random id. The others work on,
-/// and say why one is missing.
+/// A separately bootstrapped cluster with the same name is recognised by its random id. The other nodes keep working,
+/// and log why one is missing.
 #[test]
 fn a_directory_of_another_cluster_with_the_same_name() {
     let mut other = Cluster::prepare(&Shape::default());
@@ -207,7 +205,7 @@ fn a_directory_of_another_cluster_with_the_same_name() {
     cluster.wait_high_water(3, 0, more.max(index));
 }
 
-/// An emptied node of a formed cluster is not the voter that it was: it joins nothing, and everyone says why.
+/// An emptied node of a bootstrapped cluster is no longer the same voter. It does not join, and every node logs why.
 #[test]
 fn a_wiped_directory() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -224,14 +222,14 @@ fn a_wiped_directory() {
     let status = cluster.status(3).expect("it answers");
     assert_eq!((&status["cluster"], &status["partitions"]), (&"".into(), &serde_json::json!([])), "{status}");
 
-    // It is no vote for anything: with one member gone, the remaining one has no quorum.
+    // The emptied node does not vote. With one more member gone, the remaining one has no quorum.
     let more = cluster.append_all("there\n", &[])[0];
     assert!(more > index);
     cluster.take(2).kill();
     wait_for("node 1 to have no leader", || cluster.partition(1, 0)?["leader"].is_null().then_some(()));
     let said = cluster.append("nowhere\n", &["--timeout", "1s"]);
     assert_eq!(said.code, 1, "{said:?}");
-    // The old directory is all it takes.
+    // Restoring the old directory is enough.
     cluster.take(3).kill();
     std::fs::remove_dir_all(&cluster.place(3).data).expect("it is removed");
     std::fs::rename(&kept, &cluster.place(3).data).expect("a rename");
@@ -239,8 +237,8 @@ fn a_wiped_directory() {
     cluster.wait_high_water(3, 0, more);
 }
 
-/// An identity without its log must not vote, however often it is tried.
-/// One judge: what an opening refuses is not sound for the tools either.
+/// Asserts that the tools report the WAL as gone, as the start does. An identity without its WAL must not vote, however
+/// often it is started.
 fn tools_say_that_it_is_gone(cluster: &Cluster) {
     for command in ["verify", "repair"] {
         let said = tidelog(&["wal", command, cluster.place(1).data_name()]);
@@ -259,7 +257,7 @@ fn a_directory_that_has_lost_its_log() {
     std::fs::rename(&log, &kept).expect("a rename");
     refused_unchanged(&cluster, 1, &["the log is gone", "must not vote", "Restore"]);
     tools_say_that_it_is_gone(&cluster);
-    // The same if only the spares are left.
+    // A directory with only spare segments is refused too.
     std::fs::create_dir_all(&log).expect("a directory");
     for entry in std::fs::read_dir(&kept).expect("a directory") {
         let path = entry.expect("an entry").path();
@@ -283,7 +281,7 @@ fn a_damaged_a_lost_and_a_foreign_identity() {
     cluster.stop();
     let path = cluster.place(1).data.join("identity");
     let sound = std::fs::read(&path).expect("the identity");
-    // A byte of each copy, and one copy whole that is another directory's.
+    // Damage one byte of each copy, or replace one copy with another directory's.
     let mut damaged = sound.clone();
     damaged[40] ^= 1;
     damaged[4096 + 50] ^= 1;
@@ -305,13 +303,13 @@ fn a_damaged_a_lost_and_a_foreign_identity() {
     }
     std::fs::remove_file(&path).expect("it is removed");
     refused_unchanged(&cluster, 1, &["no identity file", "not empty", "shard-0000"]);
-    // The tools say the same of it.
+    // The tools report the same problem.
     let verdict = tidelog(&["wal", "verify", "--output", "json", cluster.place(1).data_name()]);
     assert_eq!((verdict.code, &verdict.json()[0]["outcome"]), (1, &"damaged".into()), "{verdict:?}");
     let why = verdict.json()[0]["identity"].as_str().map(str::to_owned);
     assert!(why.is_some_and(|why| why.contains("no identity file")), "{verdict:?}");
     assert_eq!(tidelog(&["wal", "repair", cluster.place(1).data_name()]).code, 1);
-    // Its bytes in another file are a copy of it.
+    // The same bytes in a new file count as a copied directory.
     std::fs::write(&path, &sound).expect("a file");
     refused_unchanged(&cluster, 1, &["copied or restored", "tidelog node adopt"]);
     let said = tidelog(&["node", "adopt", cluster.place(1).data_name()]);
@@ -320,15 +318,14 @@ fn a_damaged_a_lost_and_a_foreign_identity() {
     cluster.stop();
 }
 
-/// One damaged copy costs nothing but a line in the log: the node starts, and both are whole again before it
-/// serves.
+/// One damaged copy costs only a log line. The node starts, and repairs the copy before it serves.
 #[test]
 fn an_identity_with_one_good_copy() {
     let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
     let mut last = cluster.append_all("here\n", &[])[0];
     cluster.stop();
     let path = cluster.place(1).data.join("identity");
-    // All but what each start writes down: its opening of the log, where the file lies, and the checksums.
+    // Ignore the fields that each start rewrites: the WAL's opening, the file's location, and the checksums.
     let content = |file: &[u8]| {
         let pages = file.chunks(4096).map(|page| [&page[12..72], &page[96..100], &page[128..528]].concat());
         pages.collect::<Vec<_>>()

@@ -29,7 +29,7 @@ impl Disk {
         Ok(Disk { at, _dir: dir })
     }
 
-    /// In memory. A write there can find no space though the file has its length.
+    /// Mounts a tmpfs. A write there can run out of space even within the file's length.
     pub(crate) fn tmpfs(bytes: u64) -> Result<Disk, String> {
         let dir = TempDir::new().map_err(|e| e.to_string())?;
         let at = dir.path().join("disk");
@@ -46,10 +46,10 @@ impl Drop for Disk {
     }
 }
 
-/// How many flushes the device under a path has done; none if it does not count them.
+/// Returns how many flushes the device under a path has done, or `None` if it does not count them.
 fn flushes(path: &Path) -> Option<u64> {
     let device = std::fs::metadata(path).ok()?.dev();
-    // As the kernel's own macros split it.
+    // Split the device number as the kernel's own macros do.
     let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xf_ff00));
     let stats = std::fs::read_to_string("/proc/diskstats").ok()?;
     let words = stats.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
@@ -58,14 +58,13 @@ fn flushes(path: &Path) -> Option<u64> {
     words.next()?.get(18)?.parse().ok()
 }
 
-/// A full disk turns appends away in words, and takes them again when there is space;
-/// what was acknowledged stays.
+/// A full disk refuses appends with a message, and accepts them again when there is space. Acknowledged records stay.
 #[test]
 fn a_full_disk() {
     filled_and_freed(&Disk::new(150 << 20).expect(NEEDS_ROOT));
 }
 
-/// The same where no device lies below.
+/// Like `a_full_disk`, without an underlying device.
 #[test]
 fn a_full_tmpfs() {
     filled_and_freed(&Disk::tmpfs(150 << 20).expect(NEEDS_ROOT));
@@ -78,7 +77,7 @@ fn filled_and_freed(disk: &Disk) {
     cluster.start_all();
     cluster.wait_leader(0);
 
-    // More than there is room for.
+    // Append more than fits.
     let mut told = Vec::new();
     let mut append = |cluster: &Cluster, round: usize, records: usize, timeout: &str| {
         let line = |n| format!("{round}:{n}:{}", "z".repeat(500_000));
@@ -104,12 +103,12 @@ fn filled_and_freed(disk: &Disk) {
     assert!(cluster.node(1).is_running() && cluster.status(1).is_some(), "it stays up");
     assert!(!read_local(&cluster, 1).is_empty(), "and is read from");
 
-    // A new process on the full disk is refused appends just as well, and loses nothing.
+    // A new process on the full disk also refuses appends, and loses nothing.
     cluster.take(1).kill();
     cluster.start_node(1);
     assert_eq!(count(&append(&cluster, 1, 1, "1s"), "acked"), 0);
 
-    // Space comes back: so do appends, by themselves.
+    // When space returns, appends resume by themselves.
     std::fs::remove_file(&filler).expect("it is removed");
     let said = cluster.append("small\n", &[]);
     assert_eq!(said.code, 0, "{said:?}");
@@ -128,8 +127,7 @@ fn filled_and_freed(disk: &Disk) {
     cluster.stop();
 }
 
-/// An acknowledgement waits for the disk: a writer that has one record on its way at a
-/// time costs a flush a record.
+/// An acknowledgement waits for the disk. A writer with one record in flight causes one flush per record.
 #[test]
 fn each_acknowledgement_costs_a_flush() {
     const RECORDS: u64 = 60;

@@ -1,10 +1,10 @@
-//! One byte changed in one structure of one node of three: healed without an operator or refused by name, and
-//! never served.
+//! One byte is changed in one structure on one node of three. The damage is repaired without an operator, or the start
+//! is refused with its location. Damaged data is never served.
 //!
-//! Each kind of structure ([`Kind`]) is hit in a node that is down, and in one that runs. One byte is always
-//! healed: everything that an opening needs exists twice. What is refused is more than one, at the end of the
-//! last test; the node gets its bytes back, as from a backup, and must then be whole. Both copies of one segment's
-//! header may be hit one after the other: a bad one is written again.
+//! Each kind of structure ([`Kind`]) is hit in a node that is down, and in one that runs. A single byte is always
+//! repaired, because everything that an opening needs exists twice. The end of the last test changes several bytes, and
+//! the start is refused. The node then gets its bytes back, as from a backup, and must be intact. Both copies of a
+//! segment's header may be hit in turn, because a bad copy is rewritten.
 //!
 //! `TIDELOG_TEST_ROUNDS` asks for more rounds.
 
@@ -22,16 +22,16 @@ use std::fmt::Write as _;
 /// The node that is hit.
 const HIT: u64 = 2;
 
-/// Bytes that the cluster writes between two checkpoints, at least; so a few megabytes are several of them.
+/// Settings with at least 1 MiB between two checkpoints, so that a few megabytes produce several.
 const EXTRA: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"1MiB\"\n\
                      [scrub]\nrate = \"256MiB\"\nevery = \"300ms\"\n";
 
-/// What a flip came to.
+/// The outcome of a flip.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Outcome {
-    /// The node started or ran on, and is whole.
+    /// The node started or kept running, and is intact.
     Healed,
-    /// It did not start, by name.
+    /// The node refused to start, and named the place.
     Refused,
 }
 
@@ -61,7 +61,7 @@ impl Aimed {
         }
     }
 
-    /// Appends so many records of a size; all are acknowledged.
+    /// Appends `records` records of a given size. All must be acknowledged.
     fn append(&mut self, name: &str, records: usize, bytes: usize) {
         let line = |n| format!("{name}:{n}:{}", "x".repeat(bytes));
         let lines: Vec<String> = (0..records).map(line).collect();
@@ -82,8 +82,8 @@ impl Aimed {
         }
     }
 
-    /// Makes summaries, checkpoints and promises in the log of the node: more than a
-    /// segment, and several lives.
+    /// Produces summaries, checkpoints and hard states in the node's WAL, by writing more than a segment over several
+    /// restarts.
     fn history(&mut self) {
         for life in 0..4 {
             self.append(&format!("life {life}"), 12, 150_000);
@@ -102,15 +102,14 @@ impl Aimed {
         self.high_water_everywhere();
     }
 
-    /// Until the node's log has a structure of this kind: an opening writes a short log again, and its older
-    /// records are gone then.
+    /// Writes until the node's WAL has a structure of this kind. An opening rewrites a short WAL, and its older records
+    /// are gone then.
     fn ensure(&mut self, kind: Kind) {
         for round in 0..8 {
             if targets(&self.cluster.place(HIT).data).contains_key(&kind) {
                 return;
             }
-            // Another generation leaves a promise and a no-op; some megabytes leave
-            // summaries and checkpoints.
+            // A new generation leaves a hard state and a no-op. A few megabytes leave summaries and checkpoints.
             let leader = self.cluster.wait_leader(0);
             self.cluster.take(leader).kill();
             self.cluster.wait_leader_among(0, &self.cluster.running());
@@ -122,12 +121,12 @@ impl Aimed {
         panic!("the log of node {HIT} gets no {kind:?}");
     }
 
-    /// A structure of this kind, and in it a byte and a bit.
-    /// None if the last one has gone with its segment.
+    /// Picks a structure of this kind, and a byte and a bit in it. Returns `None` if the last one has gone with its
+    /// segment.
     fn choose(&mut self, kind: Kind) -> Option<(Target, u64, u32)> {
         let mut targets = targets(&self.cluster.place(HIT).data);
         let of_kind = targets.remove(&kind)?;
-        // Every other time one of the newest, which an opening reads and the node lives by.
+        // Half of the time, pick one of the newest, which an opening reads and the node depends on.
         let from = if self.random.below(2) == 0 { of_kind.len().saturating_sub(3) } else { 0 };
         let at = from + usize::try_from(self.random.below((of_kind.len() - from) as u64)).expect("small");
         let target = of_kind[at].clone();
@@ -136,8 +135,7 @@ impl Aimed {
         Some((target, byte, bit))
     }
 
-    /// What the node gives to a reader is what was acknowledged, or an error; whether it
-    /// can give all of it or not.
+    /// Asserts that every record that the node serves equals the acknowledged one. The read itself may fail.
     fn nothing_changed_is_served(&self) {
         let said = self.cluster.tidelog("read", &["--node", &HIT.to_string()]);
         let places: BTreeMap<u64, &str> =
@@ -158,7 +156,7 @@ impl Aimed {
         Some(self.cluster.status(HIT)?["scrub"][0][field].clone())
     }
 
-    /// Two passes of the scrubber from now on: what is there now has been read. Then nothing is damaged.
+    /// Waits for two more passes of the scrubber, so that all current data was read, and then until nothing is damaged.
     fn wait_whole(&self) {
         let passes = || self.scrub("passes")?.as_u64();
         let before = wait_for("the scrubber's passes", passes);
@@ -170,8 +168,7 @@ impl Aimed {
         *self.table.entry((kind, how)).or_default().entry(outcome).or_default() += 1;
     }
 
-    /// Starts the node; it is ready, or has refused with the place in words, and then gets
-    /// its byte back and starts.
+    /// Starts the node. If it refuses, it must name the place. It then gets its bytes back and is started again.
     fn start(&mut self, what: &str, target: &Target, back: &dyn Fn()) -> Outcome {
         self.cluster.begin(HIT);
         match self.cluster.node(HIT).ready_or_ended() {
@@ -215,7 +212,7 @@ impl Aimed {
         let verdict = tidelog(&["wal", "verify", self.cluster.place(HIT).data_name()]);
         let named = match kind {
             Kind::IdentityFirst | Kind::IdentitySecond => "identity: ",
-            // They are counted: the batch itself is good.
+            // Damaged footers are only counted, because the batch itself is good.
             Kind::FooterOwn | Kind::FooterEcho => "a damaged footer",
             _ => target.file.to_str().expect("UTF-8"),
         };
@@ -232,8 +229,8 @@ impl Aimed {
         self.note(kind, "stopped", format!("{outcome:?}, verify said {}", verdict.code));
     }
 
-    /// Hits a node that runs: its scrubber finds and names it. (The identity it does not read.) Then the node
-    /// is started again.
+    /// Hits a running node, whose scrubber must find and report the damage. (The scrubber does not read the identity.)
+    /// Then the node is restarted.
     fn running(&mut self, kind: Kind) {
         let repaired = self.scrub("repaired").and_then(|n| n.as_u64());
         let rewritten = self.scrub("rewritten").and_then(|n| n.as_u64());
@@ -245,7 +242,7 @@ impl Aimed {
         eprintln!("{what}");
         self.nothing_changed_is_served();
         if !matches!(kind, Kind::IdentityFirst | Kind::IdentitySecond) {
-            // A file that was given back meanwhile holds nothing that anybody would miss.
+            // A file that was released meanwhile holds no live data.
             let place = format!("{}: byte {}: ", target.file.display(), target.at);
             wait_for(&format!("the scrubber to name {place}"), || {
                 let found = self.cluster.node(HIT).log().contains(&place);
@@ -273,7 +270,7 @@ impl Aimed {
         self.note(kind, "running", format!("{by}{outcome:?}"));
     }
 
-    /// More than one byte at once, of a node that is down: what no single byte does.
+    /// Changes several bytes at once on a node that is down, to cause damage that no single byte can.
     fn stopped_at(&mut self, what: &str, flips: &[(Target, u64)], target: &Target) -> Outcome {
         let turn = || flips.iter().for_each(|(hit, byte)| flip(&hit.file, *byte, 3));
         turn();
@@ -288,7 +285,7 @@ impl Aimed {
         outcome
     }
 
-    /// A batch, and both footers that say what it held: it was durable, and nobody can tell what it was.
+    /// Hits a batch and both footers that list its contents. The batch was durable, and its contents are then unknown.
     fn batch_and_all_that_tells_of_it(&mut self) -> Outcome {
         for n in 0..6 {
             self.append(&format!("alone {n} of {}", self.told.len()), 1, 50);
@@ -307,7 +304,7 @@ impl Aimed {
         self.stopped_at("a batch and all that tells of it", &hits, &target)
     }
 
-    /// Both checkpoints that headers may name.
+    /// Hits both checkpoints that headers may name.
     fn both_checkpoints(&mut self) -> Outcome {
         self.cluster.take(HIT).kill();
         let all = targets(&self.cluster.place(HIT).data);
@@ -318,7 +315,7 @@ impl Aimed {
         self.stopped_at("all new checkpoints", &hits, &target)
     }
 
-    /// The node is whole, has everything, and its log is sound; the cluster goes on.
+    /// Checks that the node is repaired, has every record and a sound WAL, and that the cluster accepts appends.
     fn settle(&mut self, what: &str) {
         self.wait_whole();
         self.append(&format!("after {what}"), 1, 40);

@@ -1,4 +1,4 @@
-//! Disks that are full, of nodes of a real cluster, on the real kernel's file systems.
+//! Full disks under the nodes of a real cluster, on the real kernel's file systems.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
@@ -12,7 +12,7 @@ use tidelog_metadata::Query;
 use tidelog_net::client::{Level, NodeId, PartitionId, Reply, Target};
 use tidelog_net::{Client, ClientOptions, ClientRequest};
 
-/// Appends records that nobody else appends, for a second at most; what became of each.
+/// Appends unique records with a time-out of one second. Returns the outcome and error of each.
 pub(crate) fn append(cluster: &Cluster, name: &str, records: usize, bytes: usize) -> Vec<(Told, String)> {
     let lines: Vec<String> = (0..records).map(|n| format!("{name}:{n}:{}", "z".repeat(bytes))).collect();
     let said = cluster.append(&lines.join("\n"), &["--in-flight", "4", "--timeout", "1s"]);
@@ -28,7 +28,7 @@ pub(crate) fn append(cluster: &Cluster, name: &str, records: usize, bytes: usize
     said.json().iter().zip(lines).map(told).collect()
 }
 
-/// One record more, for which a cluster without a leader or without space has time.
+/// Appends one record, with enough time for the cluster to get a leader or space.
 pub(crate) fn one_more(cluster: &Cluster, payload: &str) -> Told {
     one_more_by(&cluster.contact(), payload)
 }
@@ -42,7 +42,7 @@ fn one_more_by(contact: &str, payload: &str) -> Told {
     Told { payload: payload.to_owned(), outcome: "acked".into(), index, generation }
 }
 
-/// Takes all the space there is.
+/// Writes a file that takes all free space.
 pub(crate) fn fill(path: &Path) {
     use std::io::Write;
     let mut file = std::fs::File::create(path).expect("a file");
@@ -64,7 +64,7 @@ pub(crate) fn log_bytes(cluster: &Cluster, node: u64) -> u64 {
         .sum()
 }
 
-/// Appends until it is turned away with the reason; what is left of the prepared segments is filled first.
+/// Appends until an append is refused for a full disk. The prepared segments fill up first.
 pub(crate) fn until_refused(cluster: &Cluster, name: &str, told: &mut Vec<Told>) {
     let refused = (0..200).find_map(|piece| {
         let outcomes = append(cluster, &format!("{name}:{piece}"), 4, 500_000);
@@ -90,13 +90,13 @@ pub(crate) fn refusal(cluster: &Cluster, lines: &str) -> String {
     })
 }
 
-/// A disk of 256 MiB filled and freed under load, ten times: each time appends are turned away with the
-/// reason, a vote is still possible, and writing goes on by itself.
+/// A disk of 256 MiB is filled and freed under load, ten times. Each time appends are refused with the reason, a vote
+/// is still possible, and writing resumes by itself.
 ///
-/// Each round fills the segments that are prepared when the filler comes, and they stay: 80 MiB after the
-/// first round, 16 more after each, 240 with the tenth and another life between, which is all of such a disk.
-/// So half-way the node gets a `[retention]` for a while, as an operator would do, until its log is small
-/// again. What it lets go has been read back before.
+/// Each round fills the segments that were prepared before the filler came, and they stay: 80 MiB after the first
+/// round, and 16 more after each. Ten rounds and one restart would make 240, which is the whole disk. So half-way the
+/// node gets a `[retention]` for a while, as an operator would do, until its WAL is small again. The removed records
+/// have been read back before.
 #[test]
 fn a_disk_filled_and_freed_ten_times() {
     const BIG: &str = "[retention]\nbytes = \"0B\"\n";
@@ -115,7 +115,7 @@ fn a_disk_filled_and_freed_ten_times() {
         fill(&filler);
         until_refused(&cluster, &format!("{round}"), &mut told);
         if round == 4 {
-            // Another life on the full disk: it is elected, which takes a promise and an entry.
+            // Restart on the full disk. The election needs a hard state and an entry to be written.
             cluster.take(1).kill();
             cluster.start_node(1);
             cluster.wait_leader(0);
@@ -161,7 +161,7 @@ fn log_start(cluster: &Cluster) -> u64 {
     cluster.partition(1, 0).expect("it answers")["log_start"].as_u64().expect("an index")
 }
 
-/// Judges node 1's log from where it begins; what lies before was let go on purpose.
+/// Checks node 1's log from its start on. Earlier records were removed on purpose.
 fn judge_from(cluster: &Cluster, start: u64, told: &[Told]) {
     assert_eq!(log_start(cluster), start, "nothing was let go since");
     let log = read_local_from(cluster, 1, Some(start));
@@ -190,15 +190,15 @@ fn nodes_with_full_disks_vote() {
     fill(&filler(full));
     fill_log(&mut cluster, full, "one is full", &mut told);
     told.push(one_more(&cluster, "one of three is full"));
-    // It answers questions about the consistent core: nothing is written for them.
+    // The full node still answers queries of the consistent core, because they write nothing.
     let client = Client::connect(ClientOptions::new(vec![cluster.address(full)])).expect("a client");
     let question = ClientRequest::query(PartitionId::CORE, Query::Leases(0).encode(), Level::Local);
     let answer = client.request(question.at(Target::Node(NodeId(full)))).wait();
     assert!(matches!(answer, Ok(Reply::Answer { .. })), "{answer:?}");
-    // A client that knows only the full one is shown the way.
+    // A client that knows only the full node is redirected.
     told.push(one_more_by(&cluster.address(full).to_string(), "asked of the full one"));
 
-    // The leader is gone: the full one votes for the one that has everything.
+    // The leader is killed. The full node votes for the node that has every entry.
     cluster.make_leader(leader, 0);
     let before = generation(&cluster, free);
     cluster.take(leader).kill();
@@ -207,7 +207,7 @@ fn nodes_with_full_disks_vote() {
     cluster.start_node(leader);
     told.push(one_more(&cluster, "a quorum has space again"));
 
-    // Two full ones, of which the second has everything.
+    // Two nodes are full, and the second of them has every entry.
     let second = leader;
     fill(&filler(second));
     cluster.wait_high_water(second, 0, last_acked(&told));
@@ -228,7 +228,7 @@ fn nodes_with_full_disks_vote() {
     assert_ne!(outcomes[0].0.outcome, "acked", "no quorum has space: {outcomes:?}");
     told.extend(outcomes.into_iter().map(|(told, _)| told));
 
-    // Space for both: they go on without being told, and the third finds its place.
+    // Both get space and resume by themselves. The third node rejoins.
     for node in [full, second] {
         std::fs::remove_file(filler(node)).expect("it is removed");
     }

@@ -11,17 +11,17 @@ use std::process::{Command, Stdio};
 use tidelog_io::conformance::{IO_URING_SETUP, forbid};
 
 const EPERM: i32 = 1;
-/// The user whom every Linux knows, and who owns nothing.
+/// The id of the user `nobody`, who owns no files.
 const NOBODY: u32 = 65534;
 
-/// Where io_uring is forbidden, as container runtimes do it, the node says so and what to
-/// change; with that it works.
+/// Where io_uring is forbidden, as in container runtimes, the node says so and names the setting to change. With that
+/// setting it works.
 #[test]
 fn io_uring_forbidden() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
     let config = cluster.place(1).config_name().to_owned();
     let said = std::thread::spawn(move || {
-        // On this thread and on what it starts; the thread ends with it.
+        // The filter applies to this thread and its children, and ends with the thread.
         forbid(IO_URING_SETUP, EPERM);
         run(Command::new(PROGRAM).args(["serve", "--config", &config]), Vec::new())
     });
@@ -45,8 +45,8 @@ fn io_uring_forbidden() {
     cluster.stop();
 }
 
-/// Files may be 4 MiB large, segments are 16: a new log waits and says why, one with segments serves what it
-/// has and takes no more than fits. The kernel would end the process by a signal for it.
+/// Files are limited to 4 MiB, and segments have 16. A new WAL waits and says why. An existing one serves its records
+/// and accepts no more than fit. By default the kernel would end the process with a signal.
 #[test]
 fn a_limit_on_the_size_of_files() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
@@ -95,7 +95,7 @@ fn program_for_nobody(dir: &Path) -> PathBuf {
     program
 }
 
-/// The program as a user whom permissions bind: root may read and write anywhere.
+/// Returns a command that runs the program as an unprivileged user, because root may read and write anywhere.
 fn as_nobody(program: &Path) -> Command {
     let mut command = Command::new(program);
     if std::fs::metadata(program).expect("it is there").uid() == 0 {
@@ -153,7 +153,7 @@ fn a_log_that_cannot_be_read_is_not_judged() {
     );
     assert!(!said.stdout.contains("damaged") && !said.stderr.contains("damaged"), "{said:?}");
     files().for_each(|file| may(&file, 0o644));
-    // As a node makes it, only its own user may read the identity.
+    // A node creates its identity file readable only by its own user.
     verify().refused(1, &["identity", "cannot be read, so its state is unknown", "Permission denied"]);
     may(&place.data.join("identity"), 0o644);
     assert_eq!(verify().code, 0, "it is sound for those who may read it");

@@ -15,12 +15,12 @@ fn connect(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Waits until the other end has closed; returns what it said before.
+/// Waits until the other end has closed, and returns the bytes that it sent.
 fn closed(mut stream: TcpStream) -> Vec<u8> {
     let mut said = Vec::new();
     match stream.read_to_end(&mut said) {
         Ok(_) => {}
-        // What was sent and not read makes the close a reset.
+        // Unread data turns the close into a reset.
         Err(e) if e.kind() == std::io::ErrorKind::ConnectionReset => {}
         Err(e) => panic!("the connection is not closed: {e}"),
     }
@@ -63,7 +63,7 @@ fn garbage_half_frames_and_lengths_that_lie() {
     }
     works(&cluster);
 
-    // Half a header, half a frame, and then nothing: closed after their times. Others are served meanwhile.
+    // A partial header and a partial frame are closed after their time-outs. Other clients are served meanwhile.
     let mut half_header = connect(address);
     half_header.write_all(&client_hello()[..20]).expect("a part");
     let mut half_frame = connect(address);
@@ -73,7 +73,7 @@ fn garbage_half_frames_and_lengths_that_lie() {
     works(&cluster);
     closed(half_header);
     closed(half_frame);
-    // One that goes away in the middle is no trouble either.
+    // A client that disconnects in the middle of a header does no harm either.
     let mut gone = connect(address);
     gone.write_all(&client_hello()[..20]).expect("a part");
     drop(gone);
@@ -82,7 +82,7 @@ fn garbage_half_frames_and_lengths_that_lie() {
     cluster.stop();
 }
 
-/// More silent connections than the node keeps: it serves those that speak, and lets the silent ones go.
+/// With more silent connections than it keeps, the node serves active clients and closes the silent connections.
 #[test]
 fn a_flood_of_silent_connections() {
     let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
@@ -132,7 +132,7 @@ fn more_clients_than_the_limit() {
     cluster.stop();
 }
 
-/// A record over the limit is refused by itself; those before and behind it are appended.
+/// Only the record over the limit is refused. Those before and after it are appended.
 #[test]
 fn a_record_over_the_limit() {
     let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });

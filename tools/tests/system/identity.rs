@@ -1,4 +1,4 @@
-//! Nodes whose past is not what it was: copied, put back from an older copy, run twice, emptied.
+//! Nodes whose data directory was copied, restored from an older copy, run twice, or emptied.
 
 use crate::cluster::{Cluster, STEADY, Shape};
 use crate::command::tidelog;
@@ -28,9 +28,8 @@ fn adopt(dir: &Path, args: &[&str]) -> Value {
     said.json().remove(0)
 }
 
-/// A follower, stopped and started again around a copy of its directory; then records that only it and the
-/// leader have. Where the leader, the follower and the third one are, where the copy lies, and the last
-/// index.
+/// A cluster in which a follower (`victim`) was rolled back to a copy of its directory. The copy lacks records up to
+/// `last`, which only the victim and the leader had.
 struct RolledBack {
     leader: u64,
     victim: u64,
@@ -57,7 +56,7 @@ fn roll_back(cluster: &mut Cluster) -> RolledBack {
     RolledBack { leader, victim, other, copy: data, last }
 }
 
-/// It used to form a quorum with the one that was away, and ten acknowledged records were gone.
+/// Regression: the restored node formed a quorum with the absent one, and ten acknowledged records were lost.
 #[test]
 fn a_directory_put_back_from_an_older_copy() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -67,11 +66,11 @@ fn a_directory_put_back_from_an_older_copy() {
     for _ in 0..2 {
         tidelog(&["serve", "--config", &config]).refused(1, &["copied or restored", &adopt_it]);
     }
-    // The third one alone is no quorum with it.
+    // The third node catches up from the leader, without the restored one.
     cluster.start_node(other);
     cluster.wait_leader_among(0, &[leader, other]);
     cluster.wait_high_water(other, 0, last);
-    // The directory that it had is all it takes.
+    // Restoring the node's newest directory is enough.
     std::fs::remove_dir_all(&copy).expect("it is removed");
     std::fs::rename(copy.with_extension("newest"), &copy).expect("a rename");
     cluster.start_node(victim);
@@ -79,8 +78,8 @@ fn a_directory_put_back_from_an_older_copy() {
     cluster.stop();
 }
 
-/// Whoever adopts an older copy says something that is not so. The other nodes remember that it was started
-/// since, also after a restart of their own. They refuse the node, and it remembers that.
+/// An operator wrongly adopts an older copy. The other nodes remember that the node was started since, even after their
+/// own restart. They refuse the node, and it remembers that.
 #[test]
 fn an_older_copy_that_was_adopted_is_found_out_by_the_others() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -97,12 +96,12 @@ fn an_older_copy_that_was_adopted_is_found_out_by_the_others() {
     cluster.node(victim).wait_logged(&["no longer votes or confirms", "tidelog member replace"]);
     let waiting = cluster.status(victim).expect("it answers")["waiting"].clone();
     assert!(waiting.as_str().is_some_and(|why| why.contains("tidelog member replace")), "{waiting}");
-    // With the third one everything is there, and goes on.
+    // With the third node, the cluster has every record and continues.
     cluster.start_node(other);
     cluster.wait_leader_among(0, &[leader, other]);
     cluster.wait_high_water(other, 0, last);
     assert!(cluster.append_all("after\n", &[])[0] > last);
-    // A restart forgets nothing, and it is no voter for the one that is left.
+    // The exclusion survives a restart, and the node does not vote for the one that is left.
     cluster.take(victim).kill();
     cluster.begin(victim);
     cluster.node(victim).wait_waiting(&["no longer votes or confirms", "tidelog member replace"]);
@@ -126,8 +125,8 @@ fn put_in_place(copied: &Path, dir: &Path) {
     }
 }
 
-/// A copy that was made since the last start, put back into the same files, has every mark of the directory:
-/// only a node that remembers what was durable can tell.
+/// A copy made since the last start and restored into the same files passes all local checks. Only a peer that
+/// remembers what was durable can detect it.
 #[test]
 fn an_older_state_in_the_same_files_is_found_out_by_the_others() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -148,12 +147,12 @@ fn an_older_state_in_the_same_files_is_found_out_by_the_others() {
     cluster.begin(victim);
     cluster.node(victim).wait_logged(&["is an older state of itself", "no longer votes or confirms"]);
     cluster.node(leader).wait_logged(&["peer refused", "was durable in opening"]);
-    // It elects nobody who lacks the ten records.
+    // The node elects no leader that lacks the ten records.
     cluster.start_node(other);
     cluster.wait_leader_among(0, &[leader, other]);
     cluster.wait_high_water(other, 0, last);
-    // The identity file is put back once more, and the bar lifted. The names of the openings show nothing now.
-    // The leader still compares the log with the entries that the node had confirmed.
+    // The identity file is put back once more, and the exclusion lifted. The names of the openings show nothing now.
+    // The leader still compares the log with the entries that the node had acknowledged.
     cluster.take(victim).kill();
     std::fs::write(data.join("identity"), identity).expect("it is put back");
     adopt(&data, &["--lift-bar"]);
@@ -165,7 +164,8 @@ fn an_older_state_in_the_same_files_is_found_out_by_the_others() {
     cluster.stop();
 }
 
-/// The others refuse a node that lost what it had confirmed, up to `last`. It comes back on an empty directory.
+/// Asserts that the others refuse a node that lost acknowledged entries up to `last`. It then rejoins on an empty
+/// directory.
 fn is_refused_and_replaced(cluster: &mut Cluster, victim: u64, why: &str, last: u64) {
     cluster.begin(victim);
     cluster.node(victim).wait_logged(&["is an older state of itself", why, "tidelog member replace"]);
@@ -200,7 +200,7 @@ fn an_older_image_of_a_disk_is_found_out_by_the_others() {
     is_refused_and_replaced(&mut cluster, 1, "has started since", last);
 }
 
-/// A log whose newest segments are gone looks like a log that ends earlier.
+/// A WAL whose newest segments are gone looks like a WAL that ends earlier.
 #[test]
 fn the_loss_of_the_newest_segments_is_found_out_by_the_others() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -219,7 +219,7 @@ fn the_loss_of_the_newest_segments_is_found_out_by_the_others() {
     is_refused_and_replaced(&mut cluster, victim, "was durable in opening", last);
 }
 
-/// Two processes on two copies of one directory used to be let in both, and both counted.
+/// Regression: two processes on two copies of one directory were both accepted, and both counted.
 #[test]
 fn a_directory_that_runs_twice() {
     let mut cluster = Cluster::start(&Shape { extra: STEADY, ..Shape::default() });
@@ -237,10 +237,10 @@ fn a_directory_that_runs_twice() {
     let text = text.replace(&own, &free_address().to_string());
     let text = text.replace(&format!("{:?}", place.data), &format!("{double:?}"));
     std::fs::write(&config, &text).expect("a configuration");
-    // It is refused where it lies.
+    // The copy is refused by its own location check.
     let name = config.to_str().expect("UTF-8").to_owned();
     tidelog(&["serve", "--config", &name]).refused(1, &["copied or restored"]);
-    // And by every peer, should somebody turn that check off. The node warns of it.
+    // With that check turned off, the node warns, and every peer refuses it.
     std::fs::write(&config, text.replace("[node]\n", "[node]\nplace = \"unchecked\"\n"))
         .expect("a configuration");
     let second = Process::start(&config, std::process::Stdio::piped());
@@ -254,8 +254,8 @@ fn a_directory_that_runs_twice() {
     cluster.stop();
 }
 
-/// A founder that was emptied before the cluster was formed used to be written into the list of members as it
-/// had been, and was refused for ever.
+/// Regression: an initial member that was emptied before the bootstrap was recorded with its old incarnation, and was
+/// refused for ever.
 #[test]
 fn a_directory_that_was_wiped_before_formation() {
     let mut cluster = Cluster::prepare(&Shape::default());

@@ -7,7 +7,7 @@ use crate::command::tidelog;
 use crate::history::{Load, Told, judge_all};
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 
-/// What is in flight when nobody is left to answer ends soon, and all at once.
+/// A short time-out, so that the appends in flight end soon after all nodes are killed.
 const LOAD: [&str; 4] = ["--in-flight", "1024", "--timeout", "2s"];
 
 fn rounds(default: usize) -> usize {
@@ -26,7 +26,7 @@ pub(crate) fn sound(cluster: &Cluster, node: u64) {
     assert_eq!(said.code, 0, "neither a kill nor a power cut is damage: {said:?}");
 }
 
-/// A node of one, killed under load again and again, and every other time with the power of its disk.
+/// Repeatedly kills a single node under load. Every other time, the power of its disk is cut too.
 fn killed_on(system: FileSystem) {
     let rig = Rig::new(system, 400 << 20).expect(NEEDS_ROOT);
     let mut cluster = with_data_on(&rig, &Shape { nodes: 1, ..Shape::default() });
@@ -64,8 +64,8 @@ fn killed_and_cut_off_on_xfs() {
     killed_on(FileSystem::Xfs);
 }
 
-/// The leader's disk dies under load: the leader says which file and why and acknowledges nothing more, the
-/// others take over, and with its disk back it has everything again.
+/// The leader's disk dies under load. The leader logs the file and the error, and acknowledges nothing more. The others
+/// take over. With its disk back, the node has every record again.
 #[test]
 fn a_leader_whose_disk_dies() {
     let rig = Rig::new(FileSystem::Ext4, 256 << 20).expect(NEEDS_ROOT);
@@ -76,7 +76,7 @@ fn a_leader_whose_disk_dies() {
     let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "10s"]);
     load.wait_acked(300);
     rig.kill().expect("the disk can be told to die");
-    // Which file, and why.
+    // The log names the file and the error.
     cluster.node(1).wait_logged(&["/n1/shard-0000/", "Input/output error"]);
     let next = cluster.wait_leader_among(0, &[2, 3]);
     assert_ne!(next, 1);

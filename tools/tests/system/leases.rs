@@ -112,7 +112,7 @@ fn a_thread_keeps_the_leases_of_a_program() {
     assert!(lease.left().is_zero());
 }
 
-/// A worker stands still in its third part, and loses its lease. Another one does the rest of the job.
+/// A worker pauses in its third part, and loses its lease. Another one does the rest of the job.
 #[test]
 fn the_workers_of_the_example_do_each_part_once() {
     let mut cluster = Cluster::start(&Shape::default());

@@ -7,7 +7,7 @@ use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, PipeReader, PipeWriter, Write};
 use std::process::{Command, Stdio};
 
-/// What a pipe takes before a writer has to wait (pipe(7)).
+/// The capacity of a pipe (pipe(7)).
 const PIPE_BYTES: usize = 64 << 10;
 
 /// A pipe that takes nothing more.
@@ -17,8 +17,7 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
     (reader, writer)
 }
 
-/// Starts a cluster whose nodes all log there, and lets them work: an append, a restart, an append; then
-/// stops them cleanly.
+/// Starts a cluster whose nodes all log to `stderr`, then appends, restarts a node, appends again, and stops cleanly.
 fn works_with(stderr: impl Fn() -> Stdio) {
     let mut cluster = Cluster::prepare(&Shape::default());
     cluster.nodes().for_each(|node| cluster.begin_logging_to(node, stderr()));
@@ -40,7 +39,7 @@ fn works_with(stderr: impl Fn() -> Stdio) {
     cluster.stop();
 }
 
-/// A reader that dies made the next log line end every node that logged into its pipe.
+/// Regression: when the reader died, the next log line ended every node that logged into its pipe.
 #[test]
 fn a_log_whose_reader_died() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
@@ -48,7 +47,7 @@ fn a_log_whose_reader_died() {
     works_with(|| writer.try_clone().expect("a descriptor").into());
 }
 
-/// A pipe that nobody reads made shards wait in a write, and SIGTERM did nothing.
+/// Regression: an unread pipe blocked shards in a write, and SIGTERM did nothing.
 #[test]
 fn a_log_that_nobody_reads() {
     let (_reader, writer) = full_pipe();
@@ -61,7 +60,7 @@ fn a_log_on_a_full_disk() {
     works_with(|| OpenOptions::new().write(true).open("/dev/full").expect("the device").into());
 }
 
-/// Lines that could wait are there when someone reads again.
+/// Buffered lines are delivered when the pipe is read again.
 #[test]
 fn a_log_that_is_read_late() {
     let (reader, writer) = full_pipe();
@@ -73,14 +72,14 @@ fn a_log_that_is_read_late() {
     assert!(lines.any(|line| line.contains("opening")), "the first line of a node's log");
 }
 
-/// Stdout on a full disk ended every node that had to wait at its start, and a pipe that nobody reads kept
-/// SIGTERM from ending the process.
+/// Regression: stdout on a full disk ended every node that had to wait at its start, and an unread pipe kept SIGTERM
+/// from ending the process.
 #[test]
 fn a_node_does_not_depend_on_its_stdout() {
     let (_reader, nobody_reads) = full_pipe();
     let full_disk = OpenOptions::new().write(true).open("/dev/full").expect("the device");
     for stdout in [Stdio::from(nobody_reads), Stdio::from(full_disk)] {
-        // The others are not there, so that it has something to say.
+        // The other nodes are not started, so this one prints why it waits.
         let cluster = Cluster::prepare(&Shape::default());
         let mut command = Command::new(PROGRAM);
         command
@@ -102,7 +101,7 @@ fn a_node_does_not_depend_on_its_stdout() {
     }
 }
 
-/// An error is said at the end of a command; a pipe that nobody reads does not keep the command.
+/// A command prints its error at the end. An unread pipe does not keep it from exiting.
 #[test]
 fn an_error_that_nobody_reads() {
     let (_reader, writer) = full_pipe();

@@ -28,8 +28,8 @@ fn payloads(cluster: &Cluster, partition: u64) -> Vec<String> {
     said.stdout.lines().map(str::to_owned).collect()
 }
 
-/// Two of five nodes are destroyed. Some partitions had two of their three replicas there. What all replicas had
-/// is there again, the nodes that are left are voters again, and new directories take the lost places.
+/// Two of five nodes are destroyed. Some partitions had two of their three replicas there. After the recovery, the
+/// fully replicated records are back, the surviving nodes are voters again, and new directories replace the lost ones.
 #[test]
 fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     let partitions = 7;
@@ -42,7 +42,7 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
         let id = partition.to_string();
         ends.push(cluster.append_all(&format!("first of {id}\nsecond of {id}\n"), &["--partition", &id])[1]);
     }
-    // Nobody can recover what only the lost nodes had: here all have it.
+    // Records that only the lost nodes had cannot be recovered, so wait until all replicas have them.
     wait_for("every replica to have every record", || {
         let statuses: Vec<Value> = cluster.nodes().filter_map(|node| cluster.status(node)).collect();
         let replicas = statuses.iter().filter_map(|status| status["partitions"].as_array()).flatten();
@@ -109,7 +109,7 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
         assert_eq!(payloads(&cluster, partition), expected);
     }
 
-    // The places of the lost nodes are for new directories.
+    // New directories replace the lost nodes.
     for node in [4, 5] {
         cluster.begin_joining(node);
         cluster.node(node).wait_waiting(&["joins a running cluster"]);
@@ -133,7 +133,7 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     cluster.stop();
 }
 
-/// `member replace` waited for a leader of every partition before it did anything.
+/// Regression: `member replace` waited for a leader of every partition before it did anything.
 #[test]
 fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
     let mut cluster = Cluster::prepare(&Shape {

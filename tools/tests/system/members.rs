@@ -14,7 +14,7 @@ fn start() -> (Cluster, Value) {
     (cluster, view)
 }
 
-/// The members as the leader says them, once there is one.
+/// Waits for a leader, and returns the members that it reports.
 fn list(cluster: &Cluster) -> Value {
     wait_for("a leader", || {
         let said = command(&cluster.contact(), &["member", "list", "--partition", "0"]);
@@ -26,7 +26,7 @@ fn command(contact: &str, args: &[&str]) -> Said {
     tidelog(&[args, &["--cluster", contact, "--output", "json"]].concat())
 }
 
-/// Whether a node has a replica of the partition; none if it does not answer.
+/// Whether a node has a replica of the partition, or `None` if it does not answer.
 fn has_replica(cluster: &Cluster, node: u64) -> Option<bool> {
     let status = cluster.status(node)?;
     Some(status["partitions"].as_array()?.iter().any(|replica| replica["partition"] == 0))
@@ -40,8 +40,8 @@ fn id(view: &Value) -> String {
     view["configuration"].to_string()
 }
 
-/// One command does it all, and given again with the id that it finds then, it goes
-/// on; what cannot be says why.
+/// One command makes the whole change. Run again with the current configuration id, it resumes. An impossible change is
+/// refused with the reason.
 #[test]
 fn members_are_named_at_once() {
     let (mut cluster, first) = start();
@@ -60,7 +60,7 @@ fn members_are_named_at_once() {
     assert_eq!(id(&list(&cluster)), "0", "a dry run changes nothing");
     command(&contact, &["member", "add", "9"]).refused(1, &["node 9"]);
 
-    // Interrupted, and given again.
+    // Interrupt the command, and run it again.
     let cut = reconfigure("0", &["--timeout", "0s"]);
     let middle = list(&cluster);
     if cut.code != 0 {
@@ -71,7 +71,7 @@ fn members_are_named_at_once() {
     let mut nodes = vec![old[0], new[0], new[1]];
     nodes.sort_unstable();
     assert_eq!(voters(&last), nodes);
-    // Who asks for what there is gets it.
+    // A request for the current members succeeds and changes nothing.
     assert_eq!(reconfigure(&id(&last), &[]).code, 0);
     assert_eq!(id(&list(&cluster)), id(&last));
     let indexes = cluster.append_all("one\ntwo\n", &[]);
@@ -79,8 +79,7 @@ fn members_are_named_at_once() {
     cluster.stop();
 }
 
-/// Two operators who changed one configuration at the same time used to be told, both of them,
-/// that their members are there.
+/// Regression: two operators who changed one configuration at the same time were both told that they had succeeded.
 #[test]
 fn one_of_two_operators_hears_of_the_other() {
     let (mut cluster, first) = start();
@@ -104,14 +103,14 @@ fn one_of_two_operators_hears_of_the_other() {
     let why = &stopped[0].1.stderr;
     assert!(why.contains("somebody else has changed") || why.contains("the configuration is not 0"), "{why}");
 
-    // And a partition that does not exist is not waited for.
+    // A partition that does not exist is refused without waiting.
     command(&contact, &["partition", "reconfigure", "77", "--expect", "0", "--voters", "1,2,3"])
         .refused(1, &["no partition 77"]);
     cluster.stop();
 }
 
-/// A node was away while its partition shrank to one member. That member alone cannot make it delete its
-/// replica, for anybody can speak in the name of one node; an operator can.
+/// A node was down while its partition shrank to one member. That member alone cannot make it delete its replica,
+/// because anyone can impersonate one node. An operator can.
 #[test]
 fn one_node_alone_removes_no_replica() {
     let (mut cluster, first) = start();

@@ -22,7 +22,7 @@ fn a_wiped_node_is_replaced_by_itself() {
     cluster.take(3).kill();
     std::fs::rename(&data, &lost).expect("a rename");
 
-    // Without --join it would be a founder that votes again: the others refuse it, and say what to do.
+    // Without --join it would be an initial member that votes again. The others refuse it, and say what to do.
     cluster.begin(3);
     cluster.node(3).wait_waiting(&[
         "another data directory",
@@ -31,7 +31,7 @@ fn a_wiped_node_is_replaced_by_itself() {
     ]);
     cluster.take(3).kill();
 
-    // Nobody has admitted it: it waits, and the others are a majority without it.
+    // The node is not admitted yet. It waits, and the others are a majority without it.
     cluster.begin_joining(3);
     cluster.node(3).wait_waiting(&["joins a running cluster", "tidelog member replace 3"]);
     let address = cluster.address(3).to_string();
@@ -44,7 +44,7 @@ fn a_wiped_node_is_replaced_by_itself() {
         (plan["replicas_copied"] == 2).then_some(())
     });
 
-    // It gives up at once, and is given again.
+    // The command times out at once, and is run again.
     wait_for("the replacement", || {
         let said = cluster.command(&["member", "replace", "3", "--timeout", "0s"]);
         if said.code != 0 {
@@ -79,7 +79,7 @@ fn a_wiped_node_is_replaced_by_itself() {
     for node in [1, 2] {
         cluster.node(node).wait_logged(&["the data directory of node 3 was replaced"]);
     }
-    // It remembers that, also where nobody else could tell it.
+    // The replaced directory remembers this, even when no other node runs.
     let because = ["this data directory was replaced", "no longer votes"];
     cluster.node(3).wait_waiting(&because);
     cluster.kill_all();
@@ -93,7 +93,7 @@ fn a_wiped_node_is_replaced_by_itself() {
     cluster.stop();
 }
 
-/// Only its own file changes. It listens on a wildcard, and states a host name.
+/// Only the node's own configuration changes. It listens on a wildcard, and advertises a host name.
 #[test]
 fn a_founder_states_its_new_address() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -123,7 +123,7 @@ fn what_cannot_join_says_why() {
         cluster.command(&["member", "add", &node.to_string(), "--address", address, "--timeout", "5s"])
     };
 
-    // Nobody is there, or another node.
+    // The address has no node, or another node.
     add(&cluster, 4, &free_address().to_string()).refused(1, &["nobody answers", "give the command again"]);
     let address = cluster.address(follower).to_string();
     add(&cluster, 4, &address).refused(1, &[&format!("node {follower} answers there, not node 4")]);

@@ -35,7 +35,7 @@ fn a_read_takes_every_level() {
     cluster.stop();
 }
 
-/// The tail ended when its node had been admitted again and had no replica yet.
+/// Regression: the tail ended when its node had been admitted again and had no replica yet.
 #[test]
 fn a_tail_of_one_node_waits_while_that_node_has_no_replica() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -74,7 +74,7 @@ fn a_tail_of_one_node_waits_while_that_node_has_no_replica() {
     cluster.tidelog("tail", &["--timeout", "300ms"]).refused(1, &["300 ms"]);
 }
 
-/// The retry read the entry that had opened its session, and failed because retention had removed it.
+/// Regression: the retry read the entry that had opened its session, and failed because retention had removed it.
 #[test]
 fn a_conditional_append_is_found_again_after_its_entries_were_removed() {
     let mut cluster =

@@ -21,7 +21,7 @@ fn restarts_alone_do_not_make_the_log_larger() {
         log_bytes(&cluster, 1) >> 20
     };
     let (before, after) = (restart(3), restart(8));
-    // A spare segment of 16 MiB may be in the making at one of the two looks.
+    // A spare segment of 16 MiB may be in preparation at one of the two measurements.
     assert!(after <= before + 16, "{before} MiB after 3 restarts, {after} MiB after 11");
     cluster.stop();
 }

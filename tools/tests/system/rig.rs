@@ -22,7 +22,7 @@ const SHUTDOWN: &str = r#"sysopen(my $at, $ARGV[0], 0) or die "open: $!"; my $ho
 pub(crate) const NEEDS_ROOT: &str =
     "this test needs root, loop devices, e2fsprogs, xfsprogs and perl: run .ci/system as root";
 
-/// What the data lie on.
+/// The type of the file system that holds the nodes' data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FileSystem {
     Ext4,
@@ -38,9 +38,9 @@ impl FileSystem {
     }
 }
 
-/// A disk and the disk that it lies on.
+/// A disk, and the outer disk that holds its image.
 pub(crate) struct Rig {
-    /// Where the file system is mounted that nodes write to.
+    /// The mount point of the file system that nodes write to.
     pub(crate) at: PathBuf,
     outer: PathBuf,
     outer_image: PathBuf,
@@ -49,7 +49,7 @@ pub(crate) struct Rig {
 }
 
 impl Rig {
-    /// Of so many bytes; the files are sparse.
+    /// Creates a disk of `bytes` bytes, backed by sparse files.
     pub(crate) fn new(inner: FileSystem, bytes: u64) -> Result<Rig, String> {
         let dir = TempDir::new().map_err(|e| e.to_string())?;
         let rig = Rig {
@@ -69,7 +69,7 @@ impl Rig {
         sparse(&rig.inner_image, bytes)?;
         make(inner, &rig.inner_image)?;
         mount(&rig.inner_image, &rig.at)?;
-        // The image and its name must outlive a cut.
+        // The image and its name must survive a power cut.
         done(Command::new("sync").arg("-f").arg(&rig.outer))?;
         Ok(rig)
     }
@@ -79,7 +79,7 @@ impl Rig {
         done(Command::new("perl").args(["-e", SHUTDOWN]).arg(&self.outer))
     }
 
-    /// Brings a dead disk back with what had been flushed to it. Nobody has a file of it open.
+    /// Brings a dead disk back with the data that was flushed to it. No file on it may be open.
     pub(crate) fn revive(&self) -> Result<(), String> {
         for at in [&self.at, &self.outer] {
             wait_for("the kernel to close the files of a ring", || done(Command::new("umount").arg(at)).ok());
@@ -88,12 +88,12 @@ impl Rig {
         mount(&self.inner_image, &self.at)
     }
 
-    /// Keeps an image of the disk as it is now, like a snapshot of a virtual machine. Nobody has a file of it open.
+    /// Saves an image of the disk, like a snapshot of a virtual machine. No file on it may be open.
     pub(crate) fn save_image(&self) -> Result<(), String> {
         self.copy_image(&self.inner_image, &self.outer_image.with_extension("saved"))
     }
 
-    /// Puts that image back.
+    /// Restores the saved image.
     pub(crate) fn restore_image(&self) -> Result<(), String> {
         self.copy_image(&self.outer_image.with_extension("saved"), &self.inner_image)
     }
@@ -129,7 +129,7 @@ fn mount(image: &Path, at: &Path) -> Result<(), String> {
     done(Command::new("mount").args(["-o", "loop"]).args([image, at]))
 }
 
-/// Runs a command; an error is what it said.
+/// Runs a command. On failure, returns its stderr as the error.
 pub(crate) fn done(command: &mut Command) -> Result<(), String> {
     let output = command.stdin(Stdio::null()).output().map_err(|e| format!("{command:?}: {e}"))?;
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();

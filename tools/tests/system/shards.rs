@@ -7,7 +7,7 @@ use crate::node::free_address;
 
 /// Shards of nodes 1, 2 and 3.
 const SHARDS: [u64; 3] = [2, 1, 4];
-/// Shard 1 of nodes 1 and 3 hold it.
+/// A partition that nodes 1 and 3 hold in shard 1.
 const PARTITION: u64 = 5;
 
 fn start() -> Cluster {
@@ -42,7 +42,6 @@ fn a_node_needs_the_addresses_of_all_its_shards() {
     assert!(!place.data.exists(), "nothing is made for a node that cannot listen");
 }
 
-/// Each node in turn, whatever it leads.
 #[test]
 fn the_status_shows_each_queue_in_its_fullest_shard() {
     let cluster = start();

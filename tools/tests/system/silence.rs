@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// The cluster used to be formed, and its directory written, before the node found that it cannot listen.
+/// Regression: the cluster was bootstrapped, and its directory written, before the node found that it could not listen.
 #[test]
 fn a_node_that_cannot_listen_leaves_no_directory() {
     let top = TempDir::new().expect("a temporary directory");
@@ -16,7 +16,7 @@ fn a_node_that_cannot_listen_leaves_no_directory() {
     let name = dir.to_str().expect("UTF-8");
     let taken = free_address();
     let _other = TcpListener::bind(taken).expect("the address is free");
-    // The second one is set aside for documents: no host has it.
+    // The second address is reserved for documentation, so no host has it.
     for (address, why) in [(taken.to_string(), "is in use"), ("192.0.2.1:7101".into(), "cannot listen on")] {
         let said = tidelog(&["serve", "--dev", "--dir", name, "--listen", &address]);
         said.refused(1, &["cannot listen on", &address, why]);
@@ -27,7 +27,7 @@ fn a_node_that_cannot_listen_leaves_no_directory() {
     Process::of(command, Stdio::piped()).wait_ready();
 }
 
-/// Every 256 lines used to take as long as one.
+/// Regression: every 256 lines waited for a time-out of their own.
 #[test]
 fn many_records_to_a_cluster_that_does_not_answer() {
     const RECORDS: usize = 200_000;
@@ -46,7 +46,7 @@ fn many_records_to_a_cluster_that_does_not_answer() {
     assert!(last.contains("the record was not sent"), "{last}");
 }
 
-/// It used to wait for ten minutes without a word.
+/// Regression: the command waited for ten minutes without any output.
 #[test]
 fn a_snapshot_that_does_not_come() {
     let address = free_address().to_string();

@@ -21,8 +21,7 @@ fn an_append_goes_on_when_a_silent_cluster_answers_again() {
     judge_all(&cluster, &load.finish());
 }
 
-/// Misunderstood: the addresses given were taken for the cluster, and a node that hangs held up what the
-/// others had said.
+/// Regression: the given addresses were taken for the whole cluster, and a hanging node delayed the others' answers.
 #[test]
 fn the_status_of_one_address_shows_every_node_with_one_that_hangs() {
     let mut cluster = Cluster::start(&Shape::default());
@@ -51,7 +50,7 @@ fn the_status_of_one_address_shows_every_node_with_one_that_hangs() {
     }
 }
 
-/// Misunderstood: a status was one answer, and too large a one made the node *not reachable*.
+/// Regression: a status was one answer, and too large a one made the node *not reachable*.
 #[test]
 fn a_status_of_many_partitions_comes_in_pieces() {
     let cluster = Cluster::start(&Shape { nodes: 1, partitions: 600, ..Shape::default() });

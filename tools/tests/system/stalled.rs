@@ -29,8 +29,8 @@ fn number(status: Option<Value>, key: &str) -> u64 {
     status.and_then(|status| status[key].as_u64()).unwrap_or(0)
 }
 
-/// The leader's disk hangs under load: it says so, hands over, and the others acknowledge; with its disk back
-/// it catches up and follows.
+/// The leader's disk hangs under load. The leader reports it and transfers leadership, and the others acknowledge. With
+/// its disk back, it catches up and follows.
 #[test]
 fn a_leader_whose_disk_hangs() {
     let disks = [(); 3].map(|()| Disk::new(200 << 20).expect(NEEDS_ROOT));

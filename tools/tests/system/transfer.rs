@@ -4,7 +4,7 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 
-/// A leader refused for the moment in which it had not heard from the target yet, and the command gave up.
+/// Regression: a leader refused while it had not heard from the target yet, and the command gave up.
 #[test]
 fn a_transfer_waits_for_its_target() {
     let mut cluster = Cluster::start(&Shape::default());
