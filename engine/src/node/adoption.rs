@@ -11,6 +11,11 @@ use std::path::Path;
 use tidelog_io::{Foreground, Io, Place};
 use tidelog_types::ShardId;
 
+/// A recovery skips three eras. A move skips fewer, so that a recovery on a node that missed the move still passes it.
+const MOVE_ERAS: u8 = 1;
+/// A restore skips more, so that it passes a recovery or three moves that the backup does not know.
+const RESTORE_ERAS: u8 = 4;
+
 /// The state in which a data directory was found, and what was done to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Adoption {
@@ -58,13 +63,14 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
         crate::shard::peer_memory::forget(&mut fg, dir, identity.shard_count)?;
     }
     if adopted || lifted {
+        let eras = if lift { RESTORE_ERAS } else { MOVE_ERAS };
         // The directory may be part of a copy of a cluster whose original still runs.
         crate::shard::peer_memory::forget_addresses(&mut fg, dir)?;
         for (shard, mut log) in logs {
             if lift {
                 log.log_epoch = log.log_epoch.min(1);
             }
-            log.adopted = true;
+            log.skip_eras = log.skip_eras.max(eras);
             log.store_of(&mut fg, dir, shard, true)?;
         }
         identity.barred = identity.barred.filter(|_| !lift);
@@ -72,7 +78,7 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
             // Accept any existing WAL, because the operator declares it the newest.
             identity.log_epoch = identity.log_epoch.min(1);
         }
-        identity.adopted = true;
+        identity.skip_eras = identity.skip_eras.max(eras);
         identity.store(&mut fg, dir)?;
     }
     drop(fg.finish());

@@ -414,7 +414,7 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
         place: None,
         barred: None,
         joined: options.joins,
-        adopted: false,
+        skip_eras: 0,
         feature_level: FIRST,
     };
     // The file of shard 0 is written last, because it makes the directory valid.

@@ -62,9 +62,9 @@ pub struct Identity {
     /// Whether the directory was created to join an existing cluster. It then takes no part in a bootstrap, and holds
     /// none of a partition's initial replicas, whatever its node's id is.
     pub joined: bool,
-    /// Whether an operator has adopted the directory, and this shard's WAL has not been opened since. That WAL may have
+    /// The eras that the next opening of this shard's WAL skips, up to 7. An adoption sets it, because the WAL may have
     /// lost its end.
-    pub adopted: bool,
+    pub skip_eras: u8,
     /// The [feature level](crate::internal::feature_level) that the node uses.
     pub feature_level: u32,
 }
@@ -191,7 +191,7 @@ impl Identity {
             put(88, &born_ns.unwrap_or(0).to_le_bytes());
         }
         let openings = self.listed(members.len());
-        let marks = u8::from(self.joined) | (u8::from(self.adopted) << 1);
+        let marks = u8::from(self.joined) | (self.skip_eras & 7) << 1;
         put(100, &[marks, u8::try_from(self.feature_level).unwrap_or(u8::MAX)]);
         put(102, &(openings.len() as u16).to_le_bytes());
         match self.barred {
@@ -294,7 +294,7 @@ impl Identity {
             place,
             barred,
             joined: page[100] & 1 != 0,
-            adopted: page[100] & 2 != 0,
+            skip_eras: page[100] >> 1 & 7,
             feature_level: u32::from(page[101]),
         };
         if identity.node.get() == 0 || identity.incarnation.get() == 0 {
@@ -361,7 +361,7 @@ pub(super) mod tests {
             place: Some(Place { inode: 9, born_ns: Some(10) }),
             barred: None,
             joined: false,
-            adopted: false,
+            skip_eras: 0,
             feature_level: 2,
         }
     }
@@ -381,7 +381,7 @@ pub(super) mod tests {
         }
         let joined = Identity { joined: true, ..sample() };
         assert_eq!(Identity::decode(&joined.encode()), Ok(joined));
-        let adopted = Identity { adopted: true, ..sample() };
+        let adopted = Identity { skip_eras: 4, ..sample() };
         assert_eq!(Identity::decode(&adopted.encode()), Ok(adopted));
     }
 

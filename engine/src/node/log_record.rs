@@ -57,7 +57,7 @@ impl LogRecord {
             return Err(Error::Directory { path: options.data_dir.clone(), why });
         };
         is_in_place(&found.identity, lies, options, options.shard)?;
-        let Identity { incarnation, log_epoch, openings, place, adopted, .. } = found.identity;
+        let Identity { incarnation, log_epoch, openings, place, skip_eras, .. } = found.identity;
         if incarnation != node.incarnation && log_epoch > 0 {
             let why = format!(
                 "its file `{}` belongs to another data directory. Restore the file of this directory, or replace the node",
@@ -69,14 +69,14 @@ impl LogRecord {
         // WAL.
         let (log_epoch, openings) =
             if incarnation == node.incarnation { (log_epoch, openings) } else { (0, Vec::new()) };
-        Ok(LogRecord::new(Identity { log_epoch, openings, place, adopted, ..node.clone() }, options))
+        Ok(LogRecord::new(Identity { log_epoch, openings, place, skip_eras, ..node.clone() }, options))
     }
 
     /// Takes over the node's new identity, keeping this shard's own fields.
     pub(super) fn follow(&mut self, node: &Identity) {
-        let Identity { log_epoch, place, adopted, .. } = self.identity;
+        let Identity { log_epoch, place, skip_eras, .. } = self.identity;
         let openings = std::mem::take(&mut self.identity.openings);
-        self.identity = Identity { log_epoch, openings, place, adopted, ..node.clone() };
+        self.identity = Identity { log_epoch, openings, place, skip_eras, ..node.clone() };
     }
 
     /// Makes the file durable.
@@ -95,7 +95,7 @@ impl LogRecord {
     pub(super) fn open_log(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
         let Some(opened) = shard.open_log(io, &self.identity)? else { return Ok(()) };
         let before = self.identity.clone();
-        (self.identity.log_epoch, self.identity.adopted) = (opened.epoch(), false);
+        (self.identity.log_epoch, self.identity.skip_eras) = (opened.epoch(), 0);
         openings::begin(&mut self.identity.openings, opened.taken(), opened.epoch(), io.random());
         match self.store(io, shard) {
             Ok(()) => self.noted = true,

@@ -197,7 +197,7 @@ pub(crate) fn wal_options(options: &Options, identity: &Identity, formed: &Forme
         scrub_rate: options.scrub_rate,
         scrub_every: options.scrub_every,
         single_voter: options.replication == 1,
-        restored: identity.adopted,
+        skip_eras: identity.skip_eras.into(),
         epoch_min: identity.log_epoch.into(),
     }
 }

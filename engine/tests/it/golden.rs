@@ -27,7 +27,7 @@ fn identity() {
         place: Some(tidelog_io::Place { inode: 0x2a, born_ns: Some(0x1234) }),
         barred: None,
         joined: false,
-        adopted: false,
+        skip_eras: 0,
         feature_level: 1,
     };
     pinned(IDENTITY, 0, &identity.encode_file());

@@ -59,9 +59,9 @@ pub struct Options {
     pub scrub_every: Duration,
     /// Whether this node's partitions have no other voter, and so no peers from which to repair entries.
     pub single_voter: bool,
-    /// Whether this WAL may be an older copy of itself. The opening then raises the generation of every partition by
-    /// four [eras](tidelog_types::Generation::ERA), which is one more than a recovery that the copy does not know of.
-    pub restored: bool,
+    /// The opening raises the generation of every partition by this many [eras](tidelog_types::Generation::ERA). It is
+    /// 0 unless this WAL may be an older copy of itself.
+    pub skip_eras: u64,
     /// An epoch that the WAL is known to have begun, or 0 if there may be none yet. A WAL without that epoch is
     /// refused, because it has lost the epoch or was replaced by an older copy.
     pub epoch_min: u64,
@@ -88,7 +88,7 @@ impl Options {
             scrub_rate: 0,
             scrub_every: Duration::from_secs(24 * 3600),
             single_voter: false,
-            restored: false,
+            skip_eras: 0,
             epoch_min: 0,
         }
     }

@@ -463,7 +463,7 @@ fn with_identity(data_dir: &Path, replication: u64) {
         place: None,
         barred: None,
         joined: false,
-        adopted: false,
+        skip_eras: 0,
         feature_level: 2,
     };
     std::fs::write(data_dir.join("identity"), identity.encode_file()).expect("a file");

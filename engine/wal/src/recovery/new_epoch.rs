@@ -313,9 +313,9 @@ impl Opening<'_, '_> {
             }
         }
         // A log that may have lost acknowledged entries begins a new era, in the same durable step.
-        let (lost_ends, eras) = match self.options.restored {
-            true => (wal.partitions_with_entries(), 4),
-            false => (std::mem::take(&mut judged.shortened), 1),
+        let (lost_ends, eras) = match self.options.skip_eras {
+            0 => (std::mem::take(&mut judged.shortened), 1),
+            eras => (wal.partitions_with_entries(), eras),
         };
         for partition in lost_ends {
             let (generation, vote) = wal.promised(partition);

@@ -369,6 +369,29 @@ fn a_silent_node_that_no_map_names_holds_up_a_recovery() {
     });
 }
 
+/// Regression: a move skipped as many eras as a restore, and more than a recovery. Tokens and versions fell.
+#[test]
+fn a_recovery_passes_the_era_of_a_move_that_its_survivor_has_missed() {
+    scenario(|s| {
+        s.wait(s.client().append(P0)).unwrap();
+        s.converge();
+        s.kill(3);
+        s.stop(1);
+        s.world.put_copy(1, &s.world.disk_image(1));
+        let dir = std::path::Path::new("/data/node");
+        tidelog::internal::adoption::adopt(&mut s.world.node(1), dir, true, false).unwrap();
+        s.world.kill(1);
+        give_up_records(s);
+        s.start(1);
+        let moved = s.wait(s.client().core().put("a", "lost")).unwrap();
+        assert!(s.generation(CORE) >= Generation::ERA);
+        [1, 2].into_iter().for_each(|node| s.kill(node));
+        s.start(3);
+        apply(s, [1, 2]).unwrap();
+        assert!(s.wait(s.client_with(s.options(&[3])).core().put("a", "new")).unwrap() > moved);
+    });
+}
+
 /// Regression: after all nodes were restored from a backup, tokens and versions were issued twice, and a watch silently
 /// skipped changes.
 #[test]
