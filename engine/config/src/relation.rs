@@ -42,11 +42,13 @@ pub(super) static RELATIONS: &[Relation] = &[
         },
     },
     Relation {
-        rule: "a node that listens on a wildcard has node.advertise, or an entry in cluster.nodes",
+        rule: "a node that listens on a wildcard has node.advertise, or an entry in cluster.nodes with the same port",
         keys: &["node.listen", "node.advertise", "node.id", "cluster.nodes"],
         warning: false,
         check: |c| {
-            (c.node.listen.is_some() && c.advertised().is_none())
+            let port = c.node.listen.as_ref().filter(|_| c.node.advertise.is_none())?.port();
+            c.advertised()
+                .is_none_or(|advertised| advertised.port() != port)
                 .then(|| "is a wildcard, which others cannot dial: set node.advertise".into())
         },
     },

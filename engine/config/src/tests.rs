@@ -580,5 +580,6 @@ fn a_wildcard_is_listened_on_and_never_advertised() {
     assert_eq!(addresses(2, "advertise = 'db2:20'").unwrap(), "db2:21 db2:20");
     assert_eq!(addresses(2, "listen = '[::]:5'\nadvertise = 'db2:20'").unwrap(), "[::]:6 db2:20");
     assert!(addresses(2, "listen = '0.0.0.0:10'").unwrap_err().contains("set node.advertise"));
+    assert!(addresses(1, "listen = '0.0.0.0:20'").unwrap_err().contains("set node.advertise"));
     assert!(addresses(1, "advertise = '0.0.0.0:10'").unwrap_err().contains("cannot be dialled"));
 }
