@@ -344,6 +344,12 @@ const ELECTION: Duration = Duration::from_secs(3);
 /// Time that a single request may take; then the leader is looked for again.
 const REQUEST: Duration = Duration::from_secs(5);
 
+/// The time-out of the next request of a command that ends at `until`. It is at least a second, so `--timeout 0s` still
+/// asks once.
+fn request_time(until: clock::Moment) -> Duration {
+    until.since(clock::now()).clamp(Duration::from_secs(1), REQUEST)
+}
+
 /// Fails if the cluster says that there is no such partition. Any other answer, or none, passes.
 fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
     let read = ClientRequest::read(PartitionId(partition), Index(1).., Level::Linearizable).within(REQUEST);
@@ -416,7 +422,7 @@ fn reach(
                 }
                 (Some(view), Some(Some(next))) => {
                     own.push(next.clone()); // even if the request gets no answer
-                    match ask(&cluster.client, &view, &next, force) {
+                    match ask(&cluster.client, &view, &next, force, until) {
                         Ok(_) => continue,
                         Err(Refused::Later(reason)) => why = reason,
                         Err(Refused::Never(reason)) => {
@@ -464,13 +470,19 @@ impl Refused {
     }
 }
 
-fn ask(client: &Client, view: &View, next: &Members, force: bool) -> Result<Position, Refused> {
+fn ask(
+    client: &Client,
+    view: &View,
+    next: &Members,
+    force: bool,
+    until: clock::Moment,
+) -> Result<Position, Refused> {
     let nodes = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
     let (expect, partition) = (Index(view.configuration), PartitionId(view.partition));
     let request =
         ClientRequest::change_members(partition, expect, nodes(&next.voters), nodes(&next.learners));
     let request = if force { request.forced() } else { request };
-    asked(client.request(request.within(REQUEST)).wait(), Some(expect))
+    asked(client.request(request.within(request_time(until))).wait(), Some(expect))
 }
 
 /// Interprets the answer to a change of the configuration `expect`. Returns the position of the new configuration.

@@ -4,7 +4,7 @@
 //! the same order again changes nothing, so an interrupted command is simply repeated.
 
 use super::partitions::said;
-use super::{Cluster, HowArgs, LOOK, Nodes, REQUEST, Refused, View, asked, forecast, names, nodes_of};
+use super::{Cluster, HowArgs, LOOK, Nodes, Refused, View, asked, forecast, names, nodes_of, request_time};
 use crate::failure::{Exit, Failure};
 use crate::output::count;
 use crate::{flag, logging};
@@ -15,8 +15,6 @@ use tidelog_metadata::{Answer, Command, NodeProgress, Outcome, Query, Stated, St
 use tidelog_net::{ClientError, ClientRequest};
 use tidelog_types::{Address, Incarnation, NodeId, PartitionId};
 
-/// The minimum time-out of a request, however little of `--timeout` is left. So `--timeout 0s` still asks once.
-const REQUEST_MIN: Duration = Duration::from_secs(1);
 /// Least time between two lines about the progress.
 const TOLD_EVERY: Duration = Duration::from_secs(1);
 
@@ -87,7 +85,7 @@ impl<'a> Watch<'a> {
 
     /// Sends one request.
     pub(crate) fn ask(&self, request: ClientRequest) -> Result<Reply, ClientError> {
-        let time = self.until.since(clock::now()).clamp(REQUEST_MIN, REQUEST);
+        let time = request_time(self.until);
         self.cluster.client.request(request.within(time)).wait()
     }
 
