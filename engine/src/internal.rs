@@ -3,18 +3,19 @@
 //! Programs that embed the engine use the crate's root instead. Nothing in here is stable: any of it may change or be
 //! removed in any version.
 
-pub use crate::handle::inbox::Commands;
+pub use crate::mailbox::board::Board;
+pub use crate::mailbox::inbox::Commands;
+pub use crate::model::identity::wal_dir;
+pub use crate::model::options::Options;
 pub use crate::node::Node;
-pub use crate::node::board::Board;
-pub use crate::node::data_dir::{MAP_VERSION, wal_dir};
+pub use crate::node::data_dir::MAP_VERSION;
 pub use crate::node::sibling::Sibling;
-pub use crate::options::Options;
 pub use crate::shard::{Shard, Turn};
 pub use tidelog_protocol as request;
 
 /// The nodes of a cluster as one node knows them.
 pub mod address_book {
-    pub use crate::node::address_book::*;
+    pub use crate::model::address_book::*;
 }
 
 /// Adoption of a data directory that was moved.
@@ -29,32 +30,33 @@ pub mod directory {
 
 /// The engine on the caller's transport, and handles of a node that the caller drives itself.
 pub mod engine {
-    pub use crate::handle::engine::{Handing, Handles, MakeTransport, commands, connect_shards};
+    pub use crate::api::engine::{Handing, Handles, commands, connect_shards};
+    pub use crate::runtime::MakeTransport;
 }
 
 /// Records and messages that a cluster may use.
 pub mod feature_level {
-    pub use crate::node::feature_level::*;
+    pub use crate::model::feature_level::*;
 }
 
 /// The bootstrap of a cluster.
 pub mod formation {
-    pub use crate::node::formation::*;
+    pub use crate::model::formation::*;
 }
 
 /// The identity of a data directory.
 pub mod identity {
-    pub use crate::node::identity::*;
+    pub use crate::model::identity::*;
 }
 
 /// The names that identify each opening of a WAL.
 pub mod openings {
-    pub use crate::node::openings::*;
+    pub use crate::model::openings::*;
 }
 
 /// The retention settings of a node.
 pub mod keep {
-    pub use crate::keep::*;
+    pub use crate::model::keep::*;
 }
 
 /// The format of snapshots.
@@ -64,10 +66,10 @@ pub mod snapshot {
 
 /// The disk space that a configuration needs.
 pub mod space {
-    pub use crate::node::space::*;
+    pub use crate::model::space::*;
 }
 
 /// The transport between shards and to clients.
 pub mod transport {
-    pub use crate::transport::*;
+    pub use crate::model::transport::*;
 }

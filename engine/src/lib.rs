@@ -30,36 +30,34 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod core_machine;
-mod error;
-mod handle;
+mod api;
 #[doc(hidden)]
 pub mod internal;
-mod keep;
+mod mailbox;
+mod model;
 mod node;
-mod options;
 mod replica;
+mod runtime;
 mod shard;
 mod snapshot;
-pub mod state_machine;
-mod transport;
 
-pub use error::{Error, RecoveryReason};
-pub use handle::change::{Ended, LeaderKnown, Serves};
-pub use handle::engine::{Engine, Ready, no_machines};
-pub use handle::events::{Event, Events};
-pub use handle::machine::{Detached, MachineError, MachineRefusal, Moving};
-pub use handle::marks::{Leadership, Marks};
-pub use handle::metrics::{Latencies, Metrics};
-pub use handle::partition::Partition;
-pub use handle::pending::Pending;
-pub use handle::pin::{Pin, PinFor};
-pub use handle::request_queue::{Completed, RequestQueue};
-pub use handle::reserve::{Permit, Reserving};
-pub use handle::tail::{BlockingTail, Tail};
+pub use api::change::{Ended, LeaderKnown, Serves};
+pub use api::engine::{Engine, no_machines};
+pub use api::partition::Partition;
+pub use api::request_queue::{Completed, RequestQueue};
+pub use api::tail::{BlockingTail, Tail};
+pub use mailbox::events::{Event, Events};
+pub use mailbox::machine::{Detached, MachineError, MachineRefusal, Moving};
+pub use mailbox::marks::{Leadership, Marks};
+pub use mailbox::metrics::{Latencies, Metrics};
+pub use mailbox::pending::Pending;
+pub use mailbox::pin::{Pin, PinFor};
+pub use mailbox::reserve::{Permit, Reserving};
+pub use model::error::{Error, RecoveryReason};
+pub use model::state_machine::{self, StateMachine};
 pub use node::data_dir::init;
+pub use runtime::Ready;
 pub use shard::MachineFactory;
-pub use state_machine::StateMachine;
 pub use tidelog_config as config;
 pub use tidelog_consensus::Role;
 pub use tidelog_protocol::tail::{From, TailError, Tailed};

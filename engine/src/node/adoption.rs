@@ -4,9 +4,9 @@
 //! changes only on request. Whether it is as new as the original was cannot be checked. So it is marked, and the next
 //! opening of each log begins a new era.
 
-use crate::error::Error;
+use crate::model::error::Error;
+use crate::model::identity::{Identity, Loaded};
 use crate::node::data_dir::is_same_place;
-use crate::node::identity::{Identity, Loaded};
 use std::path::Path;
 use tidelog_io::{Foreground, Io, Place};
 use tidelog_types::ShardId;

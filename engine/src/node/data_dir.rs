@@ -5,11 +5,11 @@
 //! check is refused and left unchanged.
 
 use crate::config::Config;
-use crate::error::Error;
-use crate::node::feature_level::FIRST;
-use crate::node::identity::{Flaw, Found, Identity, Loaded, file_name};
-use crate::options::Options;
-use std::path::{Path, PathBuf};
+use crate::model::error::Error;
+use crate::model::feature_level::FIRST;
+use crate::model::identity::{Flaw, Found, Identity, Loaded, file_name, wal_dir};
+use crate::model::options::Options;
+use std::path::Path;
 use tidelog_io::{
     BackEnd, Foreground, Io, IoErrorKind, IoOptions, LockError, Op, Output, Place, open_back_end,
 };
@@ -18,11 +18,6 @@ use tidelog_types::{Incarnation, ShardId};
 /// The version of the mapping from keys to replicas. The low half is the version of the key hash, the high half that of
 /// the placement. It is fixed when a cluster is created.
 pub const MAP_VERSION: u32 = tidelog_cluster::KEY_HASH_VERSION | tidelog_cluster::PLACEMENT_VERSION << 16;
-
-/// Returns the directory of a shard's WAL.
-pub fn wal_dir(data_dir: &Path, shard: ShardId) -> PathBuf {
-    data_dir.join(format!("shard-{:04}", shard.get()))
-}
 
 /// Reads the identity of the configured data directory, and checks that it belongs to this node and is in its recorded
 /// place. An empty directory gets a new identity if the options allow that. A file with only one good copy is repaired

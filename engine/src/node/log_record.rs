@@ -3,11 +3,11 @@
 //! The file lists an opening before the shard announces it. A WAL that later does not know of that opening has been
 //! rolled back, or is gone.
 
-use crate::error::Error;
+use crate::model::error::Error;
+use crate::model::identity::{Identity, Loaded, file_name};
+use crate::model::openings;
+use crate::model::options::Options;
 use crate::node::data_dir::is_in_place;
-use crate::node::identity::{Identity, Loaded, file_name};
-use crate::node::openings;
-use crate::options::Options;
 use crate::shard::Shard;
 use std::path::PathBuf;
 use tidelog_io::{Foreground, Io, IoErrorKind};

@@ -1,111 +1,47 @@
 //! The node: the part that all shards of a process have in common.
 //!
-//! A node knows its [`identity`], bootstraps the cluster together with the other initial members ([`formation`]), and
-//! has its shards open their WALs once there is a cluster. It also reports whether it serves. A node has no thread. Its
-//! owner calls [`Node::turn`], which runs a turn of shard 0 and then handles the events that the shards report
-//! (`News`). The engine does this on the thread of shard 0, the simulator on its own.
+//! A node knows its [`Identity`], bootstraps the cluster together with the other initial members
+//! ([`crate::model::formation`]), and has its shards open their WALs once there is a cluster. It also reports whether it
+//! serves. A node has no thread. Its owner calls [`Node::turn`], which runs a turn of shard 0 and then handles the
+//! events that the shards report (`News`). The engine does this on the thread of shard 0, the simulator on its own.
 //!
-//! A shard sees its node only as an immutable `View`. The node replaces the view when something changes. The other
-//! shards get views, and send events, through a [`board::Board`]. Each of them is a [`sibling::Sibling`] on a thread of
-//! its own. A node with one shard has no `Board`.
+//! A shard sees its node only as an immutable `NodeView`. The node replaces the view when something changes. The other
+//! shards get views, and send events, through a [`Board`](crate::mailbox::board::Board). Each of them is a
+//! [`sibling::Sibling`] on a thread of its own. A node with one shard has no `Board`.
 
-pub(crate) mod address_book;
 pub(crate) mod adoption;
-pub(crate) mod board;
 pub(crate) mod data_dir;
-pub(crate) mod feature_level;
-pub(crate) mod formation;
-pub(crate) mod identity;
 mod log_record;
-pub(crate) mod openings;
-pub(crate) mod router;
+mod other_shards;
 pub(crate) mod sibling;
-pub(crate) mod space;
 
-use crate::error::Error;
-use crate::handle::inbox::Commands;
-use crate::handle::life_cycle::{LifeCycle, Serving};
-use crate::handle::marks::SharedMarks;
-use crate::options::Options;
+use crate::mailbox::inbox::Commands;
+use crate::mailbox::life_cycle::{LifeCycle, Serving};
+use crate::mailbox::marks::SharedMarks;
+use crate::model::address_book::AddressBook;
+use crate::model::error::Error;
+use crate::model::feature_level;
+use crate::model::formation::{Formed, Hello, Member};
+use crate::model::identity::Identity;
+use crate::model::options::Options;
+use crate::model::transport::{Learned, Transport};
+use crate::model::view::{News, NodeView};
 use crate::request::NodeStatus;
 use crate::shard::{MachineFactory, Shard, Turn, peer_memory};
-use crate::transport::{Learned, Transport};
-use address_book::AddressBook;
-use board::Siblings;
-use formation::{Formed, Hello, Member};
-use identity::{Barred, Identity};
 use log_record::LogRecord;
+use other_shards::Siblings;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
-use tidelog_metadata::{Granted, Map};
 use tidelog_types::{Address, ClusterId, Monotonic, NodeId, PartitionId, ShardId};
 
 /// Time for which a refusal is reported as the reason for waiting. A refused node reconnects within a few seconds.
 const REFUSAL_KEPT: Duration = Duration::from_secs(15);
 
-/// An immutable snapshot of the node's state, for its shards.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct View {
-    /// The cluster, once it is bootstrapped.
-    pub(crate) formed: Option<Formed>,
-    /// Why the node does not serve its log, or takes no part in its cluster.
-    pub(crate) waiting: Option<String>,
-    pub(crate) address: Option<SocketAddr>,
-    /// The random id of this process in hellos.
-    process: u64,
-    /// `None` before the data directory is open.
-    identity: Option<Identity>,
-    /// The ports at which the shards are reached, once all of them listen; empty for a node with one shard.
-    pub(crate) ports: Vec<u16>,
-    /// The nodes of the cluster.
-    pub(crate) book: Arc<AddressBook>,
-    pub(crate) shards: u32,
-    /// The feature level that the node uses.
-    pub(crate) feature_level: u32,
-    /// The partition map of this node's replica of the consistent core, or `None` if there is no such replica.
-    pub(crate) map: Option<Arc<Map>>,
-    /// The fencing tokens that the consistent core has granted, according to that replica.
-    pub(crate) granted: Arc<Granted>,
-    /// Whether the disk of any shard is full, or `None` if that is not known yet.
-    pub(crate) full: Option<bool>,
-}
-
-/// An event that a shard reports to its node.
-#[derive(Debug)]
-pub(crate) enum News {
-    /// A peer sent a hello that the transport has checked. `dialled` means that it came over a connection that this
-    /// node made to the peer's configured address. `admitted` means that the peer reports that the consistent core has
-    /// admitted this node's data directory.
-    Hello { hello: Hello, dialled: bool, admitted: bool },
-    /// A peer's channel is established.
-    Up(NodeId),
-    /// A peer's channel is closed.
-    Down(NodeId),
-    /// A peer refuses this node, or this node refuses the peer, for the given reason.
-    Refused(NodeId, String),
-    /// This node must be excluded, because it lacks what it had confirmed.
-    Barred(Barred),
-    /// An operator raises the feature level, and every member that the shard knows supports it.
-    Raise(u32),
-    /// A shard other than 0 listens at this address.
-    Listens(Option<SocketAddr>),
-    /// The reason why the WAL of a shard other than 0 is not open, or `None` if it is open.
-    Log(Option<String>),
-    /// The transport has learned about the addresses of nodes.
-    Learned(Learned),
-    /// The consistent core has changed the partition map.
-    Map(Arc<Map>),
-    /// The consistent core has granted fencing tokens.
-    Granted(Arc<Granted>),
-    /// The disk of a shard is full, or has room.
-    Full(bool),
-}
-
 /// Builds a shard's hello. `identity` must have the openings of the shard's own WAL.
-fn hello_of(options: &Options, identity: &Identity, view: &View) -> Hello {
+fn hello_of(options: &Options, identity: &Identity, view: &NodeView) -> Hello {
     Hello {
         cluster_name: options.cluster_name.clone(),
         node: options.node,
@@ -146,7 +82,7 @@ pub struct Node {
     book: AddressBook,
     /// The content of the file `addresses`, as last read or submitted for writing.
     stored_book: Vec<u8>,
-    view: Arc<View>,
+    view: Arc<NodeView>,
     /// The time at which the node began to listen.
     opened: Monotonic,
     life_cycle: Arc<LifeCycle>,
@@ -187,13 +123,13 @@ impl Node {
             options,
             hellos: BTreeMap::new(),
             refusals: BTreeMap::new(),
-            view: Arc::new(View {
+            view: Arc::new(NodeView {
                 formed: identity.formed.clone(),
                 shards: identity.shard_count,
                 feature_level: identity.feature_level,
                 process,
                 book: Arc::new(book.clone()),
-                ..View::default()
+                ..NodeView::default()
             }),
             stored_book: book.encode(),
             book,
@@ -393,8 +329,8 @@ impl Node {
         self.record.store(io, &mut self.shard)
     }
 
-    fn publish(&mut self, change: impl FnOnce(&mut View)) {
-        let mut view = View::clone(&self.view);
+    fn publish(&mut self, change: impl FnOnce(&mut NodeView)) {
+        let mut view = NodeView::clone(&self.view);
         change(&mut view);
         if self.siblings.is_some() {
             view.identity = Some(self.record.identity.clone());
@@ -409,7 +345,7 @@ impl Node {
         hello_of(&self.options, &self.record.identity, &self.view)
     }
 
-    // --- bootstrap: see [`formation`] --------------------------------------------------------------------
+    // --- bootstrap: see `model::formation` -----------------------------------------------------------------
 
     /// Handles a peer's hello, before or after the bootstrap. Only hellos from the configured addresses can bootstrap
     /// the cluster or supply its member list, because anyone can connect to this node and claim the id of an initial

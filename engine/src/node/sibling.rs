@@ -3,15 +3,16 @@
 //! The node runs on the thread of shard 0. Every other shard opens its own WAL, on its own thread, when the node
 //! publishes on the [`Board`] that the cluster is bootstrapped. So reopening one WAL blocks no other shard.
 
-use super::board::Board;
+use super::hello_of;
 use super::log_record::LogRecord;
-use super::{News, View, hello_of};
-use crate::error::Error;
-use crate::handle::inbox::Commands;
-use crate::options::Options;
+use crate::mailbox::board::Board;
+use crate::mailbox::inbox::Commands;
+use crate::model::error::Error;
+use crate::model::options::Options;
+use crate::model::transport::Transport;
+use crate::model::view::{News, NodeView};
 use crate::request::NodeStatus;
 use crate::shard::{MachineFactory, Shard, Turn, peer_memory};
-use crate::transport::Transport;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_io::{Io, Wait};
@@ -27,7 +28,7 @@ pub struct Sibling {
     shard: Shard,
     /// `None` before the node has published its identity.
     record: Option<LogRecord>,
-    view: Arc<View>,
+    view: Arc<NodeView>,
     /// The `Board`'s number of the last view that this shard has seen.
     seen: u64,
     news: Vec<News>,
@@ -93,7 +94,7 @@ impl Sibling {
     }
 
     /// Applies a new view of the node.
-    fn follow(&mut self, io: &mut dyn Io, view: Arc<View>) -> Result<(), Error> {
+    fn follow(&mut self, io: &mut dyn Io, view: Arc<NodeView>) -> Result<(), Error> {
         self.view = Arc::clone(&view);
         self.shard.see(Arc::clone(&view));
         let Some(identity) = &view.identity else { return Ok(()) };
@@ -130,7 +131,7 @@ impl Sibling {
         self.record.as_mut().map_or(Ok(()), |record| record.open_log(io, &mut self.shard))
     }
 
-    fn hello(&self) -> crate::node::formation::Hello {
+    fn hello(&self) -> crate::model::formation::Hello {
         let record = self.record.as_ref().expect("a shard says hello when it knows its node");
         hello_of(&self.options, &record.identity, &self.view)
     }

@@ -11,11 +11,11 @@
 use super::apply_share::Pace;
 use super::stall::Stall;
 use super::{Context, LocalReplica};
-use crate::core_machine::CoreMachine;
-use crate::error::Error;
+use crate::model::error::Error;
+use crate::model::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use crate::replica::core_machine::CoreMachine;
 use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
 use crate::shard::reads::ReadFor;
-use crate::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use bytes::Bytes;
 use std::any::Any;
 use tidelog_types::limits::RESULT_BYTES_MAX;

@@ -3,10 +3,9 @@
 //! [`Start`] is the one rule for where a state machine begins: with the entries after its own state, or with the
 //! partition's snapshot. The opening of a WAL applies the same rule to the state machines of the program's factory.
 
-use super::{Context, LocalReplica, Machine};
-use crate::error::{Error, RecoveryReason};
-use crate::handle::machine::{Detached, MachineError, MachineRefusal};
-use crate::snapshot::Restore;
+use super::{Context, LocalReplica, Machine, Restore};
+use crate::mailbox::machine::{Detached, MachineError, MachineRefusal};
+use crate::model::error::{Error, RecoveryReason};
 use tidelog_consensus::Replica;
 use tidelog_types::{Index, PartitionId, Position};
 

@@ -6,7 +6,7 @@
 //! whether to use it.
 
 use super::{Context, LocalReplica};
-use crate::transport::PeerBody;
+use crate::model::transport::PeerBody;
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::BTreeMap;

@@ -1,9 +1,9 @@
 //! The replica of the consistent core: access to its state, and the forwarding of nodes' commands to its leader.
 
 use super::{Context, LocalReplica, Origin};
-use crate::core_machine::CoreMachine;
+use crate::model::transport::PeerBody;
+use crate::replica::core_machine::CoreMachine;
 use crate::request::Request;
-use crate::transport::PeerBody;
 use bytes::Bytes;
 use std::any::Any;
 use tidelog_metadata::{Command, Core, Granted};

@@ -1,17 +1,17 @@
-//! The parts of the shard that a replica needs during a call, and the origin of a request.
+//! The parts of the shard that a replica needs during a call.
 
 use super::apply_share::Applying;
 use super::{Asked, Heard, Waiter, Wanted};
-use crate::error::Error;
-use crate::handle::answer::Asker;
-use crate::node::address_book::AddressBook;
-use crate::node::identity::Barred;
+use crate::mailbox::origin::Origin;
+use crate::model::address_book::AddressBook;
+use crate::model::error::Error;
+use crate::model::identity::Barred;
+use crate::model::transport::Transport;
 use crate::request::{Reply, RequestError, Response};
 use crate::shard::batch_delay::Returning;
 use crate::shard::beats::{Beats, Leases};
 use crate::shard::log_load::LogLoad;
 use crate::shard::reads::Reads;
-use crate::transport::{ClientRef, Transport};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,28 +21,6 @@ use tidelog_io::Io;
 use tidelog_metadata::Granted;
 use tidelog_types::{Clock, EntryMeta, Index, NodeId, PartitionId, Position};
 use tidelog_wal::Wal;
-
-/// The sender of a request.
-#[derive(Debug)]
-pub(crate) enum Origin {
-    /// A client of the network.
-    Client(ClientRef),
-    /// A handle of this process.
-    Local(Asker),
-    /// The node itself. It gets no answer and watches the state instead.
-    Node,
-}
-
-impl Origin {
-    /// Whether the sender still waits for the answer, as far as this process knows.
-    pub(crate) fn is_awaited(&self) -> bool {
-        match self {
-            Origin::Client(_) => true,
-            Origin::Local(asker) => asker.is_awaited(),
-            Origin::Node => true,
-        }
-    }
-}
 
 /// The state that the partitions of a shard share: scratch space for one call, and work that is pending for some of
 /// them.

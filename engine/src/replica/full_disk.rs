@@ -5,7 +5,7 @@
 
 use super::log_writes::{Source, fitting};
 use super::{Context, LocalReplica};
-use crate::transport::{PeerBody, PeerMessage};
+use crate::model::transport::{PeerBody, PeerMessage};
 use bytes::Bytes;
 use tidelog_consensus::{Entries, Free, Member, Message};
 use tidelog_types::EntryMeta;

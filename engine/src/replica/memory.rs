@@ -1,7 +1,7 @@
 //! The memory of a replica on its shard. Nothing here changes what a replica does.
 
 use super::LocalReplica;
-use crate::keep::Keep;
+use crate::model::keep::Keep;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tidelog_consensus::Common;

@@ -3,7 +3,7 @@
 
 use super::log_writes::{Source, fitting};
 use super::{Context, Heard, LocalReplica};
-use crate::transport::{PeerBody, PeerMessage};
+use crate::model::transport::{PeerBody, PeerMessage};
 use bytes::Bytes;
 use tidelog_consensus::{Append, Base, Entries, Free, Member, Message, Reconfiguration};
 use tidelog_types::record;

@@ -267,8 +267,8 @@ impl LocalReplica {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::transport::ClientRef;
     use crate::request::{Level, Until};
-    use crate::transport::ClientRef;
 
     fn client(connection: u64) -> Origin {
         Origin::Client(ClientRef { connection, request: 0 })

@@ -14,9 +14,9 @@
 
 use super::log_writes::{Source, fitting};
 use super::{Context, LocalReplica};
+use crate::model::transport::{PeerBody, PeerMessage};
 use crate::request::{DamageStatus, RequestError, UnavailableReason};
 use crate::shard::reads::ReadFor;
-use crate::transport::{PeerBody, PeerMessage};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};

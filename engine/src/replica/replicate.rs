@@ -1,8 +1,8 @@
 //! Sending entries from a leader to its peers: from the tail cache, or from disk for peers that are behind.
 
 use super::{Context, LocalReplica};
+use crate::model::transport::PeerBody;
 use crate::shard::reads::ReadFor;
-use crate::transport::PeerBody;
 use std::time::Duration;
 use tidelog_consensus::{Free, Message, Outgoing};
 use tidelog_types::limits::APPEND_BYTES_MAX;

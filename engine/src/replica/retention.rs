@@ -11,10 +11,9 @@
 //! a full disk, once the peer has confirmed nothing for [`PATIENCE`].
 
 use super::log_writes::Source;
-use super::{Context, LocalReplica};
-use crate::handle::pin::PinFor;
-use crate::keep::HeldBy;
-use crate::snapshot::{Beginning, Begun};
+use super::{Beginning, Begun, Context, LocalReplica};
+use crate::mailbox::pin::PinFor;
+use crate::model::keep::HeldBy;
 use std::time::Duration;
 use tidelog_consensus::Replica;
 use tidelog_types::{Clock, Index, Monotonic, Position};

@@ -7,8 +7,8 @@
 
 use super::log_writes::Source;
 use super::{Context, LocalReplica, Machine};
-use crate::snapshot::Restore;
-use crate::transport::{PeerBody, SnapshotMessage};
+use crate::model::state_machine::{SnapshotView, StateMachine};
+use crate::model::transport::{PeerBody, SnapshotMessage};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,6 +17,37 @@ use tidelog_types::{Index, Monotonic, NodeId, PartitionId, Position};
 
 /// The time for which a snapshot is kept for a peer after its last request.
 const KEPT_FOR: Duration = Duration::from_secs(10);
+
+/// A partition's answer to a request to begin a snapshot.
+pub(crate) enum Beginning {
+    /// The snapshot has begun, from this input.
+    From(Begun),
+    /// Nothing was applied since the snapshot that covers this position.
+    Same(Position),
+    /// The snapshot cannot begin right now.
+    Later,
+    /// The partition has no state machine.
+    Never,
+    /// The state machine returned an error.
+    Failed(String),
+}
+
+/// The input of a snapshot.
+pub(crate) struct Begun {
+    /// The last entry covered.
+    pub(crate) covered: Position,
+    /// The protocol's state of the log up to `covered`.
+    pub(crate) base: Vec<u8>,
+    /// The state machine's view.
+    pub(crate) view: SnapshotView,
+}
+
+/// A state machine, and the snapshot to restore it from.
+pub(crate) struct Restore {
+    pub(crate) partition: PartitionId,
+    pub(crate) covered: Position,
+    pub(crate) machine: Box<dyn StateMachine>,
+}
 
 /// A peer's message about a snapshot, for the shard.
 #[derive(Debug)]

@@ -11,8 +11,8 @@
 //! A node that has applied a skipped entry has another state than its peers. It stalls at the skip, and fetches a snapshot.
 
 use super::{Context, LocalReplica};
+use crate::model::state_machine::Fatal;
 use crate::request::{InvalidReason, RequestError, UnavailableReason, WaitStatus};
-use crate::state_machine::Fatal;
 use std::time::Duration;
 use tidelog_metadata::Command;
 use tidelog_types::{Index, Monotonic, RecordHeader, RecordKind, filled};

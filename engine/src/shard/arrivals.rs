@@ -8,7 +8,7 @@
 //! Waiting records are copied out of the receive buffer, which other messages share and which may be much
 //! larger. So the bytes that are counted are the bytes that are held.
 
-use crate::transport::{PeerMessage, PeerShard};
+use crate::model::transport::{PeerMessage, PeerShard};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog_io::BufferPool;
@@ -113,7 +113,7 @@ fn on_heap(pieces: &[Bytes], bytes: usize) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::PeerBody;
+    use crate::model::transport::PeerBody;
     use tidelog_consensus::{Append, Free, Message};
     use tidelog_types::{Generation, Index, PartitionId, Position};
 
@@ -127,7 +127,7 @@ mod tests {
         };
         PeerMessage {
             partition: PartitionId(0),
-            ends: crate::transport::Ends::default(),
+            ends: crate::model::transport::Ends::default(),
             message: PeerBody::Raft(Message::Free(Free::Append(append))),
             records: records.iter().map(|piece| Bytes::from_static(piece)).collect(),
         }

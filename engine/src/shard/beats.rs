@@ -26,10 +26,11 @@
 //! Nothing here counts votes or entries.
 
 use super::Shard;
-use super::schedule::Partitions;
-use super::schedule::Visits;
 use super::turn::{Life, Replicas, split};
-use crate::transport::{Beat, ENDED_MAX, MARKS_MAX, PeerShard, Transport};
+use crate::model::options::Options;
+use crate::model::transport::{Beat, ENDED_MAX, MARKS_MAX, PeerShard, Transport};
+use crate::replica::schedule::Partitions;
+use crate::replica::schedule::Visits;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{AnsweredBeat, Disk, PLEDGE_MAX};
@@ -57,6 +58,11 @@ pub(crate) struct Leases {
 }
 
 impl Leases {
+    /// Returns the lease settings, or `None` if lease reads are not allowed.
+    pub(crate) fn of(options: &Options) -> Option<Leases> {
+        options.lease_drift_ppm.map(|drift_ppm| Leases::new(options.election_timeout, drift_ppm))
+    }
+
     /// Replicas promise only what they do anyway while they see no sign that their leader has ended.
     pub(crate) fn new(election_timeout: Duration, drift_ppm: u32) -> Leases {
         Leases { pledge: election_timeout.min(PLEDGE_MAX), drift_ppm }

@@ -20,8 +20,9 @@ mod stalls;
 use super::Shard;
 use super::members::SINGLE_VOTERS;
 use super::turn::split;
-use crate::node::{News, View};
-use crate::replica::{LocalReplica, Origin};
+use crate::mailbox::origin::Origin;
+use crate::model::view::{News, NodeView};
+use crate::replica::LocalReplica;
 use crate::request::{InvalidReason, Request, RequestError, WaitStatus};
 use bytes::Bytes;
 use moves::{Moves, Obstacle, Step};
@@ -173,14 +174,14 @@ impl Shard {
     }
 
     /// Reacts to a new partition map in the node's view.
-    pub(super) fn follow_map(&mut self, before: &View) {
-        let version = |view: &View| view.map.as_ref().map(|map| map.version());
+    pub(super) fn follow_map(&mut self, before: &NodeView) {
+        let version = |view: &NodeView| view.map.as_ref().map(|map| map.version());
         if version(before) == version(&self.node) {
             return;
         }
         self.core.hasten(self.clock.now);
         let own = self.options.node;
-        let drained = |view: &View| view.map.as_ref().is_some_and(|map| map.is_drained(own));
+        let drained = |view: &NodeView| view.map.as_ref().is_some_and(|map| map.is_drained(own));
         if drained(before) != drained(&self.node) {
             self.set_drained(drained(&self.node));
         }

@@ -1,15 +1,17 @@
 //! The life cycle of a shard's WAL: opening it, starting the replicas, draining it after a failure, and closing it.
 
 use super::arrivals::Arrivals;
+use super::beats::Leases;
 use super::kept_logs::KeptLogs;
 use super::members::{Former, FormerReplicas};
-use super::schedule::Partitions;
 use super::space::is_of_space;
 use super::turn::{Life, Replicas, split};
 use super::{CLOSE_MAX, FAILURE_WINDOW, FAILURES_MAX, Shard};
-use crate::core_machine::CoreMachine;
-use crate::error::{Error, RecoveryReason};
-use crate::node::identity::Identity;
+use crate::model::error::{Error, RecoveryReason};
+use crate::model::identity::Identity;
+use crate::model::state_machine::StateMachine;
+use crate::replica::core_machine::CoreMachine;
+use crate::replica::schedule::Partitions;
 use crate::replica::{LocalReplica, Machine, Shared, Start, refuse_ahead};
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::batch_delay::Returning;
@@ -17,7 +19,6 @@ use crate::shard::reads::Reads;
 use crate::shard::recovery::{Founding, Recovering};
 use crate::snapshot::format::Header;
 use crate::snapshot::{Snapshots, files};
-use crate::state_machine::StateMachine;
 use std::path::Path;
 use tidelog_consensus::Replica;
 use tidelog_io::{Completion, Foreground, Io, IoErrorKind, TokenClass, Wait};
@@ -226,7 +227,7 @@ impl Shard {
             }
             partitions.insert(id, partition);
         }
-        let mut shared = Shared::new(self.options.leases());
+        let mut shared = Shared::new(Leases::of(&self.options));
         shared.granted = self.granted();
         shared.damaged.extend(partitions.iter().filter(|(_, p)| p.is_damaged()).map(|(id, _)| id));
         let arrivals = Arrivals::new(self.options.peer_bytes_max);

@@ -5,8 +5,8 @@
 
 use super::Shard;
 use super::turn::split;
-use crate::error::{Error, RecoveryReason};
-use crate::handle::machine::{MachineError, MachineOrder, MachineRefusal, Moved, ORDERS_MAX};
+use crate::mailbox::machine::{MachineError, MachineOrder, MachineRefusal, Moved, ORDERS_MAX};
+use crate::model::error::{Error, RecoveryReason};
 use crate::replica::Machine;
 use crate::request::{RequestError, UnavailableReason};
 use crate::snapshot::{Restored, Restores};

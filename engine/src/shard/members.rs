@@ -8,9 +8,9 @@
 
 use super::Shard;
 use super::turn::{Replicas, split};
+use crate::model::transport::{PeerBody, PeerMessage};
 use crate::replica::LocalReplica;
 use crate::request::{InvalidReason, Request, RequestError, UnavailableReason};
-use crate::transport::{PeerBody, PeerMessage};
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, Free, Message, Replica, Restored};
 use tidelog_io::Io;

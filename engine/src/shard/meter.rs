@@ -2,7 +2,7 @@
 
 use super::Shard;
 use super::turn::Life;
-use crate::handle::metrics::Metrics;
+use crate::mailbox::metrics::Metrics;
 use tidelog_consensus::Role;
 
 /// The counters that persist across openings of the WAL.

@@ -48,7 +48,6 @@ pub(crate) mod recovery;
 mod requests;
 mod reservations;
 mod routes;
-mod schedule;
 mod siblings;
 mod small_file;
 mod space;
@@ -64,24 +63,24 @@ mod wal_events;
 use disk_watch::{DiskNews, DiskWatch};
 use lifecycle::Draining;
 use requests::answer;
-pub(crate) use schedule::Partitions;
-use schedule::Visits;
 use turn::Life;
 
-use crate::error::Error;
-use crate::handle::inbox::{Command, Commands};
-use crate::handle::marks::SharedMarks;
-use crate::node::address_book::AddressBook;
-use crate::node::formation::Hello;
-use crate::node::identity::Barred;
-use crate::node::openings::PeerOpenings;
-use crate::node::{News, View};
-use crate::options::Options;
-use crate::replica::{LocalReplica, Machine, Origin};
+use crate::mailbox::inbox::{Command, Commands};
+use crate::mailbox::marks::SharedMarks;
+use crate::mailbox::origin::Origin;
+use crate::model::address_book::AddressBook;
+use crate::model::error::Error;
+use crate::model::formation::Hello;
+use crate::model::identity::Barred;
+use crate::model::openings::PeerOpenings;
+use crate::model::options::Options;
+use crate::model::state_machine::StateMachine;
+use crate::model::transport::{Beat, Event, Expelled, PeerShard, Transport};
+use crate::model::view::{News, NodeView};
+use crate::replica::schedule::Visits;
+use crate::replica::{LocalReplica, Machine};
 use crate::request::{BusyReason, RequestError};
 use crate::snapshot::Restores;
-use crate::state_machine::StateMachine;
-use crate::transport::{Beat, Event, Expelled, PeerShard, Transport};
 use small_file::SmallFile;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -131,7 +130,7 @@ pub struct Shard {
     inbox: Commands,
     machines: MachineFactory,
     /// The latest view published by the node.
-    node: Arc<View>,
+    node: Arc<NodeView>,
     /// The address book that was last passed to the transport.
     addresses: Arc<AddressBook>,
     newcomers: newcomers::Newcomers,
@@ -293,7 +292,7 @@ impl Shard {
     }
 
     /// Applies a new view of the node.
-    pub(crate) fn see(&mut self, node: Arc<View>) {
+    pub(crate) fn see(&mut self, node: Arc<NodeView>) {
         let before = std::mem::replace(&mut self.node, node);
         self.note_granted();
         self.follow_map(&before);

@@ -9,11 +9,11 @@
 
 use super::Shard;
 use super::consistent_core::newcomer_in;
-use crate::node::address_book::{AddressBook, NEWCOMERS_MAX, Stated};
-use crate::node::formation::Hello;
-use crate::node::identity::Barred;
+use crate::model::address_book::{AddressBook, NEWCOMERS_MAX, Stated};
+use crate::model::formation::Hello;
+use crate::model::identity::Barred;
+use crate::model::transport::{Introduced, NotFound, PeerShard};
 use crate::request::{InvalidReason, Reply, RequestError, UnavailableReason};
-use crate::transport::{Introduced, NotFound, PeerShard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,11 @@
-//! The files in which this node remembers the others. `peers` has their openings ([`crate::node::openings`]): each shard has
-//! one, because it knows the peers by channels of its own. `addresses` has their statements ([`crate::node::address_book`]).
+//! The files in which this node remembers the others. `peers` has their openings ([`crate::model::openings`]): each shard has
+//! one, because it knows the peers by channels of its own. `addresses` has their statements ([`crate::model::address_book`]).
 
 use super::small_file;
-use crate::error::Error;
-use crate::node::address_book::AddressBook;
-use crate::node::openings::PeerOpenings;
-use crate::options::Options;
+use crate::model::address_book::AddressBook;
+use crate::model::error::Error;
+use crate::model::openings::PeerOpenings;
+use crate::model::options::Options;
 use std::path::Path;
 use tidelog_io::{Foreground, Io, IoErrorKind, Op};
 use tidelog_types::ShardId;

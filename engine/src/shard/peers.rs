@@ -3,10 +3,10 @@
 
 use super::turn::Life;
 use super::{DISK_FULL, Shard};
-use crate::node::News;
+use crate::model::transport::PeerShard;
+use crate::model::view::News;
 use crate::replica::LocalReplica;
 use crate::request::{Request, RequestError};
-use crate::transport::PeerShard;
 use std::collections::BTreeSet;
 use tidelog_consensus::Configuration;
 use tidelog_io::Io;

@@ -3,10 +3,10 @@
 use super::Shard;
 use super::reads::{READS_MAX, WAITING_MAX};
 use super::siblings::Siblings;
+use crate::model::transport::Queue;
 use crate::replica::{LocalReplica, PARKED_MAX, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::BoundStatus;
 use crate::snapshot::PIECES_WAITING_MAX;
-use crate::transport::Queue;
 use tidelog_types::filled;
 
 impl Shard {

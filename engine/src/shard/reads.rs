@@ -5,7 +5,8 @@
 //! a bounded number of reads is in flight at once. So a turn stays short and heartbeats leave in time,
 //! however many reads are requested.
 
-use crate::replica::{Origin, Wanted};
+use crate::mailbox::origin::Origin;
+use crate::replica::Wanted;
 use crate::shard::log_load::{CatchUp, LogLoad};
 use crate::shard::sweeps::Sweeps;
 use std::collections::{BTreeMap, VecDeque};

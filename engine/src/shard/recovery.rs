@@ -1,9 +1,9 @@
 //! The glue between the WAL, the placement and the consensus core when a WAL is opened: the settings of each, and the
 //! state of each partition, gathered from the replayed records.
 
-use crate::node::formation::Formed;
-use crate::node::identity::Identity;
-use crate::options::Options;
+use crate::model::formation::Formed;
+use crate::model::identity::Identity;
+use crate::model::options::Options;
 use std::collections::BTreeMap;
 use tidelog_cluster::{Placement, PlacementError, Ring};
 use tidelog_consensus::{DamagedRange, LoadError, Restored};
@@ -180,7 +180,7 @@ impl Founding {
 
 pub(crate) fn wal_options(options: &Options, identity: &Identity, formed: &Formed) -> tidelog_wal::Options {
     tidelog_wal::Options {
-        dir: crate::node::data_dir::wal_dir(&options.data_dir, options.shard),
+        dir: crate::model::identity::wal_dir(&options.data_dir, options.shard),
         node: options.node,
         shard: options.shard,
         store: identity.incarnation,

@@ -1,12 +1,13 @@
 //! The routing of requests from clients and from this process to their replicas.
 
-use super::schedule::AHEAD;
 use super::turn::split;
 use super::{DISK_FULL, Shard};
-use crate::handle::inbox::{Command, RETRY_AFTER};
-use crate::replica::{Context, Origin};
+use crate::mailbox::inbox::{Command, RETRY_AFTER};
+use crate::mailbox::origin::Origin;
+use crate::model::transport::Transport;
+use crate::replica::Context;
+use crate::replica::schedule::AHEAD;
 use crate::request::{Level, Reply, Request, RequestError, UnavailableReason};
-use crate::transport::Transport;
 use tidelog_io::Io;
 use tidelog_types::PartitionId;
 

@@ -6,9 +6,9 @@
 
 use super::Shard;
 use super::turn::Life;
-use crate::handle::inbox::Command;
-use crate::handle::reserve::{Ask, Reserved};
-use crate::replica::Origin;
+use crate::mailbox::inbox::Command;
+use crate::mailbox::origin::Origin;
+use crate::mailbox::reserve::{Ask, Reserved};
 use crate::request::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_consensus::Replica;

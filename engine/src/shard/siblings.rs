@@ -7,12 +7,12 @@
 //! concerns the whole node is answered by shard 0, which asks all others.
 
 use super::{Shard, answer};
-use crate::handle::answer::{Answers, queue};
-use crate::node::board::Board;
-use crate::node::router;
-use crate::replica::Origin;
+use crate::mailbox::answer::{Answers, queue};
+use crate::mailbox::board::Board;
+use crate::mailbox::origin::Origin;
+use crate::model::router;
+use crate::model::transport::Queue;
 use crate::request::{NodeStatus, Reply, Request, RequestError, Response, UnavailableReason};
-use crate::transport::Queue;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};

@@ -3,8 +3,8 @@
 //! The file is replaced as a whole, one operation after the other, and no turn waits for it: the node goes on
 //! while its disk is slow. A failure is reported, and the file is written again later.
 
-use crate::error::Error;
-use crate::options::Options;
+use crate::model::error::Error;
+use crate::model::options::Options;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_io::{FileId, Foreground, Io, IoError, IoErrorKind, Op, OpenMode, Output, Token};

@@ -7,7 +7,7 @@
 //! which doubles each time. This happens on file systems that do not overwrite in place, and with quotas.
 
 use super::Shard;
-use crate::node::space::Need;
+use crate::model::space::Need;
 use std::time::Duration;
 use tidelog_io::{Completion, Io, IoErrorKind, Op, Output, Space, Token};
 use tidelog_types::Monotonic;

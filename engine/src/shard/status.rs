@@ -1,7 +1,7 @@
 //! The status of a shard and its replicas, for operators.
 
 use super::Shard;
-use crate::node::space::Need;
+use crate::model::space::Need;
 use crate::request::{
     FollowerStatus, NodeStatus, PartitionStatus, ScrubStatus, SnapshotProgress, WaitStatus,
 };

@@ -11,8 +11,8 @@
 //! The file is needed because an idle log has only old timestamps. `docs/formats/identity.md` has its format.
 
 use super::small_file::{self, SmallFile};
-use crate::error::Error;
-use crate::options::Options;
+use crate::model::error::Error;
+use crate::model::options::Options;
 use crate::request::WaitStatus;
 use std::time::Duration;
 use tidelog_io::{Io, IoError, Output, Token};

@@ -1,7 +1,7 @@
 //! Turns of a shard on the simulated disk.
 
-use crate::keep::Keep;
-use crate::options::Options;
+use crate::model::keep::Keep;
+use crate::model::options::Options;
 use crate::request::{Level, Reply, Request};
 use crate::shard::reads::TURN_BYTES_MAX;
 use crate::snapshot::tests::{Life, P, keep, options};

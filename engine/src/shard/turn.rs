@@ -6,18 +6,19 @@ use super::Shard;
 use super::arrivals::Arrivals;
 use super::kept_logs::KeptLogs;
 use super::members::FormerReplicas;
-use super::schedule::{AHEAD, Idle, Partitions, Ticks, Touched};
-use crate::error::Error;
-use crate::handle::inbox::RETRY_AFTER;
-use crate::handle::marks::Leadership;
-use crate::node::address_book::AddressBook;
-use crate::replica::{Context, LocalReplica, Origin, Shared};
+use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::marks::Leadership;
+use crate::mailbox::origin::Origin;
+use crate::model::address_book::AddressBook;
+use crate::model::error::Error;
+use crate::model::transport::{PeerMessage, PeerShard, Transport};
+use crate::replica::schedule::{AHEAD, Idle, Partitions, Ticks, Touched};
+use crate::replica::{Context, LocalReplica, Shared};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::shard::batch_delay::Returning;
 use crate::shard::reads::{Reads, TURN_BYTES_MAX, TURN_READS_MAX};
 use crate::shard::recovery::Founding;
 use crate::snapshot::Snapshots;
-use crate::transport::{PeerMessage, PeerShard, Transport};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{Disk, Role};
@@ -74,7 +75,7 @@ pub(super) struct Replicas {
     pub(super) former: FormerReplicas,
     /// The retained logs of removed replicas.
     pub(super) kept_logs: KeptLogs,
-    /// This node's data directory as messages name it: [`crate::transport::Ends::directory`].
+    /// This node's data directory as messages name it: [`crate::model::transport::Ends::directory`].
     pub(super) directory: Incarnation,
 }
 

@@ -6,18 +6,19 @@
 
 use super::format::Header;
 use super::give::Giving;
-use super::job::{Begun, Job, Wants};
+use super::job::{Job, Wants};
 use super::pace::Pace;
 use super::take::{Progress, Taking};
-use crate::replica::{Context, Heard, Origin};
+use crate::mailbox::origin::Origin;
+use crate::model::transport::SnapshotMessage;
+use crate::replica::schedule::Partitions;
+use crate::replica::{Beginning, Context, Heard};
 use crate::request::{BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
-use crate::shard::Partitions;
-use crate::transport::SnapshotMessage;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_io::{Completion, Io, Op, Token};
-use tidelog_types::{Monotonic, PartitionId, Position};
+use tidelog_types::{Monotonic, PartitionId};
 
 /// The maximum number of requests that wait for a snapshot of one partition.
 const ASKERS_MAX: usize = 64;
@@ -30,20 +31,6 @@ const VIEW_PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::fr
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The retry delay for a snapshot that cannot begin right now.
 const LATER: Duration = Duration::from_millis(50);
-
-/// A partition's answer to a request to begin a snapshot.
-pub(crate) enum Beginning {
-    /// The snapshot has begun, from this input.
-    From(Begun),
-    /// Nothing was applied since the snapshot that covers this position.
-    Same(Position),
-    /// The snapshot cannot begin right now.
-    Later,
-    /// The partition has no state machine.
-    Never,
-    /// The state machine returned an error.
-    Failed(String),
-}
 
 /// The counter for the I/O tokens of snapshot operations.
 #[derive(Debug, Default)]

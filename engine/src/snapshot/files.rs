@@ -6,7 +6,7 @@
 //! later snapshot that was being received stays, and its transfer is resumed.
 
 use super::format::{CHUNK_BYTES, FormatError, Header, Part, Piece, Walk};
-use crate::state_machine::StateMachine;
+use crate::model::state_machine::StateMachine;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use tidelog_consensus::SnapshotMeta;

@@ -7,9 +7,9 @@
 use super::driver::Tokens;
 use super::files;
 use super::format::CHUNK_BYTES;
+use crate::model::transport::SnapshotMessage;
 use crate::replica::Context;
-use crate::shard::Partitions;
-use crate::transport::SnapshotMessage;
+use crate::replica::schedule::Partitions;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::time::Duration;

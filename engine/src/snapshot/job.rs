@@ -13,23 +13,14 @@
 
 use super::files;
 use super::format::{CHUNK_BYTES, CHUNK_PAYLOAD_MAX, Header, Part, Piece, Totals, Walk, Writer, payload_of};
-use crate::replica::Origin;
-use crate::state_machine::SnapshotView;
+use crate::mailbox::origin::Origin;
+use crate::model::state_machine::SnapshotView;
+use crate::replica::Begun;
 use std::collections::VecDeque;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use tidelog_io::{AlignedBuf, BufferPool, FileId, IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::{Monotonic, PartitionId, Position};
-
-/// The input of a snapshot.
-pub(crate) struct Begun {
-    /// The last entry covered.
-    pub(crate) covered: Position,
-    /// The protocol's state of the log up to `covered`.
-    pub(crate) base: Vec<u8>,
-    /// The state machine's view.
-    pub(crate) view: SnapshotView,
-}
 
 #[derive(Debug)]
 enum Step {

@@ -29,7 +29,6 @@ mod take;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use driver::{Beginning, Snapshots};
+pub(crate) use driver::Snapshots;
 pub(crate) use give::WAITING_MAX as PIECES_WAITING_MAX;
-pub(crate) use job::Begun;
-pub(crate) use restore::{Restore, Restored, Restores};
+pub(crate) use restore::{Restored, Restores};

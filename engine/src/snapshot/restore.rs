@@ -9,9 +9,10 @@
 //! machine a partition takes none.
 
 use super::files;
-use crate::handle::life_cycle::words;
-use crate::handle::own_thread::enter_node_thread;
-use crate::state_machine::StateMachine;
+use crate::mailbox::life_cycle::words;
+use crate::mailbox::own_thread::enter_node_thread;
+use crate::model::state_machine::StateMachine;
+use crate::replica::Restore;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -19,25 +20,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidelog_io::{BackEnd, Completion, Foreground, Io, IoOptions, Waker, give_way, open_back_end};
-use tidelog_types::{Index, PartitionId, Position};
+use tidelog_types::{Index, PartitionId};
 
 /// Longest time for which the end of a node waits for the thread: a disk that hangs, or a state machine, may
 /// hold it for ever.
 const END_MAX: Duration = Duration::from_secs(5);
-
-/// A state machine, and the snapshot to restore it from.
-pub(crate) struct Restore {
-    pub(crate) partition: PartitionId,
-    pub(crate) covered: Position,
-    pub(crate) machine: Box<dyn StateMachine>,
-}
-
-impl Restore {
-    fn failed(self, why: String) -> Restored {
-        let Restore { partition, covered, machine } = self;
-        Restored { partition, covered: covered.index, machine: Some(machine), outcome: Err(why) }
-    }
-}
 
 /// The result of a restore.
 pub(crate) struct Restored {
@@ -47,6 +34,12 @@ pub(crate) struct Restored {
     /// `None` if the state machine panicked.
     pub(crate) machine: Option<Box<dyn StateMachine>>,
     pub(crate) outcome: Result<(), String>,
+}
+
+impl Restored {
+    fn failed(Restore { partition, covered, machine }: Restore, why: String) -> Restored {
+        Restored { partition, covered: covered.index, machine: Some(machine), outcome: Err(why) }
+    }
 }
 
 /// Runs a shard's restores, on a separate thread if it may have one.
@@ -83,7 +76,12 @@ impl Restores {
             match Thread::start(self.data_dir.clone(), waker.clone(), self.done.0.clone()) {
                 Ok(thread) => self.thread = Some(thread),
                 Err(error) => {
-                    drop(self.done.0.send(job.failed(format!("no thread could be started for it: {error}"))));
+                    drop(
+                        self.done.0.send(Restored::failed(
+                            job,
+                            format!("no thread could be started for it: {error}"),
+                        )),
+                    );
                     return Vec::new();
                 }
             }
@@ -141,7 +139,7 @@ fn beside(data_dir: &Path, job: Restore, stops: &dyn Fn() -> bool) -> Restored {
     let (partition, covered) = (job.partition, job.covered.index);
     let mut io = match open_back_end(BackEnd::Blocking, &IoOptions::default()) {
         Ok(io) => io,
-        Err(error) => return job.failed(error.to_string()),
+        Err(error) => return Restored::failed(job, error.to_string()),
     };
     let restore = || restore(&mut Foreground::new(&mut *io), data_dir, job, stops);
     catch_unwind(AssertUnwindSafe(restore)).unwrap_or_else(|panic| Restored {

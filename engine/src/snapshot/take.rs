@@ -14,9 +14,9 @@
 use super::driver::Tokens;
 use super::files::{self, BASE_BYTES_MAX};
 use super::format::{CHUNK_BYTES, FormatError, Header, Part, Piece, Walk};
+use crate::model::transport::SnapshotMessage;
+use crate::replica::schedule::Partitions;
 use crate::replica::{Context, LocalReplica};
-use crate::shard::Partitions;
-use crate::transport::SnapshotMessage;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;

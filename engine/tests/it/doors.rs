@@ -4,7 +4,7 @@
 mod atomic {
     pub(crate) use loom::sync::atomic::{AtomicBool, Ordering, fence};
 }
-#[path = "../../src/handle/door.rs"]
+#[path = "../../src/mailbox/door.rs"]
 mod door;
 
 use loom::sync::Arc;

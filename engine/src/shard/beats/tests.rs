@@ -12,23 +12,29 @@ impl Transport for Wire {
     fn start(
         &mut self,
         _: &mut dyn Io,
-        _: crate::node::formation::Hello,
+        _: crate::model::formation::Hello,
     ) -> Result<Option<std::net::SocketAddr>, crate::Error> {
         Ok(None)
     }
-    fn remember(&mut self, _: crate::node::openings::PeerOpenings) {}
-    fn introduce(&mut self, _: &mut dyn Io, _: crate::node::formation::Hello) {}
+    fn remember(&mut self, _: crate::model::openings::PeerOpenings) {}
+    fn introduce(&mut self, _: &mut dyn Io, _: crate::model::formation::Hello) {}
     fn note_durable(&mut self, _: u64, _: u64) {}
     fn barred(&mut self, _: &mut dyn Io) {}
     fn accuse(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
-    fn follow(&mut self, _: &mut dyn Io, _: &crate::node::address_book::AddressBook) {}
+    fn follow(&mut self, _: &mut dyn Io, _: &crate::model::address_book::AddressBook) {}
     fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: crate::Address) {}
-    fn complete(&mut self, _: &mut dyn Io, _: tidelog_io::Completion, _: &mut Vec<crate::transport::Event>) {}
-    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<crate::transport::Event>) {}
+    fn complete(
+        &mut self,
+        _: &mut dyn Io,
+        _: tidelog_io::Completion,
+        _: &mut Vec<crate::model::transport::Event>,
+    ) {
+    }
+    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<crate::model::transport::Event>) {}
     fn deadline(&self) -> Option<Monotonic> {
         None
     }
-    fn send(&mut self, _: NodeId, _: crate::transport::PeerMessage) -> bool {
+    fn send(&mut self, _: NodeId, _: crate::model::transport::PeerMessage) -> bool {
         false
     }
     fn beat(&mut self, _: PeerShard, beat: Beat) {
@@ -37,7 +43,7 @@ impl Transport for Wire {
     fn room(&self, _: NodeId, _: PartitionId) -> usize {
         0
     }
-    fn respond(&mut self, _: crate::transport::ClientRef, _: crate::request::Response) {}
+    fn respond(&mut self, _: crate::model::transport::ClientRef, _: crate::request::Response) {}
     fn flush(&mut self, _: &mut dyn Io) {}
 }
 

@@ -1,0 +1,220 @@
+//! Futures that wait for a change of the node's state: a leader becomes known, the node starts serving, or it ends.
+//!
+//! Each wait is a future that any executor can run or spawn. A thread without an executor calls `wait`, or
+//! `wait_timeout` with a bound. A wait that is dropped, or whose time is up, leaves nothing behind.
+
+use crate::api::partition::Partition;
+use crate::mailbox::inbox::Inbox;
+use crate::mailbox::life_cycle::LifeCycle;
+use crate::mailbox::own_thread::assert_may_wait;
+use crate::model::error::Error;
+use crate::request::{RequestError, UnavailableReason};
+use atomic_waker::AtomicWaker;
+use core::pin::Pin;
+use std::future::Future;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tidelog_io::wait_on_this_thread;
+use tidelog_types::NodeId;
+
+/// The wait for a partition's leader, from [`Partition::wait_for_leader`].
+#[derive(Debug)]
+#[must_use = "it waits when it is awaited, or by its wait()"]
+pub struct LeaderKnown {
+    partition: Partition,
+    inbox: Inbox,
+    waker: Arc<AtomicWaker>,
+}
+
+impl LeaderKnown {
+    pub(crate) fn new(partition: Partition, inbox: Inbox) -> LeaderKnown {
+        LeaderKnown { partition, inbox, waker: Arc::default() }
+    }
+
+    /// Blocks this thread until the leader is known.
+    ///
+    /// # Errors
+    /// [`RequestError::Unavailable`] if the node has ended.
+    ///
+    /// # Panics
+    /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
+    pub fn wait(self) -> Result<NodeId, RequestError> {
+        self.wait_timeout(Duration::MAX)
+    }
+
+    /// Blocks this thread until the leader is known, for `time_max` at most.
+    ///
+    /// # Errors
+    /// [`RequestError::Unavailable`] if no leader is known by then, or the node has ended.
+    ///
+    /// # Panics
+    /// As [`Self::wait`].
+    pub fn wait_timeout(mut self, time_max: Duration) -> Result<NodeId, RequestError> {
+        assert_may_wait("LeaderKnown::wait");
+        wait_on_this_thread(Some(time_max), |cx| Pin::new(&mut self).poll(cx)).unwrap_or_else(|| {
+            let why = format!(
+                "this node has not learned the leader of partition {} within {time_max:?}: a majority of the partition's nodes must run and be connected",
+                self.partition.id()
+            );
+            Err(RequestError::unavailable(UnavailableReason::Late, why))
+        })
+    }
+}
+
+impl Future for LeaderKnown {
+    type Output = Result<NodeId, RequestError>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let life_cycle = self.inbox.life_cycle();
+        // Register before checking, so that a change in between is not missed.
+        life_cycle.wake_at_change(&self.waker, cx);
+        let leader = self.partition.leadership().and_then(|known| known.leader);
+        match (leader, life_cycle.outcome()) {
+            (_, Some(_)) => Poll::Ready(Err(self.inbox.ended())),
+            (Some(leader), None) => Poll::Ready(Ok(leader)),
+            (None, None) => Poll::Pending,
+        }
+    }
+}
+
+/// The wait for the node to serve its log, from [`crate::Engine::wait_serving`]. It does not keep the engine
+/// open.
+#[must_use = "it waits when it is awaited, or by its wait()"]
+pub struct Serves<F> {
+    inbox: Inbox,
+    waker: Arc<AtomicWaker>,
+    told: F,
+    /// The last obstacle that was passed to `told`.
+    why: Option<String>,
+}
+
+// No field is structurally pinned.
+impl<F> Unpin for Serves<F> {}
+
+impl<F: FnMut(&str)> Serves<F> {
+    pub(crate) fn new(inbox: Inbox, told: F) -> Serves<F> {
+        Serves { inbox, waker: Arc::default(), told, why: None }
+    }
+
+    /// Blocks this thread until the node serves its log.
+    ///
+    /// # Errors
+    /// [`RequestError::Unavailable`] if the node has ended: [`crate::Engine::join`] returns the reason.
+    ///
+    /// # Panics
+    /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
+    pub fn wait(self) -> Result<(), RequestError> {
+        self.wait_timeout(Duration::MAX)
+    }
+
+    /// Blocks this thread until the node serves its log, for `time_max` at most.
+    ///
+    /// # Errors
+    /// [`RequestError::Unavailable`] if the node does not serve its log by then, or has ended.
+    ///
+    /// # Panics
+    /// As [`Self::wait`].
+    pub fn wait_timeout(mut self, time_max: Duration) -> Result<(), RequestError> {
+        assert_may_wait("Serves::wait");
+        wait_on_this_thread(Some(time_max), |cx| Pin::new(&mut self).poll(cx)).unwrap_or_else(|| {
+            let why = self.why.as_deref().unwrap_or("it is starting");
+            let why = format!("this node has not served its log within {time_max:?}: {why}");
+            Err(RequestError::unavailable(UnavailableReason::Late, why))
+        })
+    }
+}
+
+impl<F: FnMut(&str)> Future for Serves<F> {
+    type Output = Result<(), RequestError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Serves { inbox, waker, told, why } = &mut *self;
+        let life_cycle = inbox.life_cycle();
+        // Register before checking, so that a change in between is not missed.
+        life_cycle.wake_at_change(waker, cx);
+        match (life_cycle.serving(), life_cycle.outcome()) {
+            (_, Some(_)) => Poll::Ready(Err(inbox.ended())),
+            (Some(Ok(())), None) => Poll::Ready(Ok(())),
+            (Some(Err(now)), None) => {
+                if why.as_ref() != Some(&now) {
+                    told(&now);
+                    *why = Some(now);
+                }
+                Poll::Pending
+            }
+            (None, None) => Poll::Pending,
+        }
+    }
+}
+
+/// The wait for the node's end, from [`crate::Engine::ended`]. It does not keep the engine open.
+#[derive(Debug)]
+#[must_use = "it waits when it is awaited, or by its wait_timeout()"]
+pub struct Ended {
+    life_cycle: Arc<LifeCycle>,
+    waker: Arc<AtomicWaker>,
+}
+
+impl Ended {
+    pub(crate) fn new(life_cycle: Arc<LifeCycle>) -> Ended {
+        Ended { life_cycle, waker: Arc::default() }
+    }
+
+    /// Blocks this thread until the node has ended, for at most `time_max`. Returns `None` on a timeout.
+    ///
+    /// # Panics
+    /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
+    pub fn wait_timeout(mut self, time_max: Duration) -> Option<Result<(), Error>> {
+        assert_may_wait("Ended::wait_timeout");
+        wait_on_this_thread(Some(time_max), |cx| Pin::new(&mut self).poll(cx))
+    }
+}
+
+impl Future for Ended {
+    /// The same outcome that [`crate::Engine::join`] returns.
+    type Output = Result<(), Error>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.life_cycle.wake_at_change(&self.waker, cx);
+        self.life_cycle.outcome().map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mailbox::inbox::inbox;
+    use std::sync::Mutex;
+    use std::task::Waker;
+    use tidelog_io::{BackEnd, IoOptions, open_back_end};
+
+    #[test]
+    fn each_obstacle_is_told_once_until_the_log_is_served() {
+        let io = open_back_end(BackEnd::Blocking, &IoOptions::small()).unwrap();
+        let life_cycle = Arc::<LifeCycle>::default();
+        let (inbox, _commands) = inbox(1, io.waker(), Arc::clone(&life_cycle));
+        let told = Mutex::new(Vec::new());
+        let serves = || Serves::new(inbox.clone(), |why: &str| told.lock().unwrap().push(why.to_owned()));
+        let mut waiting = serves();
+        let mut poll = || Pin::new(&mut waiting).poll(&mut Context::from_waker(Waker::noop()));
+        assert!(poll().is_pending());
+        for why in ["not formed", "not formed", "refused"] {
+            life_cycle.say_serving(Err(why.into()));
+            assert!(poll().is_pending() && poll().is_pending());
+        }
+        assert_eq!(*told.lock().unwrap(), ["not formed", "refused"]);
+        let late = serves().wait_timeout(Duration::from_millis(1)).unwrap_err();
+        assert!(late.to_string().ends_with(": refused"), "{late}");
+
+        std::thread::scope(|scope| {
+            let waits = scope.spawn(|| serves().wait());
+            life_cycle.say_serving(Ok(()));
+            waits.join().unwrap().unwrap();
+            assert_eq!(poll(), Poll::Ready(Ok(())));
+            scope.spawn(|| life_cycle.run(|| Ok(()))).join().unwrap();
+        });
+        let ended = serves().wait().unwrap_err();
+        assert!(matches!(ended, RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }));
+    }
+}

@@ -1,0 +1,359 @@
+//! [`Engine`]: a node on threads of its own, one for each shard.
+//!
+//! **Life cycle.** A node runs until [`Engine::stop`] or [`Engine::close`] is called on any clone, until the
+//! last clone of [`Engine`] is dropped (which closes it), or until it fails. [`Partition`], [`RequestQueue`],
+//! [`Pin`](crate::Pin) and [`Events`] do not keep it open; after its end they answer *unavailable*.
+//!
+//! Closing answers everything in flight, seals the WAL and releases the directory. When [`Engine::close`] or
+//! [`Engine::join`] returns, the directory can be opened again. Both may be called on any number of threads
+//! and as often as needed, and return the same outcome. A panic in a state machine, or in a waker that the
+//! shard calls, ends the node with [`Error::Panicked`]; the requests in flight are then *unknown*.
+
+use crate::api::change::{Ended, Serves};
+use crate::api::partition::Partition;
+use crate::api::request_queue::RequestQueue;
+use crate::config::Config;
+use crate::mailbox::board::Board;
+use crate::mailbox::events::Events;
+use crate::mailbox::inbox::{Commands, Inbox, inbox};
+use crate::mailbox::inboxes::Inboxes;
+use crate::mailbox::marks::SharedMarks;
+use crate::mailbox::metrics::Metrics;
+use crate::mailbox::own_thread;
+use crate::mailbox::pending::{Pending, mismatched};
+use crate::model::error::Error;
+use crate::model::state_machine::StateMachine;
+use crate::model::transport::NoTransport;
+use crate::node::Node;
+use crate::node::sibling::Sibling;
+use crate::request::{NodeStatus, Reply, Request};
+use crate::runtime::{self, MakeTransport, Ready};
+use crate::shard::MachineFactory;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tidelog_io::Waker;
+use tidelog_types::PartitionId;
+
+/// An open node, shared by all clones. Dropping the last clone closes the node and waits, as [`Engine::close`] does. On
+/// the node's own thread, the drop only requests the stop.
+#[derive(Clone, Debug)]
+pub struct Engine {
+    owner: Arc<Owner>,
+}
+
+/// Closes the node when dropped.
+#[derive(Debug)]
+struct Owner {
+    shared: Arc<Shared>,
+}
+
+/// The part of a node that handles use. It does not keep the node open.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    pub(crate) inboxes: Inboxes,
+    pub(crate) marks: Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>,
+    partitions: u64,
+    ready: Ready,
+}
+
+impl Engine {
+    /// Opens a single node without a network: the configuration names one node. It creates its data directory if
+    /// there is none.
+    ///
+    /// # Errors
+    /// If the configuration names more nodes, the directory cannot be used, or the log cannot be recovered.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// use tidelog::{Engine, config::Config};
+    /// let engine = Engine::open(Config::single(dir.path()))?;
+    /// engine.partition(b"orders").append("two apples").wait()?;
+    /// engine.close()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn open(config: Config) -> Result<Engine, Error> {
+        Engine::open_with(config, Box::new(|_| None))
+    }
+
+    /// Like [`Self::open`], with state machines on the partitions for which `machines` makes one.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    ///
+    /// # Examples
+    /// ```
+    /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
+    /// # use doc::Counter;
+    /// # let dir = tempfile::tempdir()?;
+    /// use tidelog::{Engine, StateMachine, config::Config};
+    /// let counter = |_partition| Some(Box::new(Counter(0)) as Box<dyn StateMachine>);
+    /// let engine = Engine::open_with(Config::single(dir.path()), Box::new(counter))?;
+    /// let at = engine.partition(b"orders").append("two apples").wait()?;
+    /// assert_eq!(at.result.as_deref(), Some(&b"1"[..]));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn open_with(mut config: Config, machines: MachineFactory) -> Result<Engine, Error> {
+        if config.cluster.nodes.len() > 1 {
+            let why = "[cluster] nodes lists several nodes, which need the network: open this node with tidelog_net::open";
+            return Err(Error::Config { why: why.into() });
+        }
+        config.node.create = true;
+        Engine::start(config, Box::new(|_| Ok(Box::new(NoTransport))), machines)
+    }
+
+    /// Opens a node over a transport. The network crate calls this.
+    ///
+    /// # Errors
+    /// As [`Self::open`], and the transport's own.
+    #[doc(hidden)]
+    pub fn start(
+        config: Config,
+        transport: MakeTransport,
+        machines: MachineFactory,
+    ) -> Result<Engine, Error> {
+        let partitions = config.cluster.partitions;
+        let (inboxes, marks, ready) = runtime::start(config, transport, machines)?;
+        let shared = Arc::new(Shared { inboxes, marks, partitions, ready });
+        Ok(Engine { owner: Arc::new(Owner { shared }) })
+    }
+
+    /// The result of opening the node.
+    pub fn ready(&self) -> &Ready {
+        &self.owner.shared.ready
+    }
+
+    /// The partition that a key belongs to.
+    pub fn partition(&self, key: &[u8]) -> Partition {
+        self.partition_by_id(tidelog_cluster::partition_of(key, self.owner.shared.partitions))
+            .expect("a key's partition is one of the cluster's")
+    }
+
+    /// Returns the partition with this number, or `None` if there is no such partition.
+    pub fn partition_by_id(&self, id: PartitionId) -> Option<Partition> {
+        Partition::of(&self.owner.shared, id)
+    }
+
+    /// A queue for many appends of one thread or task, at most `in_flight_max` (and
+    /// 65 536) at a time, answered in bulk.
+    pub fn request_queue(&self, in_flight_max: usize) -> RequestQueue {
+        RequestQueue::new(self.owner.shared.inboxes.clone(), in_flight_max)
+    }
+
+    /// Subscribes to the future events of this node: changes of leadership, a disk that stalls or fails, low space, the
+    /// node's end. At most `capacity` events (and at most 65 536) are buffered. Further events are dropped and counted.
+    pub fn events(&self, capacity: usize) -> Events {
+        self.owner.shared.inboxes.first().life_cycle().events.subscribe(capacity)
+    }
+
+    /// Returns the counters and gauges of this node as of its last turn. The call sends no request and is cheap enough
+    /// to make at any rate.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// engine.partition(b"orders").append("two apples").wait()?;
+    /// let metrics = engine.metrics();
+    /// assert!(metrics.records > 0 && metrics.syncs > 0);
+    /// println!("{} records in {} batches", metrics.records, metrics.batches);
+    /// # engine.close()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn metrics(&self) -> Metrics {
+        self.owner.shared.inboxes.metrics()
+    }
+
+    /// State of this node.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// for partition in engine.status().wait()?.partitions {
+    ///     println!("partition {} is a {}", partition.partition, partition.role);
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn status(&self) -> Pending<NodeStatus> {
+        Pending::new(
+            self.owner
+                .shared
+                .inboxes
+                .first()
+                .request(Request::Status { first: PartitionId(0), partitions_max: u32::MAX }),
+            |response| match response? {
+                Reply::Status(status) => Ok(*status),
+                _ => Err(mismatched()),
+            },
+        )
+        .without_effect()
+    }
+
+    /// Waits until the node serves its log: the cluster is bootstrapped, the WAL is open, and the peers do not refuse
+    /// the node. Meanwhile `told` is called with a description of the obstacle, and again whenever it changes.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// engine.wait_serving(|obstacle| eprintln!("waiting: {obstacle}")).wait()?; // a task: .await
+    /// # engine.close()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn wait_serving<F: FnMut(&str)>(&self, told: F) -> Serves<F> {
+        Serves::new(self.owner.shared.inboxes.first().clone(), told)
+    }
+
+    /// Stops the node and waits for its end. New work is refused, requests in flight are answered, and the WAL is
+    /// sealed. The directory is then free.
+    ///
+    /// # Errors
+    /// The reason of an earlier end, if the node had failed. [`Error::OwnThread`] inside a state machine or a
+    /// waker: the node is asked to stop all the same.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// use tidelog::{Engine, config::Config};
+    /// let engine = Engine::open(Config::single(dir.path()))?;
+    /// engine.close()?;
+    /// let again = Engine::open(Config::single(dir.path()))?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn close(&self) -> Result<(), Error> {
+        self.stop();
+        self.join()
+    }
+
+    /// Waits until the node has ended: by itself, which it only does on failure, or because it was stopped or
+    /// closed by another handle.
+    ///
+    /// # Errors
+    /// The reason of its end, if it failed. [`Error::OwnThread`] inside a state machine or a waker.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// let another = engine.clone();
+    /// std::thread::spawn(move || another.stop());
+    /// engine.join()?; // returns when the node has ended
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn join(&self) -> Result<(), Error> {
+        self.owner.shared.inboxes.first().life_cycle().wait()
+    }
+
+    /// Returns a future that is ready when the node has ended, for use in a task or with a timeout.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # use std::time::Duration;
+    /// let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// assert!(engine.ended().wait_timeout(Duration::ZERO).is_none());
+    /// engine.stop();
+    /// let outcome = engine.ended().wait_timeout(Duration::from_secs(60)); // a task: engine.ended().await
+    /// assert!(matches!(outcome, Some(Ok(()))));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn ended(&self) -> Ended {
+        Ended::new(Arc::clone(self.owner.shared.inboxes.first().life_cycle()))
+    }
+
+    /// Asks the node to stop, without waiting.
+    pub fn stop(&self) {
+        self.owner.shared.inboxes.stop();
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        self.shared.inboxes.stop();
+        // A failure has already been logged. On the node's own thread, the node ends after the current turn.
+        if !own_thread::on_shard_thread() {
+            drop(self.shared.inboxes.first().life_cycle().wait());
+        }
+    }
+}
+
+/// Creates the command queue of a node that the caller drives itself, as the simulator does, without a thread of its
+/// own. Returns the sending end and the receiving end for [`Node::open`].
+#[doc(hidden)]
+pub fn commands(capacity: usize, waker: Waker) -> (Handing, Commands) {
+    let (inbox, commands) = inbox(capacity, waker, Arc::default());
+    (Handing { inbox }, commands)
+}
+
+/// See [`commands`].
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Handing {
+    inbox: Inbox,
+}
+
+impl Handing {
+    /// Returns the handles of the node that was opened with the other end. `partitions` is the cluster's count.
+    pub fn handles(self, node: &Node, partitions: u64) -> Handles {
+        self.handles_with(Vec::new(), node, partitions)
+    }
+
+    /// Returns the handles of a node with several shards. `others` lists the shards after shard 0, in order.
+    pub fn handles_with(self, others: Vec<(Handing, &Sibling)>, node: &Node, partitions: u64) -> Handles {
+        let ready = Ready { address: node.address(), recovery: String::new() };
+        let mut marks = node.shared_marks();
+        let mut inboxes = Vec::new();
+        for (handing, sibling) in others {
+            let own = sibling.shard().shared_marks();
+            marks = Arc::new(own.iter().chain(&*marks).map(|(id, m)| (*id, Arc::clone(m))).collect());
+            inboxes.push(handing.inbox);
+        }
+        let shared = Shared { inboxes: Inboxes::new(self.inbox, inboxes), marks, partitions, ready };
+        Handles { shared: Arc::new(shared) }
+    }
+}
+
+/// Connects the shards of a node before they are opened with these queue ends. The first end belongs to shard 0.
+#[doc(hidden)]
+pub fn connect_shards(ends: &mut [(Handing, Commands)]) -> Arc<Board> {
+    let board = Arc::<Board>::default();
+    board.seat(ends.iter().map(|(handing, _)| handing.inbox.clone()).collect());
+    ends.iter_mut().for_each(|(_, commands)| commands.board = Some(Arc::clone(&board)));
+    board
+}
+
+/// The handles of an [`Engine`], for a shard that the caller drives itself. They do not keep the node open, and nothing
+/// may block on them.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Handles {
+    shared: Arc<Shared>,
+}
+
+impl Handles {
+    /// As [`Engine::partition_by_id`].
+    pub fn partition_by_id(&self, id: PartitionId) -> Option<Partition> {
+        Partition::of(&self.shared, id)
+    }
+
+    /// As [`Engine::events`].
+    pub fn events(&self, capacity: usize) -> Events {
+        self.shared.inboxes.first().life_cycle().events.subscribe(capacity)
+    }
+
+    /// As [`Engine::metrics`].
+    pub fn metrics(&self) -> Metrics {
+        self.shared.inboxes.metrics()
+    }
+
+    /// As [`Engine::request_queue`].
+    pub fn request_queue(&self, in_flight_max: usize) -> RequestQueue {
+        RequestQueue::new(self.shared.inboxes.clone(), in_flight_max)
+    }
+}
+
+/// Makes no state machine for any partition.
+pub fn no_machines() -> MachineFactory {
+    Box::new(|_| Option::<Box<dyn StateMachine>>::None)
+}

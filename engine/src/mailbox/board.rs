@@ -1,0 +1,100 @@
+//! The state through which a node with several shards communicates with them.
+//!
+//! The node publishes its [`NodeView`], and each shard checks once a turn for a newer one. The shards send events (`News`)
+//! to the node, and requests to each other's inboxes. An append touches nothing here.
+
+use crate::mailbox::inbox::Inbox;
+use crate::model::view::{News, NodeView};
+use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use tidelog_types::ShardId;
+
+/// The maximum number of events queued for the node. A shard keeps those that do not fit and sends them later.
+const NEWS_MAX: usize = 256;
+
+/// An event and the shard that sent it.
+type Told = (ShardId, News);
+
+/// The view, event queue and inboxes that a node shares with its shards.
+#[derive(Debug)]
+pub struct Board {
+    /// The number of views published so far.
+    posted: AtomicU64,
+    view: Mutex<Arc<NodeView>>,
+    news: (Sender<Told>, Receiver<Told>),
+    /// The inboxes of all shards, in their order.
+    inboxes: OnceLock<Box<[Inbox]>>,
+}
+
+impl Default for Board {
+    fn default() -> Board {
+        Board {
+            posted: AtomicU64::new(0),
+            view: Mutex::default(),
+            news: bounded(NEWS_MAX),
+            inboxes: OnceLock::new(),
+        }
+    }
+}
+
+impl Board {
+    /// Makes the shards known to each other, before any of them has its first turn.
+    pub(crate) fn seat(&self, inboxes: Vec<Inbox>) {
+        let seated = self.inboxes.set(inboxes.into());
+        assert!(seated.is_ok(), "the shards of a node are fixed when it starts");
+    }
+
+    /// The inbox of a shard.
+    pub(crate) fn inbox(&self, shard: ShardId) -> Option<&Inbox> {
+        self.inboxes.get()?.get(usize::try_from(shard.get()).ok()?)
+    }
+
+    /// Publishes a new view and wakes the other shards.
+    pub(crate) fn post(&self, view: &Arc<NodeView>) {
+        *self.view.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(view);
+        self.posted.fetch_add(1, Ordering::Release);
+        self.inboxes.get().into_iter().flatten().skip(1).for_each(Inbox::ring);
+    }
+
+    /// Returns the view if a newer one was published since `seen`, and updates `seen`.
+    pub(crate) fn newer(&self, seen: &mut u64) -> Option<Arc<NodeView>> {
+        let posted = self.posted.load(Ordering::Acquire);
+        if posted == std::mem::replace(seen, posted) {
+            return None;
+        }
+        Some(Arc::clone(&self.view.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    /// Whether there is a newer view than the one `seen`.
+    pub(crate) fn has_newer(&self, seen: u64) -> bool {
+        self.posted.load(Ordering::Acquire) != seen
+    }
+
+    /// Sends a shard's events to the node, as far as there is room.
+    pub(crate) fn tell(&self, shard: ShardId, news: &mut Vec<News>) {
+        let mut told = false;
+        while !news.is_empty() {
+            match self.news.0.try_send((shard, news.remove(0))) {
+                Ok(()) => told = true,
+                Err(TrySendError::Full((_, first)) | TrySendError::Disconnected((_, first))) => {
+                    news.insert(0, first);
+                    break;
+                }
+            }
+        }
+        if told && let Some(node) = self.inbox(ShardId(0)) {
+            node.ring();
+        }
+    }
+
+    /// Takes the next event from any shard.
+    pub(crate) fn next(&self) -> Option<(ShardId, News)> {
+        self.news.1.try_recv().ok()
+    }
+
+    /// Whether events wait for the node. A caller that drives the node without threads must then give it a turn.
+    pub fn has_news(&self) -> bool {
+        !self.news.1.is_empty()
+    }
+}

@@ -1,0 +1,233 @@
+//! The inbox of the shard: a bounded queue and a wake-up, for handles on any thread (R14).
+//!
+//! Requests that are still queued when the shard ends are refused. Queueing can race with that end. The shard
+//! first announces that it takes no more requests, and then answers those in the queue. A handle first queues
+//! its request, then looks for the announcement, and if it is there, answers the queue's requests itself.
+//! Each request is found by one of the two, because both orders are sequentially consistent.
+
+use crate::mailbox::answer::{self, Answer, Asker};
+use crate::mailbox::board::Board;
+use crate::mailbox::door::Door;
+use crate::mailbox::life_cycle::LifeCycle;
+use crate::mailbox::machine::{MachineOrder, ORDERS_MAX};
+use crate::mailbox::metrics::{Metrics, SharedMetrics};
+use crate::mailbox::reserve::{Lane, Reserved};
+use crate::request::{Request, RequestError, UnavailableReason};
+use crossbeam_channel::{Receiver, Sender, TrySendError};
+use std::sync::Arc;
+use std::sync::mpsc;
+use std::time::Duration;
+use tidelog_io::Waker;
+
+/// A request from this process, with the handle for its answer.
+#[derive(Debug)]
+pub(crate) struct Command {
+    pub(crate) request: Request,
+    pub(crate) asker: Asker,
+}
+
+/// The shard's side of the queue. Dropping it answers what is queued.
+#[derive(Debug)]
+pub struct Commands {
+    queue: Receiver<Command>,
+    door: Arc<Door>,
+    pub(crate) life_cycle: Arc<LifeCycle>,
+    /// Appends for which room was reserved.
+    pub(crate) lane: Arc<Lane>,
+    /// Orders to attach and detach state machines. Dropping the receiver drops the queued orders, which notifies their
+    /// callers.
+    machines: mpsc::Receiver<MachineOrder>,
+    /// Whether the shard runs on a thread of its own and may use worker threads.
+    pub(crate) has_threads: bool,
+    pub(crate) metrics: Arc<SharedMetrics>,
+    /// The state shared between the shards, if the node has several.
+    pub(crate) board: Option<Arc<Board>>,
+}
+
+impl Commands {
+    /// Creates an empty queue, for a shard that gets work only from its transport.
+    pub fn none() -> Commands {
+        Commands {
+            queue: crossbeam_channel::never(),
+            door: Arc::new(Door::open()),
+            life_cycle: Arc::default(),
+            lane: Arc::default(),
+            machines: mpsc::sync_channel(0).1,
+            has_threads: false,
+            metrics: Arc::default(),
+            board: None,
+        }
+    }
+
+    pub(crate) fn next_order(&self) -> Option<MachineOrder> {
+        self.machines.try_recv().ok()
+    }
+
+    pub(crate) fn next(&self) -> Option<Command> {
+        self.queue.try_recv().ok()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.queue.len()
+    }
+}
+
+impl Drop for Commands {
+    fn drop(&mut self) {
+        self.door.shut();
+        refuse_all(&self.queue, &self.life_cycle);
+        refuse_reserved(&self.lane, &self.life_cycle);
+    }
+}
+
+/// Refuses the requests that the shard did not take before it ended. None of them was carried out.
+fn refuse_all(queue: &Receiver<Command>, life_cycle: &LifeCycle) {
+    while let Ok(Command { asker, .. }) = queue.try_recv() {
+        refuse(asker, life_cycle);
+    }
+}
+
+/// Refuses the reserved appends that the shard did not take before it ended.
+fn refuse_reserved(lane: &Lane, life_cycle: &LifeCycle) {
+    while let Ok(reserved) = lane.arrived.try_recv() {
+        if let Reserved::Append { command, .. } = reserved {
+            refuse(command.asker, life_cycle);
+        }
+    }
+}
+
+fn refuse(asker: Asker, life_cycle: &LifeCycle) {
+    if let Some(waker) = asker.answer(Err(ended(life_cycle))) {
+        waker.wake();
+    }
+}
+
+/// Returns the error for requests to a node that has ended.
+fn ended(life_cycle: &LifeCycle) -> RequestError {
+    let why = match life_cycle.outcome() {
+        Some(Err(error)) => format!("the engine has stopped: {error}"),
+        _ => "the engine is closed".into(),
+    };
+    RequestError::unavailable(UnavailableReason::Stopped, why)
+}
+
+/// The sending side.
+#[derive(Clone, Debug)]
+pub(crate) struct Inbox {
+    queue: Sender<Command>,
+    /// A second receiver, for draining the queue after the shard has ended.
+    left: Receiver<Command>,
+    door: Arc<Door>,
+    waker: Waker,
+    life_cycle: Arc<LifeCycle>,
+    lane: Arc<Lane>,
+    machines: mpsc::SyncSender<MachineOrder>,
+    metrics: Arc<SharedMetrics>,
+}
+
+/// The time after which a refused caller of a handle may try again.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(10);
+
+pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -> (Inbox, Commands) {
+    let (queue, receiver) = crossbeam_channel::bounded(capacity);
+    let (door, left) = (Arc::new(Door::open()), receiver.clone());
+    let lane = Arc::<Lane>::default();
+    let (machines, orders) = mpsc::sync_channel(ORDERS_MAX);
+    let commands = Commands {
+        queue: receiver,
+        door: Arc::clone(&door),
+        life_cycle: Arc::clone(&life_cycle),
+        lane: Arc::clone(&lane),
+        machines: orders,
+        has_threads: false,
+        metrics: Arc::default(),
+        board: None,
+    };
+    let metrics = Arc::clone(&commands.metrics);
+    (Inbox { queue, left, door, waker, life_cycle, lane, machines, metrics }, commands)
+}
+
+impl Inbox {
+    /// Queues a request and returns its pending answer. A full queue answers *busy*, a stopped shard *unavailable*.
+    pub(crate) fn request(&self, request: Request) -> Answer {
+        let (asker, answer) = answer::channel();
+        if self.hand_over(request, asker) {
+            self.ring();
+        }
+        answer
+    }
+
+    /// Queues a request without waking the shard. Returns `false` if the request is already answered.
+    pub(crate) fn hand_over(&self, request: Request, asker: Asker) -> bool {
+        let (asker, error) = match self.queue.try_send(Command { request, asker }) {
+            Ok(()) => {
+                let closed = self.door.is_shut_behind_it();
+                if closed {
+                    refuse_all(&self.left, &self.life_cycle);
+                }
+                return !closed;
+            }
+            Err(TrySendError::Full(Command { asker, .. })) if !self.door.is_shut() => {
+                (asker, RequestError::busy(RETRY_AFTER))
+            }
+            Err(error) => (error.into_inner().asker, self.ended()),
+        };
+        // This is the requester's own thread, but the answer may also be awaited elsewhere.
+        if let Some(waker) = asker.answer(Err(error)) {
+            waker.wake();
+        }
+        false
+    }
+
+    /// Sends a reservation, or an append that uses one, to the shard.
+    pub(crate) fn hand_reserved(&self, reserved: Reserved) {
+        // The send cannot fail, because the lane owns both ends of its channel.
+        drop(self.lane.to_shard.send(reserved));
+        if self.door.is_shut_behind_it() {
+            refuse_reserved(&self.lane, &self.life_cycle);
+        }
+        self.ring();
+    }
+
+    /// Queues an order for a state machine. An order that cannot be queued is refused, which returns the state machine.
+    pub(crate) fn order(&self, order: MachineOrder) {
+        match self.machines.try_send(order) {
+            Ok(()) => self.ring(),
+            Err(mpsc::TrySendError::Full(order)) => order.refuse(RequestError::busy(RETRY_AFTER)),
+            Err(mpsc::TrySendError::Disconnected(order)) => order.refuse(self.ended()),
+        }
+    }
+
+    /// The shard's counters and gauges, as of its last turn.
+    pub(crate) fn metrics(&self) -> Metrics {
+        self.metrics.load()
+    }
+
+    pub(crate) fn lane(&self) -> &Lane {
+        &self.lane
+    }
+
+    /// Wakes the shard to process the queued requests.
+    pub(crate) fn ring(&self) {
+        self.waker.wake();
+    }
+
+    /// Asks the shard to stop, without waiting.
+    pub(crate) fn stop(&self) {
+        self.life_cycle.stop();
+        self.waker.wake();
+    }
+
+    pub(crate) fn life_cycle(&self) -> &Arc<LifeCycle> {
+        &self.life_cycle
+    }
+
+    /// Returns the error for requests to a node that has ended.
+    pub(crate) fn ended(&self) -> RequestError {
+        ended(&self.life_cycle)
+    }
+}

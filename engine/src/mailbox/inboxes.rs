@@ -1,0 +1,60 @@
+//! The inboxes of all shards of a node. A handle computes locally which one serves a partition.
+
+use crate::mailbox::inbox::Inbox;
+use crate::mailbox::metrics::Metrics;
+use crate::model::router;
+use std::sync::Arc;
+use tidelog_types::PartitionId;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Inboxes {
+    first: Inbox,
+    others: Arc<[Inbox]>,
+}
+
+impl Inboxes {
+    /// Takes the inbox of shard 0 and those of the other shards, in order.
+    pub(crate) fn new(first: Inbox, others: Vec<Inbox>) -> Inboxes {
+        Inboxes { first, others: others.into() }
+    }
+
+    /// The inbox of shard 0, which handles node-wide requests.
+    pub(crate) fn first(&self) -> &Inbox {
+        &self.first
+    }
+
+    /// The number of the shard that holds a partition.
+    pub(crate) fn shard_of(&self, partition: PartitionId) -> usize {
+        if self.others.is_empty() {
+            return 0;
+        }
+        let shards = u32::try_from(1 + self.others.len()).unwrap_or(u32::MAX);
+        router::owner(partition, shards).get() as usize
+    }
+
+    /// The inbox of a shard.
+    pub(crate) fn at(&self, shard: usize) -> &Inbox {
+        shard.checked_sub(1).and_then(|at| self.others.get(at)).unwrap_or(&self.first)
+    }
+
+    /// The inbox of a partition's shard.
+    pub(crate) fn of(&self, partition: PartitionId) -> &Inbox {
+        self.at(self.shard_of(partition))
+    }
+
+    /// Number of shards.
+    pub(crate) fn len(&self) -> usize {
+        1 + self.others.len()
+    }
+
+    /// Counters and gauges of all shards together.
+    pub(crate) fn metrics(&self) -> Metrics {
+        self.others.iter().fold(self.first.metrics(), |all, inbox| all.with(&inbox.metrics()))
+    }
+
+    /// Asks all shards to stop, without waiting.
+    pub(crate) fn stop(&self) {
+        self.first.stop();
+        self.others.iter().for_each(Inbox::ring);
+    }
+}

@@ -1,0 +1,18 @@
+//! The types and traits that all other layers use: settings, errors, the identity of a node, its view of the cluster,
+//! and the interfaces to the network and to state machines.
+//!
+//! Nothing in here starts a thread or knows a shard.
+
+pub(crate) mod address_book;
+pub(crate) mod error;
+pub(crate) mod feature_level;
+pub(crate) mod formation;
+pub(crate) mod identity;
+pub(crate) mod keep;
+pub(crate) mod openings;
+pub(crate) mod options;
+pub(crate) mod router;
+pub(crate) mod space;
+pub mod state_machine;
+pub(crate) mod transport;
+pub(crate) mod view;

@@ -1,0 +1,257 @@
+//! The settings of a shard, derived from the configuration, in the units that the shard works with.
+
+use crate::config::{Config, PlaceCheck, SHARDS_MAX, Switch};
+use crate::model::error::Error;
+use crate::model::keep::Keep;
+use crate::model::router;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+use tidelog_consensus::{FENCES_MAX, Retention};
+use tidelog_types::{Address, NodeId, PartitionId, ShardId};
+
+/// Settings of one node's shard. [`crate::config::Config`] is where they come from.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// This node.
+    pub node: NodeId,
+    /// The shard that these settings are for.
+    pub shard: ShardId,
+    /// The node's number of shards. With 0, a new data directory gets one for each usable core, and an existing one
+    /// keeps its number.
+    pub shards: u32,
+    /// The cores on which the shards run, in order. If empty, the system chooses.
+    pub cores: Vec<u16>,
+    /// The node's data directory.
+    pub data_dir: PathBuf,
+    /// Whether a missing or empty data directory is created. A node that joins always creates it.
+    pub creates: bool,
+    /// Whether a data directory that is not in its recorded place is refused.
+    pub place_checked: bool,
+    /// Name of the cluster.
+    pub cluster_name: String,
+    /// The nodes of the configuration and the addresses of their shard 0, sorted by id. This node is among them, with
+    /// the address that it advertises.
+    pub nodes: Vec<(NodeId, Address)>,
+    /// Addresses of further nodes, whose ids are not known.
+    pub seeds: Vec<Address>,
+    /// The node's zone. If empty, the node shares a zone with no other.
+    pub zone: String,
+    /// Whether a new data directory waits until a running cluster admits the node, instead of bootstrapping.
+    pub joins: bool,
+    /// Partitions of the cluster.
+    pub partitions: u64,
+    /// Replicas of each partition.
+    pub replication: usize,
+    /// Size of a WAL segment.
+    pub segment_bytes: u64,
+    /// Largest batch.
+    pub batch_bytes_max: usize,
+    /// Batches in flight per WAL.
+    pub batches_in_flight_max: usize,
+    /// Prepared segments kept ready.
+    pub spares: usize,
+    /// The minimum bytes of WAL between two checkpoints.
+    pub checkpoint_every: u64,
+    /// The target size of a WAL in bytes, as far as its live entries allow.
+    pub log_bytes_target: u64,
+    /// Bytes that scrubbing reads per second. 0 disables scrubbing.
+    pub scrub_rate: u64,
+    /// The minimum time between the starts of two scrub passes over the WAL.
+    pub scrub_every: Duration,
+    /// Idle time after which the WAL is sealed.
+    pub seal_after: Duration,
+    /// Bytes of recent entries kept in memory.
+    pub cache_bytes_max: usize,
+    /// Heartbeat interval.
+    pub heartbeat: Duration,
+    /// Shortest election time-out.
+    pub election_timeout: Duration,
+    /// The age of the oldest write at which a disk counts as stalled.
+    pub stall_timeout: Duration,
+    /// Time without a change of leader after which leaderships are balanced over the nodes. Zero disables this.
+    pub balance_after: Duration,
+    /// The maximum drift of any node's clock in parts per million, if lease reads are allowed.
+    pub lease_drift_ppm: Option<u32>,
+    /// The largest difference of the wall clock that the node's time adopts without an operator.
+    pub time_step_max: Duration,
+    /// Append messages in flight to a peer.
+    pub in_flight_messages_max: usize,
+    /// Bytes of entries in flight to a peer.
+    pub in_flight_bytes_max: u64,
+    /// Bytes per second read from disk for lagging peers while the WAL is busy. 0 means no limit.
+    pub catch_up_rate: u64,
+    /// Entries of a partition proposed and not committed.
+    pub uncommitted_entries_max: u64,
+    /// Bytes of a partition's entries proposed and not committed.
+    pub uncommitted_bytes_max: u64,
+    /// Bytes of records of peers that wait for room in the WAL.
+    pub peer_bytes_max: usize,
+    /// A session expires when it was not used for this long, by replicated time.
+    pub session_expiry: Duration,
+    /// The number of resources of a partition whose fencing tokens are remembered. Beyond that, tokens that the
+    /// consistent core has granted are forgotten, because the core knows them.
+    pub fences_kept: usize,
+    /// Commands of this process waiting for the shard.
+    pub inbox_max: usize,
+    /// The highest [feature level](crate::internal::feature_level) that the node supports: that of this program.
+    /// Tests of clusters with programs of several versions set a higher one.
+    pub feature_level: u32,
+    /// A function that is called with each command of the consistent core, after it was applied. Tests panic in it, as a bug
+    /// of the state machine would. No configuration sets it.
+    pub core_fault: Option<fn(&[u8])>,
+    /// The snapshot and retention settings.
+    pub keep: Keep,
+}
+
+/// The minimum share of a memory limit for one shard. A batch or a message must fit into it.
+const SHARE_MIN: usize = 8 << 20;
+
+impl Options {
+    /// Returns the settings of one of `shards` shards, with its share of the node's memory.
+    pub fn of_shard(&self, shard: ShardId, shards: u32) -> Options {
+        let share = |bytes: usize| Options::share(shards, bytes, SHARE_MIN.min(bytes));
+        Options {
+            shard,
+            shards,
+            cache_bytes_max: share(self.cache_bytes_max),
+            peer_bytes_max: share(self.peer_bytes_max),
+            ..self.clone()
+        }
+    }
+
+    /// Returns one shard's share of the node's limit `of`, but at least `least`.
+    pub fn share(shards: u32, of: usize, least: usize) -> usize {
+        (of / usize::try_from(shards.max(1)).unwrap_or(1)).max(least)
+    }
+
+    /// Returns the number of shards for a new data directory.
+    pub fn shards_of_new(&self) -> u32 {
+        let usable = || std::thread::available_parallelism().map_or(1, |cores| cores.get());
+        match self.shards {
+            0 if !self.cores.is_empty() => {
+                u32::try_from(self.cores.len()).unwrap_or(SHARDS_MAX).min(SHARDS_MAX)
+            }
+            0 => u32::try_from(usable()).unwrap_or(SHARDS_MAX).min(SHARDS_MAX),
+            shards => shards,
+        }
+    }
+
+    /// The core on which this shard runs, or `None` if the system chooses.
+    pub(crate) fn core(&self) -> Option<usize> {
+        let shard = usize::try_from(self.shard.get()).ok()?;
+        self.cores.get(shard.checked_rem(self.cores.len())?).map(|core| usize::from(*core))
+    }
+
+    /// Checks that the process may use the configured cores.
+    ///
+    /// # Errors
+    /// Names the cores that the process may not use.
+    pub fn check_cores(&self) -> Result<(), Error> {
+        if self.cores.is_empty() {
+            return Ok(());
+        }
+        let usable = tidelog_io::cores()?;
+        let missing: Vec<&u16> =
+            self.cores.iter().filter(|core| !usable.contains(&usize::from(**core))).collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let why = format!(
+            "node.cores names cores that this process may not use: {missing:?}. It may use {usable:?}: correct the list, or set \"any\""
+        );
+        Err(Error::Host { why })
+    }
+
+    /// Whether this shard holds the partition, if the node does.
+    pub fn is_here(&self, partition: PartitionId) -> bool {
+        self.shards <= 1 || router::owner(partition, self.shards) == self.shard
+    }
+}
+
+impl From<&Config> for Options {
+    fn from(config: &Config) -> Options {
+        let (wal, replication, retention) = (&config.wal, &config.replication, &config.retention);
+        let some = |time: Duration| (!time.is_zero()).then_some(time);
+        let listed = config.cluster.nodes.iter().filter_map(|it| Some((it.id, it.address(ShardId(0))?)));
+        let own = config.advertised().map(|address| (config.node.id, address));
+        let nodes: BTreeMap<NodeId, Address> = listed.chain(own).collect();
+        Options {
+            node: config.node.id,
+            shard: ShardId(0),
+            shards: config.node.shards,
+            cores: config.node.cores.clone(),
+            data_dir: config.node.data_dir.clone(),
+            creates: config.node.create,
+            place_checked: config.node.place == PlaceCheck::Checked,
+            cluster_name: config.cluster.name.clone(),
+            nodes: nodes.into_iter().collect(),
+            seeds: config.seeds.clone(),
+            zone: config.node.zone.clone(),
+            joins: config.joins,
+            partitions: config.cluster.partitions,
+            replication: config.cluster.replication,
+            segment_bytes: wal.segment_size,
+            batch_bytes_max: wal.batch_max,
+            batches_in_flight_max: wal.in_flight,
+            spares: wal.spare_segments,
+            checkpoint_every: wal.checkpoint_every,
+            log_bytes_target: wal.budget,
+            scrub_rate: config.scrub.rate,
+            scrub_every: config.scrub.every,
+            seal_after: wal.seal_after,
+            cache_bytes_max: wal.cache,
+            heartbeat: replication.heartbeat,
+            election_timeout: replication.election_timeout,
+            stall_timeout: replication.stall_timeout,
+            balance_after: replication.balance_after,
+            lease_drift_ppm: (replication.lease_reads == Switch::On).then_some(replication.clock_drift),
+            time_step_max: replication.time_step,
+            in_flight_messages_max: replication.in_flight_messages,
+            in_flight_bytes_max: replication.in_flight_bytes,
+            catch_up_rate: replication.catch_up_rate,
+            uncommitted_entries_max: replication.uncommitted_entries,
+            uncommitted_bytes_max: replication.uncommitted_bytes,
+            peer_bytes_max: config.limits.peer_bytes,
+            session_expiry: config.limits.session_expiry,
+            fences_kept: FENCES_MAX / 4 * 3,
+            inbox_max: config.limits.inbox,
+            feature_level: crate::model::feature_level::SPOKEN,
+            core_fault: None,
+            keep: Keep {
+                snapshot_every: config.snapshot.every,
+                snapshot_interval: some(config.snapshot.interval),
+                retention: Retention {
+                    age: some(retention.age),
+                    bytes: (retention.bytes > 0).then_some(retention.bytes),
+                },
+                follower_bytes: retention.follower_bytes,
+                follower_age: retention.follower_age,
+                pin_bytes: retention.pin_bytes,
+                pin_age: retention.pin_age,
+                removed_age: retention.removed_age,
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BASE: &str = "[node]\nid = 1\ndata_dir = \"d\"\n[cluster]\nname = \"c\"\npartitions = 1\nnodes = [{ id = 1, address = \"127.0.0.1:1\" }]\n";
+
+    #[test]
+    fn what_is_kept_is_off_unless_it_is_said() {
+        let keep =
+            |rest: &str| Options::from(&Config::parse(&format!("{BASE}{rest}"), "node.toml").unwrap()).keep;
+        let by_default = keep("");
+        assert_eq!((by_default.retention, by_default.snapshot_interval), (Retention::default(), None));
+        assert_eq!((by_default.snapshot_every, by_default.follower_bytes), (64 << 20, 64 << 20));
+        let said = keep("[snapshot]\ninterval = \"10min\"\n[retention]\nage = \"7h\"\nbytes = \"1GiB\"\n");
+        let age = Some(Duration::from_secs(7 * 3600));
+        assert_eq!(said.retention, Retention { age, bytes: Some(1 << 30) });
+        assert_eq!(said.snapshot_interval, Some(Duration::from_secs(600)));
+        assert!(Config::parse(&format!("{BASE}[retention]\nage = \"200000h\"\n"), "node.toml").is_err());
+    }
+}

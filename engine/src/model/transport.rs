@@ -1,0 +1,343 @@
+//! The interface between a shard and the network: [`Transport`], its events, and the messages between nodes.
+//!
+//! The network crate implements it. A node that is alone uses [`NoTransport`].
+
+use crate::config::Config;
+use crate::model::address_book::{AddressBook, NEWCOMERS_MAX, Stated, Statement};
+use crate::model::formation::Hello;
+use crate::model::openings::PeerOpenings;
+pub use crate::model::router::{PeerShard, owner, share_partition};
+use bytes::Bytes;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tidelog_consensus::{Disk, Message, Repair};
+use tidelog_io::{Completion, Io};
+use tidelog_types::{
+    Address, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, WallMs,
+};
+
+use crate::request::{Request, Response};
+
+/// The maximum number of connections that a transport keeps open only to deliver a refusal.
+pub const REFUSED_CONNECTIONS_MAX: usize = 256;
+/// Connections that a peer may take: its channel, what replaces it, and those that are being dialled.
+const PEER_CONNECTIONS_MAX: usize = 6;
+
+/// Returns the maximum number of a node's connections: clients, unidentified connections, those being refused, and the
+/// peers', which have slots of their own.
+pub fn connections_max(config: &Config) -> usize {
+    let limits = &config.limits;
+    let peers = (config.cluster.nodes.len().saturating_sub(1) + NEWCOMERS_MAX) * PEER_CONNECTIONS_MAX;
+    limits.client_connections + limits.unspoken_connections + REFUSED_CONNECTIONS_MAX + peers
+}
+
+/// The fill level of a queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Queue {
+    /// The queue's name in the status, which ends with the unit.
+    pub name: &'static str,
+    /// The amount that the queue holds.
+    pub used: usize,
+    /// The capacity, or `None` if it follows from other bounds.
+    pub limit: Option<usize>,
+}
+
+impl Queue {
+    /// A queue with a limit of its own.
+    pub const fn new(name: &'static str, used: usize, limit: usize) -> Queue {
+        Queue { name, used, limit: Some(limit) }
+    }
+}
+
+/// A message between two nodes about a partition, without its address.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PeerBody {
+    /// A message between the replicas, for [`tidelog_consensus::Replica::step`].
+    Raft(Message),
+    /// A request for the bytes of damaged entries, or its answer.
+    Repair(Repair),
+    /// A request for a piece of a snapshot, or its answer.
+    Snapshot(SnapshotMessage),
+    /// A command of this node to the consistent core, for its leader. Its bytes travel beside this.
+    Command,
+}
+
+/// A message about the file of a snapshot. The node that needs the file asks for one piece after the other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SnapshotMessage {
+    /// A request for the next piece, or for the first piece of another snapshot if the receiver no longer has this one.
+    Fetch {
+        /// The last entry that the snapshot covers. [`Position::ZERO`] asks for any snapshot.
+        covered: Position,
+        /// Bytes of its file that the sender has already.
+        at: u64,
+        /// The snapshot is of no use if it covers less than this entry.
+        above: Index,
+    },
+    /// A piece of the file. Its bytes travel beside this.
+    Piece {
+        /// The last entry that the snapshot covers.
+        covered: Position,
+        /// Where in the file the piece begins.
+        at: u64,
+        /// Length of the file.
+        file_bytes: u64,
+    },
+    /// The sender has no snapshot that would be of use now.
+    Lacking,
+}
+
+/// The two replicas of a message, each identified by the entry that added it to the partition. A node that left a
+/// partition and came back has a new replica of it, which must not get messages for the earlier one.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Ends {
+    /// The entry that added the sender, or [`Position::ZERO`] for an initial replica.
+    pub from: Position,
+    /// The entry that added the receiver.
+    pub to: Position,
+    /// The receiver's data directory if it belongs to a joined node, otherwise 0. A joined node creates no replica that
+    /// is meant for an earlier directory of its node.
+    pub directory: Incarnation,
+}
+
+/// A message between replicas of one partition, with the bytes of the entries that it carries.
+#[derive(Clone, Debug)]
+pub struct PeerMessage {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The two replicas.
+    pub ends: Ends,
+    /// The message itself.
+    pub message: PeerBody,
+    /// For an append or a repair, the records back to back, in one or more pieces (exactly one when received). For a
+    /// piece of a snapshot, its bytes. Otherwise empty.
+    pub records: Vec<Bytes>,
+}
+
+/// The maximum number of ended leaderships in one shard heartbeat.
+pub const ENDED_MAX: usize = 1000;
+/// The maximum number of high-water marks in one shard heartbeat.
+pub const MARKS_MAX: usize = 2000;
+
+/// A shard heartbeat, the answer to one, or both.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Beat {
+    /// The epoch of the sender's WAL. 0 means that the WAL is closed, and no replica there leads or follows.
+    pub opening: u64,
+    /// The number of this heartbeat, or 0 if the message is only an answer.
+    pub number: u64,
+    /// The number of the receiver's heartbeat that this answers, or 0.
+    pub answers: u64,
+    /// The sender's wall clock.
+    pub wall: WallMs,
+    /// The health of the disk under the sender's WAL.
+    pub disk: Disk,
+    /// Leaderships in which the sender has stopped leading or following the receiver. At most [`ENDED_MAX`].
+    pub ended: Vec<(PartitionId, Generation)>,
+    /// High-water marks of partitions that the sender leads. At most [`MARKS_MAX`].
+    pub marks: Vec<(PartitionId, Generation, Index)>,
+    /// The lease promise: the time from now on in which the sender's replicas that follow the receiver help to elect no
+    /// other leader. It is in whole microseconds, and only in answers.
+    pub pledge: Duration,
+}
+
+/// A request of a client, by the transport's own number. Answered exactly once.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ClientRef {
+    /// The client's connection.
+    pub connection: u64,
+    /// The request on that connection.
+    pub request: u64,
+}
+
+/// A node that was found at the address that it states.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Introduced {
+    /// The data directory of a node that waits to be admitted, or `None` if the node already belongs to a cluster.
+    pub waits: Option<Incarnation>,
+    /// The node's statement.
+    pub statement: Statement,
+}
+
+/// New information for the node's [`AddressBook`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Learned {
+    /// A connected node has made this statement, and was reached at that address.
+    Statement(Stated),
+    /// A peer or a seed has named these addresses.
+    Leads(Vec<(NodeId, Address)>),
+    /// A peer holds a statement of this node with this number.
+    Held(u64),
+}
+
+/// Why no node was found that can be admitted.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NotFound {
+    /// Whether a later attempt may find the node.
+    pub again: bool,
+    /// The reason, as a message.
+    pub why: String,
+}
+
+/// The reason why a peer says that a data directory must be excluded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Expelled {
+    /// Another directory has replaced it.
+    Replaced,
+    /// The directory was rolled back to an older state.
+    Older,
+}
+
+/// An event that a transport reports to its shard.
+#[derive(Debug)]
+pub enum Event {
+    /// The current process of a peer sent a hello, or sent it again with something new. `Shard` decides about the
+    /// bootstrap.
+    Hello {
+        /// The peer's hello.
+        hello: Hello,
+        /// This node connected to the peer's configured address, and the hello came over this connection.
+        dialled: bool,
+        /// The peer says that the consistent core has admitted this node's data directory.
+        admitted: bool,
+    },
+    /// The answer to [`Transport::seek`].
+    Sought {
+        /// The node.
+        node: NodeId,
+        /// The node's introduction, or the reason why it was not found.
+        found: Result<Introduced, NotFound>,
+    },
+    /// The transport has learned about the addresses of nodes.
+    Learned(Learned),
+    /// The channel to a peer is established: identities agreed.
+    Up(PeerShard),
+    /// The channel to a peer is closed or has timed out. This is also reported for the connection over which a peer
+    /// sent its hello before the bootstrap.
+    Down(PeerShard),
+    /// The process of a peer has ended: its channel broke, and then its host refused a connection, or another
+    /// process has taken its place. A time-out is no evidence for this.
+    Ended(PeerShard),
+    /// A peer refuses this node, or this node refuses the peer.
+    Refused {
+        /// The peer.
+        node: NodeId,
+        /// The reason, as a message.
+        reason: String,
+        /// Set if the peer says, over a connection that this node made to the peer's address, that this data directory
+        /// must be excluded.
+        verdict: Option<Expelled>,
+    },
+    /// The known openings of the peers have changed, and must be stored.
+    Remember(PeerOpenings),
+    /// A message of a peer.
+    Peer {
+        /// The sender.
+        from: PeerShard,
+        /// The message.
+        message: PeerMessage,
+    },
+    /// A peer's shard heartbeat, or its answer to one.
+    Beat {
+        /// The sender.
+        from: PeerShard,
+        /// The heartbeat.
+        beat: Beat,
+    },
+    /// A client has sent a request.
+    Request {
+        /// The reference for the answer.
+        client: ClientRef,
+        /// The request.
+        request: Request,
+    },
+    /// A client's connection is closed. Its requests need not be answered.
+    ClientGone {
+        /// The connection.
+        connection: u64,
+    },
+}
+
+/// The shard's network interface, on the shard's own ring. All calls come from the shard's turn.
+pub trait Transport {
+    /// Checks that [`Self::start`] will find its address free. Called before anything is created on the disk for this
+    /// node.
+    ///
+    /// # Errors
+    /// If it cannot listen there.
+    fn check_address(&mut self, _: &mut dyn Io) -> Result<(), crate::Error> {
+        Ok(())
+    }
+    /// Listens and begins to dial, with this node's `hello`. Returns the listening address, if there is one.
+    ///
+    /// # Errors
+    /// If it cannot listen.
+    fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, crate::Error>;
+    /// Restores the stored openings of the peers. Called before [`Self::start`].
+    fn remember(&mut self, known: PeerOpenings);
+    /// Sends this hello on every connection, after something about this node has changed, such as its bootstrap.
+    fn introduce(&mut self, io: &mut dyn Io, hello: Hello);
+    /// Records the epoch of this node's WAL, and its last durable batch that held anything reported as durable. Later
+    /// messages carry both to the peers.
+    fn note_durable(&mut self, epoch: u64, batch: u64);
+    /// Closes every channel to a peer and allows no new one, because this node is excluded.
+    fn barred(&mut self, io: &mut dyn Io);
+    /// Closes the channel to a peer that violated the protocol for a partition, and tells it why.
+    fn accuse(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str);
+    /// Applies a new address book. Connections of directories that were replaced are closed.
+    fn follow(&mut self, io: &mut dyn Io, book: &AddressBook);
+    /// Connects to an address, where a node waits to be admitted, and finds out its data directory.
+    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address);
+    /// Handles a completion of one of this transport's operations.
+    fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>);
+    /// Runs the timers that are due.
+    fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<Event>);
+    /// The time at which `tick` must be called next.
+    fn deadline(&self) -> Option<Monotonic>;
+    /// Queues a message to the shard that holds its partition. Returns `false`, and drops the message, if the channel
+    /// is down or its budget is used up. The replica then sends again what matters.
+    fn send(&mut self, to: NodeId, message: PeerMessage) -> bool;
+    /// Queues a shard heartbeat behind all queued small messages. It is never dropped while the channel is up.
+    fn beat(&mut self, to: PeerShard, beat: Beat);
+    /// Bytes about a partition that may still be queued to a peer before `send` refuses bulk data.
+    fn room(&self, to: NodeId, partition: PartitionId) -> usize;
+    /// Queues an answer.
+    fn respond(&mut self, client: ClientRef, response: Response);
+    /// Sends everything queued at the end of the turn, gathered into one send per connection.
+    fn flush(&mut self, io: &mut dyn Io);
+    /// The transport's queues, for the status.
+    fn queues(&self) -> Vec<Queue> {
+        Vec::new()
+    }
+}
+
+/// The transport of a single node without a network.
+#[derive(Clone, Copy, Debug)]
+pub struct NoTransport;
+
+impl Transport for NoTransport {
+    fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, crate::Error> {
+        Ok(None)
+    }
+    fn remember(&mut self, _: PeerOpenings) {}
+    fn introduce(&mut self, _: &mut dyn Io, _: Hello) {}
+    fn note_durable(&mut self, _: u64, _: u64) {}
+    fn barred(&mut self, _: &mut dyn Io) {}
+    fn accuse(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
+    fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
+    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
+    fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<Event>) {}
+    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<Event>) {}
+    fn deadline(&self) -> Option<Monotonic> {
+        None
+    }
+    fn send(&mut self, _: NodeId, _: PeerMessage) -> bool {
+        false
+    }
+    fn beat(&mut self, _: PeerShard, _: Beat) {}
+    fn room(&self, _: NodeId, _: PartitionId) -> usize {
+        0
+    }
+    fn respond(&mut self, _: ClientRef, _: Response) {}
+    fn flush(&mut self, _: &mut dyn Io) {}
+}

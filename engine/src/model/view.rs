@@ -1,0 +1,68 @@
+//! The data that a node and its shards exchange: the node publishes a [`NodeView`], and the shards report [`News`].
+
+use super::address_book::AddressBook;
+use super::formation::{Formed, Hello};
+use super::identity::{Barred, Identity};
+use super::transport::Learned;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tidelog_metadata::{Granted, Map};
+use tidelog_types::NodeId;
+
+/// An immutable snapshot of the node's state, for its shards.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeView {
+    /// The cluster, once it is bootstrapped.
+    pub(crate) formed: Option<Formed>,
+    /// Why the node does not serve its log, or takes no part in its cluster.
+    pub(crate) waiting: Option<String>,
+    pub(crate) address: Option<SocketAddr>,
+    /// The random id of this process in hellos.
+    pub(crate) process: u64,
+    /// `None` before the data directory is open.
+    pub(crate) identity: Option<Identity>,
+    /// The ports at which the shards are reached, once all of them listen; empty for a node with one shard.
+    pub(crate) ports: Vec<u16>,
+    /// The nodes of the cluster.
+    pub(crate) book: Arc<AddressBook>,
+    pub(crate) shards: u32,
+    /// The feature level that the node uses.
+    pub(crate) feature_level: u32,
+    /// The partition map of this node's replica of the consistent core, or `None` if there is no such replica.
+    pub(crate) map: Option<Arc<Map>>,
+    /// The fencing tokens that the consistent core has granted, according to that replica.
+    pub(crate) granted: Arc<Granted>,
+    /// Whether the disk of any shard is full, or `None` if that is not known yet.
+    pub(crate) full: Option<bool>,
+}
+
+/// An event that a shard reports to its node.
+#[derive(Debug)]
+pub(crate) enum News {
+    /// A peer sent a hello that the transport has checked. `dialled` means that it came over a connection that this
+    /// node made to the peer's configured address. `admitted` means that the peer reports that the consistent core has
+    /// admitted this node's data directory.
+    Hello { hello: Hello, dialled: bool, admitted: bool },
+    /// A peer's channel is established.
+    Up(NodeId),
+    /// A peer's channel is closed.
+    Down(NodeId),
+    /// A peer refuses this node, or this node refuses the peer, for the given reason.
+    Refused(NodeId, String),
+    /// This node must be excluded, because it lacks what it had confirmed.
+    Barred(Barred),
+    /// An operator raises the feature level, and every member that the shard knows supports it.
+    Raise(u32),
+    /// A shard other than 0 listens at this address.
+    Listens(Option<SocketAddr>),
+    /// The reason why the WAL of a shard other than 0 is not open, or `None` if it is open.
+    Log(Option<String>),
+    /// The transport has learned about the addresses of nodes.
+    Learned(Learned),
+    /// The consistent core has changed the partition map.
+    Map(Arc<Map>),
+    /// The consistent core has granted fencing tokens.
+    Granted(Arc<Granted>),
+    /// The disk of a shard is full, or has room.
+    Full(bool),
+}

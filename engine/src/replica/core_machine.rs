@@ -1,0 +1,139 @@
+//! The state machine of the consistent core: [`tidelog_metadata::Core`] behind the common state machine interface.
+//!
+//! Every node applies the same commands, so a panic in one command would crash all nodes, and again at each start. This
+//! module turns the panic into an error and rolls the command back. The replica then [stalls](crate::replica::stall).
+
+use crate::mailbox::life_cycle::words;
+use crate::model::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
+use std::io::{self, Read};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use tidelog_metadata::{Command, Core, Query};
+use tidelog_types::{Index, Position};
+
+/// The maximum number and total size of the commands between two checkpoints.
+const REDO_MAX: usize = 1024;
+const REDO_BYTES_MAX: usize = 4 << 20;
+
+pub(crate) struct CoreMachine {
+    core: Core,
+    /// An earlier state, which shares most of its memory with the present one, and the commands since.
+    checkpoint: Core,
+    redo: Vec<(Position, Vec<u8>)>,
+    redo_bytes: usize,
+    /// See [`crate::model::options::Options::core_fault`].
+    fault: Option<fn(&[u8])>,
+}
+
+impl CoreMachine {
+    /// Creates the machine with the state that follows from the cluster's bootstrap.
+    pub(crate) fn new(core: Core, fault: Option<fn(&[u8])>) -> CoreMachine {
+        CoreMachine { checkpoint: core.clone(), core, redo: Vec::new(), redo_bytes: 0, fault }
+    }
+
+    pub(crate) fn core(&self) -> &Core {
+        &self.core
+    }
+
+    /// Records that the entries from `first` up to the next applied entry are skipped.
+    pub(crate) fn skip(&mut self, first: Index) {
+        self.core.skip(first);
+        self.take_checkpoint();
+    }
+
+    fn take_checkpoint(&mut self) {
+        self.checkpoint = self.core.clone();
+        self.redo.clear();
+        self.redo_bytes = 0;
+    }
+
+    /// Undoes a command that has changed the state in part.
+    fn roll_back(&mut self) {
+        self.core = self.checkpoint.clone();
+        for (at, command) in &self.redo {
+            self.core.apply(*at, command);
+        }
+    }
+}
+
+impl StateMachine for CoreMachine {
+    fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
+        let (at, command) = (Position::new(entry.index, entry.generation), entry.payload);
+        if let Some(first) = Command::skipped_by(command).filter(|first| *first != self.core.skipped()) {
+            return Err(Fatal::new(format!("it skips entry {first}, which this node has applied")));
+        }
+        let applied = catch_unwind(AssertUnwindSafe(|| {
+            self.core.apply(at, command).encode(result);
+            self.fault.inspect(|fault| fault(command));
+        }));
+        if let Err(panic) = applied {
+            self.roll_back();
+            return Err(Fatal::new(format!("the state machine panicked: {}", words(&*panic))));
+        }
+        self.redo.push((at, command.to_vec()));
+        self.redo_bytes += command.len();
+        if self.redo.len() >= REDO_MAX || self.redo_bytes >= REDO_BYTES_MAX {
+            self.take_checkpoint();
+        }
+        Ok(())
+    }
+
+    /// Refuses a query that panics, because its client would otherwise crash one node after another with it.
+    fn query(&self, query: &[u8], answer: &mut Vec<u8>) -> bool {
+        let Some(query) = Query::decode(query) else { return false };
+        let known = catch_unwind(AssertUnwindSafe(|| self.core.answer(&query)));
+        known.iter().flatten().for_each(|known| answer.extend(known.encode()));
+        known.is_ok()
+    }
+
+    fn snapshot(&mut self) -> io::Result<SnapshotView> {
+        Ok(Box::new(self.core.save()))
+    }
+
+    fn restore(&mut self, _covered: Index, snapshot: &mut dyn Read) -> io::Result<()> {
+        self.core.restore(snapshot)?;
+        self.take_checkpoint();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidelog_types::{Generation, ReplicatedMs};
+
+    fn apply(machine: &mut CoreMachine, index: u64, command: &Command) -> Result<(), Fatal> {
+        let (index, generation, payload) = (Index(index), Generation(1), &command.encode());
+        let entry = Applied { index, generation, timestamp: ReplicatedMs(0), session: None, payload };
+        machine.apply(entry, &mut Vec::new())
+    }
+
+    fn put(key: &str) -> Command {
+        Command::Put { key: key.into(), value: Vec::new(), expected: None, lease: 0 }
+    }
+
+    #[test]
+    fn a_command_that_panics_changes_nothing() {
+        let fault: fn(&[u8]) = |command| assert!(!command.contains(&b'!'), "a bug");
+        let mut machine = CoreMachine::new(Core::founded([], 1), Some(fault));
+        for index in 1..=REDO_MAX as u64 + 7 {
+            apply(&mut machine, index, &put(&index.to_string())).unwrap();
+        }
+        let before = machine.core.clone();
+        assert_eq!(
+            apply(&mut machine, 2000, &put("!")),
+            Err(Fatal::new("the state machine panicked: a bug"))
+        );
+        assert_eq!((&machine.core, machine.redo.len()), (&before, 7));
+    }
+
+    #[test]
+    fn a_node_that_has_applied_a_skipped_entry_does_not_go_on() {
+        let mut machine = CoreMachine::new(Core::founded([], 1), None);
+        apply(&mut machine, 1, &put("a")).unwrap();
+        assert!(apply(&mut machine, 2, &Command::Skip(Index(1))).is_err());
+        machine.skip(Index(2));
+        let mut restored = CoreMachine::new(Core::founded([], 1), None);
+        restored.restore(Index(3), &mut machine.snapshot().unwrap()).unwrap();
+        assert_eq!(apply(&mut restored, 4, &Command::Skip(Index(2))), Ok(()), "the command may come twice");
+    }
+}

@@ -1,0 +1,359 @@
+//! The threads of a node: one for each shard.
+//!
+//! The node lives on the thread of shard 0, which starts the others and waits for their end. So the lock of the
+//! data directory is released when the last of them has ended. A shard that fails, or whose state machine
+//! panics, ends the node: the other shards stop cleanly.
+
+mod back_end;
+
+use crate::config::Config;
+use crate::mailbox::board::Board;
+use crate::mailbox::inbox::{Inbox, inbox};
+use crate::mailbox::inboxes::Inboxes;
+use crate::mailbox::life_cycle::{LifeCycle, words};
+use crate::mailbox::marks::SharedMarks;
+use crate::mailbox::own_thread::enter_node_thread;
+use crate::model::error::Error;
+use crate::model::options::Options;
+use crate::model::transport::Transport;
+use crate::node::sibling::Sibling;
+use crate::node::{Node, data_dir};
+use crate::shard::{MachineFactory, Shard, Turn};
+use crossbeam_channel::{Receiver, Sender, bounded};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use tidelog_io::{Io, Wait, Waker};
+use tidelog_types::{PartitionId, ShardId};
+
+/// Makes the transport of each shard, on the shard's thread.
+pub type MakeTransport = Box<dyn Fn(&Options) -> Result<Box<dyn Transport>, Error> + Send + Sync>;
+
+/// The result of opening a node.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Ready {
+    /// The address on which shard 0 listens, or `None` without a network.
+    pub address: Option<SocketAddr>,
+    /// A description of what recovery found. Empty before the cluster's bootstrap.
+    pub recovery: String,
+}
+
+type AllMarks = Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>;
+/// The parts from which the handles of an open node are built.
+pub(crate) type Opened = (Inboxes, AllMarks, Ready);
+
+/// Starts the threads of a node, and waits until it is open.
+///
+/// # Errors
+/// The reason why the node ended before it was open.
+pub(crate) fn start(
+    config: Config,
+    transport: MakeTransport,
+    machines: MachineFactory,
+) -> Result<Opened, Error> {
+    let options = Options::from(&config);
+    let (opened, opening) = bounded(1);
+    let life_cycle = Arc::<LifeCycle>::default();
+    let own = Arc::clone(&life_cycle);
+    std::thread::Builder::new()
+        .name("tidelog-shard-0".into())
+        .spawn(move || {
+            let commands = Arc::clone(&own);
+            own.run(move || run(&config, options, commands, transport, machines, &opened));
+        })
+        .map_err(|e| Error::Host { why: format!("cannot start the shard's thread: {e}") })?;
+    opening.recv().map_err(|_| match life_cycle.wait() {
+        Err(error) => error,
+        Ok(()) => Error::Host { why: "the node ended while opening".into() },
+    })
+}
+
+/// Runs the node and shard 0 on the calling thread.
+fn run(
+    config: &Config,
+    options: Options,
+    life_cycle: Arc<LifeCycle>,
+    transport: MakeTransport,
+    machines: MachineFactory,
+    opened: &Sender<Opened>,
+) -> Result<(), Error> {
+    let open = || -> Result<_, Error> {
+        if config.advertised().is_none() {
+            let node = options.node;
+            let why = format!(
+                "node {node} is not among [cluster] nodes and has no address: set [node] listen, or give --listen"
+            );
+            return Err(Error::Config { why });
+        }
+        options.check_cores()?;
+        take_core(&options)?;
+        let mut io = back_end::open(config)?;
+        let dir = &config.node.data_dir;
+        let mut own_transport = transport(&options)?;
+        tidelog_io::may_lock_directory(dir).map_err(|e| data_dir::unusable(dir, &e))?;
+        data_dir::expect(&mut *io, &options)?;
+        let shards = data_dir::shards(&mut *io, &options)?;
+        config.check_shards(shards).map_err(|error| Error::Config { why: error.to_string() })?;
+        let mut check_addresses = |io: &mut dyn Io| {
+            own_transport.check_address(io)?;
+            let others = (1..shards).map(|shard| options.of_shard(ShardId(shard), shards));
+            others.into_iter().try_for_each(|options| transport(&options)?.check_address(io))
+        };
+        // Create no directory for a node that cannot listen. If the directory may be in use, check its lock first,
+        // because a node that is started twice also finds its address taken.
+        let there = dir.join("LOCK").exists();
+        if !there {
+            check_addresses(&mut *io)?;
+        }
+        data_dir::make(&mut *io, dir).map_err(|e| data_dir::unusable(dir, &e))?;
+        let lock = tidelog_io::lock_directory(dir).map_err(|e| data_dir::not_held(dir, e))?;
+        if there {
+            check_addresses(&mut *io)?;
+        }
+        let (inbox, mut commands) = inbox(options.inbox_max, io.waker(), Arc::clone(&life_cycle));
+        commands.has_threads = true;
+        if shards == 1 {
+            let node = Node::open(&mut *io, options, own_transport, commands, machines)?;
+            return Ok((io, lock, Threads::default(), node, inbox));
+        }
+        // Shard 0 gets only its share of the connections and of their memory.
+        let options = options.of_shard(ShardId(0), shards);
+        own_transport = transport(&options)?;
+        let machines = Arc::new(Mutex::new(machines));
+        let spawn = Spawn { config, options: &options, life_cycle: &life_cycle, node: io.waker() };
+        let (threads, board) = spawn.all(&inbox, Arc::new(transport), &machines)?;
+        commands.board = Some(board);
+        let node = Node::open(&mut *io, options, own_transport, commands, shared(&machines))?;
+        Ok((io, lock, threads, node, inbox))
+    };
+    // Dropped in the opposite order: the lock outlives what it protects.
+    let (mut io, lock, mut threads, mut node, inbox) = open()?;
+    let mut marks = node.shared_marks();
+    let mut ready = Ready { address: node.address(), recovery: String::new() };
+    let mut wait = Wait::No;
+    let outcome = loop {
+        if !threads.told && threads.are_open() && (!node.is_alone() || node.shard().is_settled()) {
+            threads.told = true;
+            ready.recovery = describe(node.shard());
+            for (others, recovery) in threads.open.drain(..) {
+                let all = others.iter().chain(&*marks).map(|(id, marks)| (*id, Arc::clone(marks)));
+                marks = Arc::new(all.collect());
+                ready.recovery.push_str(&recovery);
+            }
+            let inboxes = Inboxes::new(inbox.clone(), std::mem::take(&mut threads.inboxes));
+            if opened.send((inboxes, Arc::clone(&marks), ready.clone())).is_err() {
+                break Ok(());
+            }
+        }
+        match node.turn(&mut *io, wait) {
+            Ok(Turn::Until(deadline)) => wait = Wait::Until(deadline),
+            Ok(Turn::Stopped) => break Ok(()),
+            Err(error) => {
+                tracing::error!(%error, "the node ends");
+                break Err(error);
+            }
+        }
+    };
+    drop(node);
+    let outcome = threads.end(&life_cycle, outcome);
+    if matches!(outcome, Err(Error::DiskHangs { .. })) {
+        // The kernel may still write from this memory into the directory, so both stay held until the process ends.
+        std::mem::forget((io, lock));
+    }
+    outcome
+}
+
+/// Pins the calling thread to the shard's CPU core, if one is configured.
+fn take_core(options: &Options) -> Result<(), Error> {
+    options.core().map_or(Ok(()), |core| Ok(tidelog_io::pin_to_core(core)?))
+}
+
+/// Returns a description of what recovery found.
+fn describe(shard: &Shard) -> String {
+    shard.recovery().map(crate::shard::recovery::describe).unwrap_or_default()
+}
+
+/// Returns a state machine factory that forwards to one shared between threads.
+fn shared(machines: &Arc<Mutex<MachineFactory>>) -> MachineFactory {
+    let machines = Arc::clone(machines);
+    Box::new(move |partition| machines.lock().unwrap_or_else(PoisonError::into_inner)(partition))
+}
+
+/// The threads of the other shards. Dropping it ends them.
+#[derive(Default)]
+struct Threads {
+    threads: Vec<JoinHandle<Result<(), Error>>>,
+    /// Each shard sends its marks and recovery report here when it is open.
+    opening: Vec<Receiver<(AllMarks, String)>>,
+    open: Vec<(AllMarks, String)>,
+    inboxes: Vec<Inbox>,
+    life_cycle: Option<Arc<LifeCycle>>,
+    /// Whether the handles were sent to the caller.
+    told: bool,
+}
+
+impl Threads {
+    /// Whether all other shards are open.
+    fn are_open(&mut self) -> bool {
+        if !self.opening.is_empty() {
+            self.opening.retain(|opening| match opening.try_recv() {
+                Ok(opened) => {
+                    self.open.push(opened);
+                    false
+                }
+                Err(_) => true,
+            });
+        }
+        self.opening.is_empty()
+    }
+
+    /// Stops and joins the threads. Returns the first failure. `own` is the outcome of shard 0.
+    fn end(mut self, life_cycle: &LifeCycle, own: Result<(), Error>) -> Result<(), Error> {
+        if !self.threads.is_empty() {
+            life_cycle.stop();
+        }
+        let mut outcomes = vec![own];
+        outcomes.extend(std::mem::take(&mut self.threads).into_iter().map(|thread| {
+            thread.join().unwrap_or_else(|panic| Err(Error::Panicked { what: words(&*panic) }))
+        }));
+        // A hanging disk takes precedence, because the memory and the lock must then stay held.
+        let hangs = outcomes.iter().position(|outcome| matches!(outcome, Err(Error::DiskHangs { .. })));
+        match hangs {
+            Some(at) => outcomes.swap_remove(at),
+            None => outcomes.into_iter().collect(),
+        }
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        if let Some(life_cycle) = self.life_cycle.take().filter(|_| !self.threads.is_empty()) {
+            life_cycle.stop();
+            // Shard 0 did not open, or panicked. That failure is the outcome, so these results are ignored.
+            std::mem::take(&mut self.threads).into_iter().for_each(|thread| drop(thread.join()));
+        }
+    }
+}
+
+/// The inputs for starting the threads of the other shards.
+struct Spawn<'a> {
+    config: &'a Config,
+    options: &'a Options,
+    life_cycle: &'a Arc<LifeCycle>,
+    /// Wakes shard 0.
+    node: Waker,
+}
+
+impl Spawn<'_> {
+    /// Starts a thread for each shard but shard 0, and connects all of them.
+    fn all(
+        self,
+        first: &Inbox,
+        transport: Arc<MakeTransport>,
+        machines: &Arc<Mutex<MachineFactory>>,
+    ) -> Result<(Threads, Arc<Board>), Error> {
+        let Spawn { config, options, life_cycle, node } = self;
+        let board = Arc::<Board>::default();
+        let mut threads = Threads::default();
+        threads.life_cycle = Some(Arc::clone(life_cycle));
+        life_cycle.enlist(node.clone());
+        let mut inboxes = vec![first.clone()];
+        for shard in (1..options.shards).map(ShardId) {
+            let (seat, seated) = bounded(1);
+            let (open, opening) = bounded(1);
+            let of = Seat {
+                config: config.clone(),
+                options: options.of_shard(shard, options.shards),
+                life_cycle: Arc::clone(life_cycle),
+                board: Arc::clone(&board),
+                machines: shared(machines),
+                node: node.clone(),
+            };
+            let transport = Arc::clone(&transport);
+            let thread = std::thread::Builder::new()
+                .name(format!("tidelog-shard-{shard}"))
+                .spawn(move || {
+                    enter_node_thread();
+                    let life_cycle = Arc::clone(&of.life_cycle);
+                    let run = AssertUnwindSafe(|| of.run(|options| transport(options), &seat, &open));
+                    let outcome = catch_unwind(run)
+                        .unwrap_or_else(|panic| Err(Error::Panicked { what: words(&*panic) }));
+                    if let Err(error) = &outcome {
+                        tracing::error!(%shard, %error, "the shard ends, and with it the node");
+                    }
+                    life_cycle.stop(); // a node cannot continue without one of its shards
+                    outcome
+                })
+                .map_err(|e| Error::Host { why: format!("cannot start the thread of shard {shard}: {e}") })?;
+            threads.threads.push(thread);
+            threads.opening.push(opening);
+            match seated.recv() {
+                Ok(inbox) => inboxes.push(inbox),
+                Err(_) => {
+                    let failed = "a shard ended while it was started".to_owned();
+                    return Err(threads.end(life_cycle, Ok(())).err().unwrap_or(Error::Host { why: failed }));
+                }
+            }
+        }
+        threads.inboxes = inboxes[1..].to_vec();
+        board.seat(inboxes);
+        Ok((threads, board))
+    }
+}
+
+/// The initial state of one shard's thread.
+struct Seat {
+    config: Config,
+    options: Options,
+    life_cycle: Arc<LifeCycle>,
+    board: Arc<Board>,
+    machines: MachineFactory,
+    node: Waker,
+}
+
+impl Seat {
+    fn run(
+        self,
+        transport: impl Fn(&Options) -> Result<Box<dyn Transport>, Error>,
+        seat: &Sender<Inbox>,
+        open: &Sender<(AllMarks, String)>,
+    ) -> Result<(), Error> {
+        let Seat { config, options, life_cycle, board, machines, node } = self;
+        take_core(&options)?;
+        let mut io: Box<dyn Io> = back_end::open(&config)?;
+        life_cycle.enlist(io.waker());
+        let (inbox, mut commands) = inbox(options.inbox_max, io.waker(), life_cycle);
+        (commands.has_threads, commands.board) = (true, Some(board));
+        let alone = options.nodes.len() == 1 && !options.joins;
+        let own_transport = transport(&options)?;
+        let mut sibling = Sibling::new(&mut *io, options, own_transport, commands, machines);
+        drop(seat.send(inbox));
+        let (mut wait, mut told) = (Wait::No, false);
+        loop {
+            match sibling.turn(&mut *io, wait) {
+                Ok(Turn::Until(deadline)) => wait = Wait::Until(deadline),
+                Ok(Turn::Stopped) => return Ok(()),
+                Err(error) => {
+                    if matches!(error, Error::DiskHangs { .. }) {
+                        std::mem::forget(io); // as for shard 0
+                    }
+                    return Err(error);
+                }
+            }
+            if !told && sibling.is_open() && (!alone || sibling.shard().is_settled()) {
+                told = true;
+                let shard = sibling.shard();
+                drop(
+                    open.send((
+                        shard.shared_marks(),
+                        format!("; shard {}: {}", sibling.id(), describe(shard)),
+                    )),
+                );
+                node.wake();
+            }
+        }
+    }
+}
