@@ -10,7 +10,7 @@
 
 use super::apply_share::Pace;
 use super::stall::Stall;
-use super::{Context, LocalReplica};
+use super::{Context, PartitionReplica};
 use crate::model::error::Error;
 use crate::model::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use crate::replica::core_machine::CoreMachine;
@@ -186,7 +186,7 @@ impl Machine {
     }
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Answers a query from the state machine's current state.
     pub(super) fn answer_query(&self, query: &[u8]) -> Response {
         let Some(machine) = &self.machine else {

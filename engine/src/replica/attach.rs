@@ -3,7 +3,7 @@
 //! [`Start`] is the one rule for where a state machine begins: with the entries after its own state, or with the
 //! partition's snapshot. The opening of a WAL applies the same rule to the state machines of the program's factory.
 
-use super::{Context, LocalReplica, Machine, Restore};
+use super::{Context, Machine, PartitionReplica, Restore};
 use crate::mailbox::machine::{Detached, MachineError, MachineRefusal};
 use crate::model::error::{Error, RecoveryReason};
 use tidelog_consensus::Replica;
@@ -54,7 +54,7 @@ pub(crate) fn refuse_ahead(
     Ok(())
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     /// A leader has every committed entry. A state machine that was exempt in [`refuse_ahead`] and is still ahead
     /// holds the state of another log, so the node ends before it acknowledges an entry that is never applied.
     pub(super) fn check_machine_of_new_leader(&mut self, cx: &mut Context<'_>) {

@@ -1,11 +1,11 @@
 //! One replica's side of the shard heartbeats, which replace the heartbeats of the individual partition.
 
 use super::log_writes::Source;
-use super::{Context, LocalReplica};
+use super::{Context, PartitionReplica};
 use crate::shard::beats::Beats;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 
-impl LocalReplica {
+impl PartitionReplica {
     /// On a leader, records which peers are connected and when they last answered a shard heartbeat. On a follower,
     /// records the lease promise. Call this before anything that depends on the peers' state. It costs one comparison
     /// if nothing has changed.

@@ -5,7 +5,7 @@
 //! counts as bulk data in flight. [`tidelog_consensus::Base`] describes its content, and the receiving replica decides
 //! whether to use it.
 
-use super::{Context, LocalReplica};
+use super::{Context, PartitionReplica};
 use crate::model::transport::PeerBody;
 use bytes::Bytes;
 use core::time::Duration;
@@ -34,7 +34,7 @@ impl Unused for Bases {
     const UNUSED: &Bases = &Bases { ask_at: Monotonic(0), turn: 0, given: BTreeMap::new() };
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Sends a peer the base of this log, if it needs one.
     pub(super) fn pump_base(&mut self, cx: &mut Context<'_>, peer: NodeId) {
         if cx.transport.room(peer, self.id) == 0 {

@@ -1,6 +1,6 @@
 //! The replica of the consistent core: access to its state, and the forwarding of nodes' commands to its leader.
 
-use super::{Context, LocalReplica, Origin};
+use super::{Context, Origin, PartitionReplica};
 use crate::model::transport::PeerBody;
 use crate::replica::core_machine::CoreMachine;
 use crate::request::Request;
@@ -9,7 +9,7 @@ use std::any::Any;
 use tidelog_metadata::{Command, Core, Granted};
 use tidelog_types::{AppendOptions, Fence};
 
-impl LocalReplica {
+impl PartitionReplica {
     /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
     pub(crate) fn core(&self) -> Option<&Core> {
         let machine: &dyn Any = self.machine.as_ref()?.seen()?;

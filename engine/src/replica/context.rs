@@ -1,7 +1,7 @@
 //! The parts of the shard that a replica needs during a call.
 
 use super::apply_share::Applying;
-use super::{Asked, Heard, Waiter, Wanted};
+use super::{Asked, Heard, PendingRead, Waiter};
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::error::Error;
@@ -102,7 +102,7 @@ impl Context<'_> {
     }
 
     /// Answers everybody who waits for the same read.
-    pub(crate) fn respond_reader(&mut self, wanted: Wanted, response: Response) {
+    pub(crate) fn respond_reader(&mut self, wanted: PendingRead, response: Response) {
         for other in wanted.others {
             self.respond(other, response.clone());
         }

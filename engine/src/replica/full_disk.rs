@@ -4,7 +4,7 @@
 //! The leader sends all others again when there is space.
 
 use super::log_writes::{Source, fitting};
-use super::{Context, LocalReplica};
+use super::{Context, PartitionReplica};
 use crate::model::transport::{PeerBody, PeerMessage};
 use bytes::Bytes;
 use tidelog_consensus::{Entries, Free, Member, Message};
@@ -15,7 +15,7 @@ const RESERVED_ENTRIES_MAX: usize = 64;
 /// Entries that lead to a log start are taken only if it frees at least this multiple of their bytes.
 const GAIN: u64 = 2;
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Steps the replica with the leading entries for which a full disk still has space. The leader sends the others
     /// again when there is room.
     pub(super) fn step_on_a_full_disk(

@@ -3,7 +3,7 @@
 //! Steps enter the WAL in the order of their tickets. A step for which the growing batch has no room waits here, and so
 //! do all later steps. Meanwhile the replica takes no bulk data.
 
-use super::{Context, LocalReplica};
+use super::{Context, PartitionReplica};
 use bytes::Bytes;
 use tidelog_consensus::LogOpKind;
 use tidelog_types::limits::{PAGE_BYTES, PAGED_PAYLOAD_BYTES, RECORD_ALIGN};
@@ -54,7 +54,7 @@ pub(super) enum Write {
     },
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     pub(super) fn write(
         &mut self,
         cx: &mut Context<'_>,

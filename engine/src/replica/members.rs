@@ -2,14 +2,14 @@
 
 use super::log_writes::Source;
 
-use super::{Asked, Context, LocalReplica, Origin, Waiter};
+use super::{Asked, Context, Origin, PartitionReplica, Waiter};
 use crate::request::{InvalidReason, Reply, RequestError};
 use std::collections::BTreeSet;
 use tidelog_consensus::{Change, ChangeRefused};
 use tidelog_metadata::Map;
 use tidelog_types::{Generation, Index, NodeId, Position};
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Asks other nodes whether this replica, which has no leader, was removed while it was down. It asks all nodes if
     /// one has said so. Otherwise it asks the voters in the partition map, if these are newer than its own. If it
     /// cannot reach a majority, it also asks every connected node, because the partition may have continued on a node

@@ -1,6 +1,6 @@
 //! The memory of a replica on its shard. Nothing here changes what a replica does.
 
-use super::LocalReplica;
+use super::PartitionReplica;
 use crate::model::keep::Keep;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use tidelog_consensus::Common;
 use tidelog_io::Processor;
 use tidelog_types::memory::{Prefetch, Rare};
 
-const _: () = assert!(size_of::<LocalReplica>() <= 1216, "a part that few replicas use is to be `Rare`");
+const _: () = assert!(size_of::<PartitionReplica>() <= 1216, "a part that few replicas use is to be `Rare`");
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Prefetches the memory that an append touches: at depth 0 the replica itself, then as
     /// [`tidelog_consensus::Replica::prefetch`].
     pub(crate) fn prefetch(&self, depth: usize) {

@@ -2,14 +2,14 @@
 //! growing batch.
 
 use super::log_writes::{Source, fitting};
-use super::{Context, Heard, LocalReplica};
+use super::{Context, Heard, PartitionReplica};
 use crate::model::transport::{PeerBody, PeerMessage};
 use bytes::Bytes;
 use tidelog_consensus::{Append, Base, Entries, Free, Member, Message, Reconfiguration};
 use tidelog_types::record;
 use tidelog_types::{EntryMeta, Index, NodeId, RecordKind};
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Handles a peer's message. Returns the part that did not fit into the growing batch, to be passed in again later.
     pub(crate) fn message(
         &mut self,

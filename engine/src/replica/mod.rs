@@ -85,7 +85,7 @@ enum Asked {
 #[derive(Debug)]
 enum Round {
     /// A read, to be served at the round's high-water mark.
-    Read(Wanted),
+    Read(PendingRead),
     /// A refusal that is based on this replica's log. It is valid, and is sent, once that part of the log is committed
     /// under this leadership.
     Refusal(Origin, RequestError),
@@ -93,7 +93,7 @@ enum Round {
 
 /// A read that is to be served from this replica's log.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct PendingRead {
     pub(crate) origin: Origin,
     /// Other readers that get the same answer.
     pub(crate) others: Vec<Origin>,
@@ -112,7 +112,7 @@ pub(crate) struct Wanted {
     pub(crate) fresh: Option<Monotonic>,
 }
 
-impl Wanted {
+impl PendingRead {
     /// Whether any reader still waits for the answer, as far as this process knows.
     pub(crate) fn is_awaited(&self) -> bool {
         self.origin.is_awaited() || self.others.iter().any(Origin::is_awaited)
@@ -125,7 +125,7 @@ impl Wanted {
     }
 }
 
-pub(crate) struct LocalReplica {
+pub(crate) struct PartitionReplica {
     id: PartitionId,
     replica: Replica,
     durable: Ticket,
@@ -166,7 +166,7 @@ pub(crate) struct LocalReplica {
     beats_heard: u64,
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     pub(crate) fn new(
         id: PartitionId,
         replica: Replica,
@@ -174,10 +174,10 @@ impl LocalReplica {
         marks: Arc<SharedMarks>,
         keep: Keep,
         clock: Clock,
-    ) -> LocalReplica {
+    ) -> PartitionReplica {
         // Entries below the low-water mark were applied earlier.
         let applied = replica.marks().low_water.prev();
-        let mut new = LocalReplica {
+        let mut new = PartitionReplica {
             id,
             replica,
             durable: Ticket(0),
@@ -425,7 +425,7 @@ impl LocalReplica {
                 }
                 (Some(Round::Refusal(origin, error)), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
                 (
-                    Some(Round::Read(Wanted { origin, .. }) | Round::Refusal(origin, _)),
+                    Some(Round::Read(PendingRead { origin, .. }) | Round::Refusal(origin, _)),
                     ReadOutcome::NotLeader,
                 ) => {
                     let error = cx.not_leader(self.id, self.replica.leader());
@@ -515,7 +515,7 @@ impl LocalReplica {
     pub(crate) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
         self.forget_transfer(cx, TransferReason::Other, why);
         self.abandon_appends(cx);
-        for (_, Round::Read(Wanted { origin, .. }) | Round::Refusal(origin, _)) in
+        for (_, Round::Read(PendingRead { origin, .. }) | Round::Refusal(origin, _)) in
             std::mem::take(&mut *self.rounds)
         {
             cx.respond(origin, Err(RequestError::unavailable(reason, why)));

@@ -5,7 +5,7 @@
 //! they wait, because a committed entry finds the reads to wake by its index. Readers that wait for the same entry are
 //! served by one read of the log and share its bytes.
 
-use super::{Context, LocalReplica, Origin, Round, Wanted};
+use super::{Context, Origin, PartitionReplica, PendingRead, Round};
 use crate::request::{Records, Reply, RequestError, UnavailableReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -44,7 +44,7 @@ pub(super) enum Place {
 /// The reads of a replica that wait.
 #[derive(Debug, Default)]
 pub(super) struct Parked {
-    reads: BTreeMap<Place, Wanted>,
+    reads: BTreeMap<Place, PendingRead>,
     deadlines: BTreeSet<(Monotonic, Place)>,
     last: u64,
     /// No query is re-evaluated before this time.
@@ -86,21 +86,21 @@ impl Parked {
         until.into_iter().for_each(|until| _ = self.deadlines.remove(&(until, Place::Round(round))));
     }
 
-    fn put(&mut self, place: impl FnOnce(u64) -> Place, until: Monotonic, wanted: Wanted) {
+    fn put(&mut self, place: impl FnOnce(u64) -> Place, until: Monotonic, wanted: PendingRead) {
         self.last += 1;
         let place = place(self.last);
         self.deadlines.insert((until, place));
         self.reads.insert(place, wanted);
     }
 
-    fn remove(&mut self, place: Place) -> Option<Wanted> {
+    fn remove(&mut self, place: Place) -> Option<PendingRead> {
         let wanted = self.reads.remove(&place)?;
         wanted.until.into_iter().for_each(|until| _ = self.deadlines.remove(&(until, place)));
         Some(wanted)
     }
 
     /// Removes and returns the first read that waits in this range.
-    fn next(&mut self, due: RangeInclusive<Place>) -> Option<Wanted> {
+    fn next(&mut self, due: RangeInclusive<Place>) -> Option<PendingRead> {
         let place = *self.reads.range(due).next()?.0;
         self.remove(place)
     }
@@ -127,13 +127,13 @@ impl Parked {
     }
 
     /// Removes and returns all waiting reads.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = Wanted> + use<> {
+    pub(super) fn take(&mut self) -> impl Iterator<Item = PendingRead> + use<> {
         self.deadlines.clear();
         std::mem::take(&mut self.reads).into_values()
     }
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Forgets the readers that are gone. Returns whether other reads still wait.
     pub(crate) fn forget_readers(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
         self.parked.used().into_iter().for_each(|parked| parked.forget(gone));
@@ -146,7 +146,12 @@ impl LocalReplica {
     }
 
     /// Parks a read until its entry is committed or applied. A read that may not wait is answered now.
-    pub(super) fn park(&mut self, cx: &mut Context<'_>, place: impl FnOnce(u64) -> Place, wanted: Wanted) {
+    pub(super) fn park(
+        &mut self,
+        cx: &mut Context<'_>,
+        place: impl FnOnce(u64) -> Place,
+        wanted: PendingRead,
+    ) {
         match wanted.until.filter(|until| *until > cx.clock.now) {
             Some(_) if !self.parked.make_room(cx.clock.now) => {
                 let busy = RequestError::busy(cx.retry_after);
@@ -195,7 +200,7 @@ impl LocalReplica {
             self.serve(cx, wanted);
         }
         // Reads that wait for the same record are adjacent, and are merged.
-        let mut together: Option<Wanted> = None;
+        let mut together: Option<PendingRead> = None;
         while let Some(mut wanted) =
             self.parked.next(Place::First(from, 0)..=Place::First(marks.high_water, u64::MAX))
         {
@@ -236,7 +241,7 @@ impl LocalReplica {
     }
 
     /// Answers a read whose condition was not met in time.
-    fn answer_late(&self, cx: &mut Context<'_>, place: Place, wanted: Wanted) {
+    fn answer_late(&self, cx: &mut Context<'_>, place: Place, wanted: PendingRead) {
         let marks = self.marks();
         let late = |why: String| Err(RequestError::unavailable(UnavailableReason::Late, why));
         let answer = match place {
@@ -282,7 +287,7 @@ mod tests {
     #[test]
     fn a_merged_read_waits_as_long_as_one_of_its_readers_does() {
         let (mut parked, until) = (Parked::default(), Monotonic(9));
-        let wanted = Wanted {
+        let wanted = PendingRead {
             origin: client(1),
             others: vec![client(2), client(3)],
             from: Index(5),

@@ -13,7 +13,7 @@
 //! - **Not known here.** The leader: repair does not need one.
 
 use super::log_writes::{Source, fitting};
-use super::{Context, LocalReplica};
+use super::{Context, PartitionReplica};
 use crate::model::transport::{PeerBody, PeerMessage};
 use crate::request::{DamageStatus, RequestError, UnavailableReason};
 use crate::shard::reads::ReadFor;
@@ -76,7 +76,7 @@ impl Unused for Repairs {
     };
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Records a description of where damage was found, unless there already is one.
     pub(crate) fn note_damage(&mut self, place: &str) {
         if self.repairs.place.is_empty() {

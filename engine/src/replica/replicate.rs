@@ -1,6 +1,6 @@
 //! Sending entries from a leader to its peers: from the tail cache, or from disk for peers that are behind.
 
-use super::{Context, LocalReplica};
+use super::{Context, PartitionReplica};
 use crate::model::transport::PeerBody;
 use crate::shard::reads::ReadFor;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(super) enum Fetch {
     Ready(Run),
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Sends each peer the entries that it lacks and that the WAL has frozen. Returns whether further entries wait only
     /// for the WAL's next batch.
     pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> bool {

@@ -4,7 +4,7 @@
 
 use super::consistent_core::Standing;
 use super::log_writes::Source;
-use super::{Asked, Context, LocalReplica, Origin, Round, Waiter, Wanted};
+use super::{Asked, Context, Origin, PartitionReplica, PendingRead, Round, Waiter};
 use crate::request::{
     BusyReason, Conditions, InvalidReason, Level, Patience, Request, RequestError, SessionScope, Until,
 };
@@ -27,9 +27,9 @@ pub(super) const HANDING_OVER: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::HandingOver };
 
 /// Returns a read of the whole log, for the caller to narrow down.
-fn wanted(cx: &Context<'_>, origin: Origin, level: Level, patience: Patience) -> Wanted {
+fn wanted(cx: &Context<'_>, origin: Origin, level: Level, patience: Patience) -> PendingRead {
     let now = cx.clock.now;
-    Wanted {
+    PendingRead {
         origin,
         others: Vec::new(),
         from: Index(1),
@@ -44,7 +44,7 @@ fn wanted(cx: &Context<'_>, origin: Origin, level: Level, patience: Patience) ->
     }
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Whether a request writes to the log of a leader. Only such a request may have to wait for room in the WAL.
     pub(crate) fn writes(&self, request: &Request) -> bool {
         matches!(request, Request::Append { .. } | Request::OpenSession { .. }) && self.replica.is_leader()
@@ -115,8 +115,9 @@ impl LocalReplica {
                 self.propose(cx, origin, (None, Some(key), Conditions::default()), &Bytes::new(), 0);
             }
             Request::Read { from, to, bytes_max, level, patience, .. } => {
-                let wanted = Wanted { from: from.max(Index(1)), to, ..wanted(cx, origin, level, patience) };
-                self.read(cx, Wanted { bytes_max: bytes_max as usize, ..wanted });
+                let wanted =
+                    PendingRead { from: from.max(Index(1)), to, ..wanted(cx, origin, level, patience) };
+                self.read(cx, PendingRead { bytes_max: bytes_max as usize, ..wanted });
             }
             Request::Query { level, .. }
                 if level != Level::Local
@@ -126,7 +127,10 @@ impl LocalReplica {
             }
             Request::Query { level, patience, query, .. } => {
                 let awaits = if patience.until == Until::Answered { Until::Answered } else { Until::Applied };
-                self.read(cx, Wanted { awaits, query: Some(query), ..wanted(cx, origin, level, patience) });
+                self.read(
+                    cx,
+                    PendingRead { awaits, query: Some(query), ..wanted(cx, origin, level, patience) },
+                );
             }
             Request::Reconfigure { expect, voters, learners, .. } => {
                 self.reconfigure(cx, origin, expect, voters, learners);

@@ -11,7 +11,7 @@
 //! a full disk, once the peer has confirmed nothing for [`PATIENCE`].
 
 use super::log_writes::Source;
-use super::{Beginning, Begun, Context, LocalReplica};
+use super::{Beginning, Begun, Context, PartitionReplica};
 use crate::mailbox::pin::PinFor;
 use crate::model::keep::HeldBy;
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl Done {
     }
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     /// The time of the next check for retention or for the state machine, even if nothing else happens. Most replicas
     /// need none.
     pub(super) fn upkeep_deadline(&self) -> Option<Monotonic> {

@@ -6,7 +6,7 @@
 //! else is promised about it.
 
 use crate::model::keep::Keep;
-use crate::replica::LocalReplica;
+use crate::replica::PartitionReplica;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,14 +18,14 @@ use tidelog_wal::Wal;
 /// Replicas by partition. Partitions are numbered densely from 0; those that live elsewhere leave a gap.
 #[derive(Default)]
 pub(crate) struct Partitions {
-    slots: Vec<Option<Box<LocalReplica>>>,
+    slots: Vec<Option<Box<PartitionReplica>>>,
     /// The values that the replicas share.
     common: Common,
     keep: Option<Arc<Keep>>,
 }
 
 impl Partitions {
-    pub(crate) fn insert(&mut self, id: PartitionId, mut partition: LocalReplica) {
+    pub(crate) fn insert(&mut self, id: PartitionId, mut partition: PartitionReplica) {
         partition.share(&mut self.common, &mut self.keep);
         let at = slot(id).expect("the configuration's partitions are checked against the limit");
         if self.slots.len() <= at {
@@ -36,15 +36,15 @@ impl Partitions {
         }
     }
 
-    pub(crate) fn remove(&mut self, id: PartitionId) -> Option<LocalReplica> {
+    pub(crate) fn remove(&mut self, id: PartitionId) -> Option<PartitionReplica> {
         self.slots.get_mut(slot(id)?)?.take().map(|partition| *partition)
     }
 
-    pub(crate) fn get(&self, id: PartitionId) -> Option<&LocalReplica> {
+    pub(crate) fn get(&self, id: PartitionId) -> Option<&PartitionReplica> {
         self.slots.get(slot(id)?)?.as_deref()
     }
 
-    pub(crate) fn get_mut(&mut self, id: PartitionId) -> Option<&mut LocalReplica> {
+    pub(crate) fn get_mut(&mut self, id: PartitionId) -> Option<&mut PartitionReplica> {
         self.slots.get_mut(slot(id)?)?.as_deref_mut()
     }
 
@@ -67,17 +67,17 @@ impl Partitions {
     }
 
     /// Iterates over all replicas, in the order of their numbers.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (PartitionId, &LocalReplica)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionReplica)> {
         let data = (0..).map(PartitionId).zip(self.slots.iter().skip(1));
         let core = self.slots.first().map(|slot| (PartitionId::CORE, slot));
         data.chain(core).filter_map(|(id, slot)| Some((id, slot.as_deref()?)))
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut LocalReplica> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut PartitionReplica> {
         self.slots.iter_mut().filter_map(Option::as_deref_mut)
     }
 
-    pub(crate) fn into_iter(self) -> impl Iterator<Item = (PartitionId, LocalReplica)> {
+    pub(crate) fn into_iter(self) -> impl Iterator<Item = (PartitionId, PartitionReplica)> {
         let ids = std::iter::once(PartitionId::CORE).chain((0..).map(PartitionId));
         ids.zip(self.slots).filter_map(|(id, slot)| Some((id, *slot?)))
     }

@@ -5,8 +5,8 @@
 //! log must be committed ([`tidelog_consensus::Replica::ask_read_index`]).
 
 use super::parked::Place;
-use super::{Context, LocalReplica, Round};
-use crate::replica::Wanted;
+use super::{Context, PartitionReplica, Round};
+use crate::replica::PendingRead;
 use crate::request::{InvalidReason, Level, Records, Reply, RequestError, UnavailableReason, Until};
 use crate::shard::reads::ReadFor;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use tidelog_wal::Run;
 /// The maximum number of a partition's linearizable reads that wait for their round.
 pub(crate) const READS_WAITING_MAX: usize = 4096;
 
-impl LocalReplica {
+impl PartitionReplica {
     /// Handles a new read, or resumes one that has waited.
-    pub(super) fn read(&mut self, cx: &mut Context<'_>, wanted: Wanted) {
+    pub(super) fn read(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
         match wanted.level {
             Level::Local => self.reflect(cx, wanted, Index::ZERO),
             Level::Stale(most) => match self.replica.staleness(cx.clock) {
@@ -59,7 +59,7 @@ impl LocalReplica {
     }
 
     /// Continues a read whose level is satisfied. The read must reflect the entry at `index`.
-    fn reflect(&mut self, cx: &mut Context<'_>, wanted: Wanted, index: Index) {
+    fn reflect(&mut self, cx: &mut Context<'_>, wanted: PendingRead, index: Index) {
         let marks = self.marks();
         match wanted.awaits {
             Until::Applied | Until::Answered if marks.applied < index => {
@@ -75,7 +75,7 @@ impl LocalReplica {
     }
 
     /// Answers a read whose required entries the state machine has applied.
-    pub(super) fn answer_applied(&mut self, cx: &mut Context<'_>, wanted: Wanted) {
+    pub(super) fn answer_applied(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
         if let Some(query) = &wanted.query {
             let answer = self.answer_query(query);
             let is_empty = matches!(&answer, Ok(Reply::Answer { answer }) if answer.is_empty());
@@ -96,19 +96,19 @@ impl LocalReplica {
     }
 
     /// Returns an upper bound on the age of the state that an answer shows now.
-    pub(super) fn staleness_of(&self, cx: &Context<'_>, wanted: &Wanted) -> Option<Duration> {
+    pub(super) fn staleness_of(&self, cx: &Context<'_>, wanted: &PendingRead) -> Option<Duration> {
         let fresh = self.replica.fresh_since(cx.clock).max(wanted.fresh)?;
         Some(cx.clock.now.since(fresh))
     }
 
     /// Continues a read whose read index is confirmed. The entries up to `index` are all that it must reflect.
-    pub(super) fn proven(&mut self, cx: &mut Context<'_>, mut wanted: Wanted, index: Index) {
+    pub(super) fn proven(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead, index: Index) {
         wanted.fresh = Some(wanted.came);
         self.reflect(cx, wanted, index);
     }
 
     /// Starts a read round, which waits for the proof that this replica leads, or for the leader's read index.
-    pub(super) fn read_round(&mut self, cx: &mut Context<'_>, wanted: Wanted) {
+    pub(super) fn read_round(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
         if self.rounds.len() >= READS_WAITING_MAX {
             let busy = RequestError::busy(cx.retry_after);
             return cx.respond_reader(wanted, Err(busy));
@@ -150,7 +150,7 @@ impl LocalReplica {
     }
 
     /// Queues a read that is ready to be answered for its share of a turn.
-    pub(super) fn serve(&mut self, cx: &mut Context<'_>, wanted: Wanted) {
+    pub(super) fn serve(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
         if let Err(wanted) = cx.reads.wait(self.id, wanted) {
             let busy = RequestError::busy(cx.retry_after);
             cx.respond_reader(wanted, Err(busy));
@@ -160,7 +160,11 @@ impl LocalReplica {
     /// Answers a read in its turn, or starts a disk read for it. Returns the bytes that this used, or the read itself
     /// if it must wait for other disk reads.
     #[allow(clippy::result_large_err)] // the read itself, given back
-    pub(crate) fn serve_now(&mut self, cx: &mut Context<'_>, wanted: Wanted) -> Result<usize, Wanted> {
+    pub(crate) fn serve_now(
+        &mut self,
+        cx: &mut Context<'_>,
+        wanted: PendingRead,
+    ) -> Result<usize, PendingRead> {
         let marks = self.marks();
         let (from, high_water) = (wanted.from.max(Index(1)), marks.high_water);
         let last = wanted.to.map_or(high_water, |to| to.min(high_water));
@@ -201,7 +205,7 @@ impl LocalReplica {
         Ok(0)
     }
 
-    pub(crate) fn answer_read(&self, cx: &mut Context<'_>, wanted: Wanted, run: Run) {
+    pub(crate) fn answer_read(&self, cx: &mut Context<'_>, wanted: PendingRead, run: Run) {
         let marks = self.marks();
         assert!(run.last <= marks.high_water, "nothing above the high-water mark reaches a reader");
         let records = filled!(Records {
@@ -215,7 +219,7 @@ impl LocalReplica {
     }
 
     /// Answers a client whose disk read failed. If its entries were removed meanwhile, the answer is *truncated*.
-    pub(crate) fn refuse_read(&self, cx: &mut Context<'_>, wanted: Wanted, error: RequestError) {
+    pub(crate) fn refuse_read(&self, cx: &mut Context<'_>, wanted: PendingRead, error: RequestError) {
         let first = self.first_readable();
         let gone = wanted.from.max(Index(1)) < first;
         let error = if gone { RequestError::Truncated { first } } else { error };

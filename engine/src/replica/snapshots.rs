@@ -6,7 +6,7 @@
 //! state, so the limits are those of a pin.
 
 use super::log_writes::Source;
-use super::{Context, LocalReplica, Machine};
+use super::{Context, Machine, PartitionReplica};
 use crate::model::state_machine::{SnapshotView, StateMachine};
 use crate::model::transport::{PeerBody, SnapshotMessage};
 use bytes::Bytes;
@@ -70,7 +70,7 @@ pub(super) struct Fetcher {
 /// The peers that have asked for a snapshot, and have not caught up since.
 pub(super) type Fetchers = BTreeMap<NodeId, Fetcher>;
 
-impl LocalReplica {
+impl PartitionReplica {
     /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
     pub(crate) fn lacks_snapshot(&self) -> Option<Index> {
         if self.is_alone() || self.replica.is_leader() || self.is_restoring() {

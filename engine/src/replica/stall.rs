@@ -10,7 +10,7 @@
 //!
 //! A node that has applied a skipped entry has another state than its peers. It stalls at the skip, and fetches a snapshot.
 
-use super::{Context, LocalReplica};
+use super::{Context, PartitionReplica};
 use crate::model::state_machine::Fatal;
 use crate::request::{InvalidReason, RequestError, UnavailableReason, WaitStatus};
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl Stall {
     }
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     pub(crate) fn stall(&self) -> Option<&Stall> {
         self.machine.as_ref()?.stall.as_deref()
     }

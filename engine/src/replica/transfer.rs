@@ -5,7 +5,7 @@
 //! transfer get the same answer.
 
 use super::log_writes::Source;
-use super::{Context, LocalReplica, Origin};
+use super::{Context, Origin, PartitionReplica};
 use crate::request::{Reply, RequestError, TransferReason};
 use tidelog_consensus::NoTransfer;
 use tidelog_types::{Generation, Monotonic, NodeId};
@@ -24,7 +24,7 @@ pub(crate) struct Transfer {
     until: Monotonic,
 }
 
-impl LocalReplica {
+impl PartitionReplica {
     /// The number of requests that wait for the end of the transfer.
     pub(crate) fn asked_transfers(&self) -> usize {
         self.transfer.as_ref().map_or(0, |transfer| transfer.asked.len())

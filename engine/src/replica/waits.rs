@@ -1,6 +1,6 @@
 //! The waits of a replica that have no time limit, as the status names them. `docs/operations.md` lists them.
 
-use super::LocalReplica;
+use super::PartitionReplica;
 use crate::request::{PartitionStatus, WaitStatus};
 use core::time::Duration;
 use tidelog_types::{Monotonic, PartitionId, filled};
@@ -10,7 +10,7 @@ const COMMIT_WAIT: Duration = Duration::from_secs(10);
 const PLAN: &str = "tidelog recover plan";
 
 /// The wait of a replica, once it has lasted longer than an election or a write explains.
-pub(crate) fn of(local: &LocalReplica, status: &PartitionStatus, now: Monotonic) -> Option<WaitStatus> {
+pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monotonic) -> Option<WaitStatus> {
     let (partition, node) = (PartitionId(status.partition), local.replica.member().node);
     let wait = |kind: &str, waited: Duration, waits_for: String, command: String| {
         filled!(WaitStatus {

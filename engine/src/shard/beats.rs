@@ -525,7 +525,11 @@ impl Replicas {
 
     /// Calls `visit` on each replica whose partition this shard shares with `peer`, and marks it for the end of the
     /// turn.
-    fn visit_shared(&mut self, peer: PeerShard, mut visit: impl FnMut(&mut crate::replica::LocalReplica)) {
+    fn visit_shared(
+        &mut self,
+        peer: PeerShard,
+        mut visit: impl FnMut(&mut crate::replica::PartitionReplica),
+    ) {
         let Replicas { partitions, touched, .. } = self;
         for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
             visit(p);

@@ -22,7 +22,7 @@ use super::members::SINGLE_VOTERS;
 use super::turn::split;
 use crate::mailbox::origin::Origin;
 use crate::model::view::{News, NodeView};
-use crate::replica::LocalReplica;
+use crate::replica::PartitionReplica;
 use crate::request::{InvalidReason, Request, RequestError, WaitStatus};
 use bytes::Bytes;
 use moves::{Moves, Obstacle, Step};
@@ -163,7 +163,7 @@ impl Shard {
         Some(&self.core_replica()?.stall()?.why)
     }
 
-    pub(super) fn core_replica(&self) -> Option<&LocalReplica> {
+    pub(super) fn core_replica(&self) -> Option<&PartitionReplica> {
         self.life.as_ref()?.replicas.partitions.get(PartitionId::CORE)
     }
 
@@ -225,7 +225,7 @@ impl Shard {
     /// Sends the map and the granted tokens to the node, if they have changed.
     fn hand_out_map(&mut self, core: PartitionId, news: &mut Vec<News>) {
         let replica = self.life.as_ref().and_then(|life| life.replicas.partitions.get(core));
-        let Some(state) = replica.and_then(LocalReplica::core) else { return };
+        let Some(state) = replica.and_then(PartitionReplica::core) else { return };
         if self.core.given.as_ref().is_none_or(|given| given.version() != state.map().version()) {
             let map = self.core.given.insert(Arc::new(state.map().clone()));
             news.push(News::Map(Arc::clone(map)));
@@ -318,7 +318,7 @@ impl Shard {
         let (clock, Some(life)) = (self.clock, &self.life) else { return };
         let (mut reports, mut again) = (Vec::new(), REPORT_EVERY);
         self.core.unreported.retain(|partition, (sent, repeat_at)| {
-            let replica = life.replicas.partitions.get(*partition).map(LocalReplica::replica);
+            let replica = life.replicas.partitions.get(*partition).map(PartitionReplica::replica);
             let (Some(replica), Some(held)) = (replica, map.held(*partition)) else { return false };
             if !replica.is_leader() {
                 return false;

@@ -12,7 +12,7 @@ use crate::model::identity::Identity;
 use crate::model::state_machine::StateMachine;
 use crate::replica::core_machine::CoreMachine;
 use crate::replica::schedule::Partitions;
-use crate::replica::{LocalReplica, Machine, Shared, Start, refuse_ahead};
+use crate::replica::{Machine, PartitionReplica, Shared, Start, refuse_ahead};
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::batch_delay::Returning;
 use crate::shard::reads::Reads;
@@ -216,7 +216,7 @@ impl Shard {
             others.extend(fg.finish());
             let marks = self.marks.get(&id).cloned().unwrap_or_default();
             marks.note_cluster(cluster);
-            let mut partition = LocalReplica::new(id, replica, machine, marks, self.options.keep, clock);
+            let mut partition = PartitionReplica::new(id, replica, machine, marks, self.options.keep, clock);
             let place = self
                 .report
                 .as_ref()

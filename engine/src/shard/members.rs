@@ -9,7 +9,7 @@
 use super::Shard;
 use super::turn::{Replicas, split};
 use crate::model::transport::{PeerBody, PeerMessage};
-use crate::replica::LocalReplica;
+use crate::replica::PartitionReplica;
 use crate::request::{InvalidReason, Request, RequestError, UnavailableReason};
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, Free, Message, Replica, Restored};
@@ -168,7 +168,8 @@ impl Shard {
             let machine = self.machine_of(&life.founding, id);
             let marks = self.marks.get(&id).cloned().unwrap_or_default();
             marks.note_cluster(life.cluster);
-            let mut partition = LocalReplica::new(id, replica, machine, marks, self.options.keep, self.clock);
+            let mut partition =
+                PartitionReplica::new(id, replica, machine, marks, self.options.keep, self.clock);
             for peer in self.connected.iter().filter(|peer| peer.holds(id)) {
                 partition.peer_up(self.clock, peer.node);
             }

@@ -78,7 +78,7 @@ use crate::model::state_machine::StateMachine;
 use crate::model::transport::{Beat, Event, Expelled, PeerShard, Transport};
 use crate::model::view::{News, NodeView};
 use crate::replica::schedule::Visits;
-use crate::replica::{LocalReplica, Machine};
+use crate::replica::{Machine, PartitionReplica};
 use crate::request::{BusyReason, RequestError};
 use crate::snapshot::Restores;
 use small_file::SmallFile;
@@ -366,7 +366,7 @@ impl Shard {
 
     /// The replica of a partition, for checkers and status.
     pub fn replica(&self, partition: PartitionId) -> Option<&Replica> {
-        self.life.as_ref()?.replicas.partitions.get(partition).map(LocalReplica::replica)
+        self.life.as_ref()?.replicas.partitions.get(partition).map(PartitionReplica::replica)
     }
 
     /// The WAL, for checkers and measurements.

@@ -5,7 +5,7 @@ use super::turn::Life;
 use super::{DISK_FULL, Shard};
 use crate::model::transport::PeerShard;
 use crate::model::view::News;
-use crate::replica::LocalReplica;
+use crate::replica::PartitionReplica;
 use crate::request::{Request, RequestError};
 use std::collections::BTreeSet;
 use tidelog_consensus::Configuration;
@@ -69,7 +69,7 @@ impl Shard {
         // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
         // exclusion durable.
         self.transport.barred(io);
-        life.replicas.partitions.iter_mut().for_each(LocalReplica::bar);
+        life.replicas.partitions.iter_mut().for_each(PartitionReplica::bar);
         life.replicas.touch_all();
         news.push(News::Barred(barred));
     }

@@ -4,7 +4,7 @@ use super::Shard;
 use super::reads::{READS_MAX, WAITING_MAX};
 use super::siblings::Siblings;
 use crate::model::transport::Queue;
-use crate::replica::{LocalReplica, PARKED_MAX, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
+use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::BoundStatus;
 use crate::snapshot::PIECES_WAITING_MAX;
 use tidelog_types::filled;
@@ -14,10 +14,10 @@ impl Shard {
     pub fn queues(&self) -> impl Iterator<Item = Queue> {
         self.life.iter().flat_map(|life| {
             let lengths = [
-                LocalReplica::held,
-                LocalReplica::rounds,
-                LocalReplica::parked,
-                LocalReplica::asked_transfers,
+                PartitionReplica::held,
+                PartitionReplica::rounds,
+                PartitionReplica::parked,
+                PartitionReplica::asked_transfers,
             ];
             let mut longest = [0; 4];
             for (_, replica) in life.replicas.partitions.iter() {

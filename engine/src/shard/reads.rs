@@ -6,7 +6,7 @@
 //! however many reads are requested.
 
 use crate::mailbox::origin::Origin;
-use crate::replica::Wanted;
+use crate::replica::PendingRead;
 use crate::shard::log_load::{CatchUp, LogLoad};
 use crate::shard::sweeps::Sweeps;
 use std::collections::{BTreeMap, VecDeque};
@@ -37,7 +37,7 @@ const FETCHES_MAX: usize = 4;
 #[derive(Debug)]
 pub(crate) enum ReadFor {
     /// A client's read.
-    Client { partition: PartitionId, wanted: Wanted },
+    Client { partition: PartitionId, wanted: PendingRead },
     /// Entries for a peer that is behind.
     Peer { partition: PartitionId, peer: NodeId },
     /// Entries for a peer whose log is damaged.
@@ -76,11 +76,11 @@ pub(crate) struct Reads {
     /// The maximum bytes of the clients' reads in flight.
     client_bytes: usize,
     /// The queued reads of clients.
-    waiting: VecDeque<(PartitionId, Wanted)>,
+    waiting: VecDeque<(PartitionId, PendingRead)>,
     repairs: usize,
     fetches: usize,
     in_flight: BTreeMap<ReadId, ReadFor>,
-    refused: Option<Wanted>,
+    refused: Option<PendingRead>,
 }
 
 impl Reads {
@@ -140,7 +140,7 @@ impl Reads {
 
     /// Queues a client's read, or returns it if the queue is full.
     #[allow(clippy::result_large_err)] // the read itself, given back
-    pub(crate) fn wait(&mut self, partition: PartitionId, wanted: Wanted) -> Result<(), Wanted> {
+    pub(crate) fn wait(&mut self, partition: PartitionId, wanted: PendingRead) -> Result<(), PendingRead> {
         if self.waiting.len() >= WAITING_MAX {
             return Err(wanted);
         }
@@ -149,12 +149,12 @@ impl Reads {
     }
 
     /// Takes the first queued read.
-    pub(crate) fn next_waiting(&mut self) -> Option<(PartitionId, Wanted)> {
+    pub(crate) fn next_waiting(&mut self) -> Option<(PartitionId, PendingRead)> {
         self.waiting.pop_front()
     }
 
     /// Puts a read back at the front of the queue.
-    pub(crate) fn wait_first(&mut self, partition: PartitionId, wanted: Wanted) {
+    pub(crate) fn wait_first(&mut self, partition: PartitionId, wanted: PendingRead) {
         self.waiting.push_front((partition, wanted));
     }
 
@@ -186,7 +186,7 @@ impl Reads {
     }
 
     /// The client's read that [`Self::start`] just refused.
-    pub(crate) fn refused(&mut self) -> Option<Wanted> {
+    pub(crate) fn refused(&mut self) -> Option<PendingRead> {
         self.refused.take()
     }
 
@@ -209,7 +209,7 @@ impl Reads {
     }
 
     /// Forgets all reads, because the WAL is being reopened, and returns those of clients.
-    pub(crate) fn abandon(&mut self) -> Vec<Wanted> {
+    pub(crate) fn abandon(&mut self) -> Vec<PendingRead> {
         (self.clients, self.client_bytes, self.repairs) = (0, 0, 0);
         let in_flight = std::mem::take(&mut self.in_flight).into_values().filter_map(|what| match what {
             ReadFor::Client { wanted, .. } => Some(wanted),

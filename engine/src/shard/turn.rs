@@ -13,7 +13,7 @@ use crate::model::address_book::AddressBook;
 use crate::model::error::Error;
 use crate::model::transport::{PeerMessage, PeerShard, Transport};
 use crate::replica::schedule::{AHEAD, Idle, Partitions, Ticks, Touched};
-use crate::replica::{Context, LocalReplica, Shared};
+use crate::replica::{Context, PartitionReplica, Shared};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::shard::batch_delay::Returning;
 use crate::shard::reads::{Reads, TURN_BYTES_MAX, TURN_READS_MAX};
@@ -108,7 +108,7 @@ impl Replicas {
     }
 
     /// The replicas of the partitions that this shard has in common with a peer's.
-    pub(super) fn shared_with(&mut self, peer: PeerShard) -> impl Iterator<Item = &mut LocalReplica> {
+    pub(super) fn shared_with(&mut self, peer: PeerShard) -> impl Iterator<Item = &mut PartitionReplica> {
         self.partitions.iter_mut().filter(move |p| peer.holds(p.id()))
     }
 
@@ -458,7 +458,7 @@ impl Shard {
                 replicas.ticks.want(id, p.deadline());
             }
             let period_ended = replicas.idle.turn(now, &touched, |id| {
-                replicas.partitions.get_mut(id).into_iter().for_each(LocalReplica::shrink);
+                replicas.partitions.get_mut(id).into_iter().for_each(PartitionReplica::shrink);
                 cx.wal.shrink(id);
             });
             if period_ended {

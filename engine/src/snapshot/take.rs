@@ -4,7 +4,7 @@
 //! has the suffix `.recv` and the peer's number, and grows only by parts whose checksums are right. So the transfer can
 //! resume after a broken channel, a silent peer, or a restart of either node. The complete file is synced, read back,
 //! verified from the first byte to the last, and renamed. It counts once the log begins after it
-//! ([`LocalReplica::install`]), which is one durable step; until then an opening removes it.
+//! ([`PartitionReplica::install`]), which is one durable step; until then an opening removes it.
 //!
 //! - **Every request has a timeout.** A peer that is silent is asked again, and then another one.
 //! - **Valid data is kept.** A late or repeated piece is ignored, and a file is given up only for a later snapshot, or
@@ -16,7 +16,7 @@ use super::files::{self, BASE_BYTES_MAX};
 use super::format::{CHUNK_BYTES, FormatError, Header, Part, Piece, Walk};
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
-use crate::replica::{Context, LocalReplica};
+use crate::replica::{Context, PartitionReplica};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -304,7 +304,7 @@ impl Job {
     }
 
     /// Requests the next piece from the peer that sent this file, or from the next peer.
-    fn ask(&mut self, cx: &mut Context<'_>, replica: &LocalReplica) {
+    fn ask(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) {
         let sources = replica.snapshot_sources();
         let own = |member: &&Member| self.source.is_some_and(|(node, _)| node == member.node);
         let faithful = sources.iter().find(own).filter(|_| self.in_vain < PATIENCE);
@@ -501,7 +501,7 @@ impl Job {
     }
 
     /// Installs the complete, renamed file in the replica.
-    fn install(&mut self, cx: &mut Context<'_>, replica: &mut LocalReplica) {
+    fn install(&mut self, cx: &mut Context<'_>, replica: &mut PartitionReplica) {
         let (partition, base) = (self.partition, std::mem::take(&mut self.base));
         let Some((from, covered)) = self.source else { return self.step = Step::Over };
         let taken = match SnapshotMeta::decode(&base) {

@@ -8,7 +8,7 @@
 //! leaders, and can also expire a lease.
 
 use super::Shard;
-use crate::replica::LocalReplica;
+use crate::replica::PartitionReplica;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_io::Io;
@@ -86,7 +86,7 @@ impl Shard {
     /// Returns the generation and the state of the core, if this node leads it. The state may lack the last commands.
     /// So each decision names the state that it saw, and changes nothing if that is outdated.
     fn led_core(&self, core: PartitionId) -> Option<(Generation, &Core)> {
-        let replica: &LocalReplica = self.life.as_ref()?.replicas.partitions.get(core)?;
+        let replica: &PartitionReplica = self.life.as_ref()?.replicas.partitions.get(core)?;
         let leads = replica.replica().is_leader();
         replica.core().filter(|_| leads).map(|state| (replica.replica().generation(), state))
     }
