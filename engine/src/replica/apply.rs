@@ -225,7 +225,7 @@ impl PartitionReplica {
             self.machine.as_ref().filter(|m| m.may_apply()).map(|m| (m.seen_to().next(), m.pace))
             && first <= limit
             && !self.apply_reading
-            && cx.shared.applying.may(self.id, cx.io.moment())
+            && cx.applying.may(self.id, cx.io.moment())
         {
             match cx.wal.cached(self.id, first, limit, pace.bytes()) {
                 Some(run) => self.apply_run(cx, &run),
@@ -260,8 +260,8 @@ impl PartitionReplica {
         let id = self.id;
         let machine = self.machine.as_mut().expect("only called with a state machine");
         let begun = cx.io.moment();
-        let (until, mut bytes) = (cx.shared.applying.end_of_run(begun), 0);
-        let mut result = std::mem::take(&mut cx.shared.result);
+        let (until, mut bytes) = (cx.applying.end_of_run(begun), 0);
+        let mut result = std::mem::take(&mut cx.scratch.result);
         let records = run.pieces.iter().flat_map(|piece| record::records(piece));
         for record in records {
             let (_, header, payload) = record.expect("runs hold verified records");
@@ -275,7 +275,7 @@ impl PartitionReplica {
                     machine.fail();
                     let why = why.to_string();
                     let error = Error::StateMachine { partition: id, index: header.index, why };
-                    cx.shared.failed.get_or_insert(error);
+                    cx.outbox.fail(error);
                     break;
                 }
             };
@@ -293,10 +293,10 @@ impl PartitionReplica {
         }
         // Drop an oversized buffer, so that one long result does not hold memory for ever.
         if result.capacity() <= 2 * RESULT_BYTES_MAX {
-            cx.shared.result = result;
+            cx.scratch.result = result;
         }
         machine.pace.note(cx.io.moment().since(begun));
-        cx.shared.applying.took(bytes);
+        cx.applying.took(bytes);
     }
 
     /// Answers the appends whose entries are committed but will not be applied while they wait.

@@ -64,7 +64,7 @@ impl PartitionReplica {
         if applied > last.max(self.replica.marks().high_water) {
             machine.fail();
             let why = MachineRefusal::Ahead { partition, applied, last }.to_string();
-            cx.shared.failed.get_or_insert(Error::recovery(RecoveryReason::StateMachine, why));
+            cx.outbox.fail(Error::recovery(RecoveryReason::StateMachine, why));
         }
     }
 

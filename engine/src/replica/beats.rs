@@ -51,8 +51,8 @@ impl PartitionReplica {
 
     /// Serves the reads that answered shard heartbeats have confirmed. Returns whether other reads still wait.
     pub(crate) fn read_by_beats(&mut self, cx: &mut Context<'_>) -> bool {
-        self.hear_beats(&cx.shared.beats, cx.clock);
-        self.replica.read_by_beats(cx.clock, &mut cx.shared.effects);
+        self.hear_beats(cx.beats, cx.clock);
+        self.replica.read_by_beats(cx.clock, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
         self.replica.awaits_proof()
     }
@@ -91,7 +91,7 @@ impl PartitionReplica {
         generation: Generation,
         mark: Index,
     ) {
-        self.replica.learn_mark(leader, generation, mark, &mut cx.shared.effects);
+        self.replica.learn_mark(leader, generation, mark, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
     }
 
@@ -114,7 +114,7 @@ impl PartitionReplica {
     pub(crate) fn bond_ended(&mut self, cx: &mut Context<'_>, node: NodeId, generation: Option<Generation>) {
         match generation {
             Some(generation) if self.replica.unfollowed(node, generation) => {}
-            _ => self.replica.leadership_ended(cx.clock, node, generation, &mut cx.shared.effects),
+            _ => self.replica.leadership_ended(cx.clock, node, generation, &mut cx.scratch.effects),
         }
         self.settle(cx, Source::None);
     }

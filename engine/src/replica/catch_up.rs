@@ -102,7 +102,7 @@ impl PartitionReplica {
     pub(super) fn take_base(&mut self, cx: &mut Context<'_>, from: Member, came: Entries<'_>) {
         let Some(base) = came.base else { return };
         let damaged = self.replica.damaged_entries();
-        if self.replica.recover(cx.clock, base, &mut cx.shared.effects) {
+        if self.replica.recover(cx.clock, base, &mut cx.scratch.effects) {
             tracing::warn!(
                 partition = %self.id, from = %from.node, first = %base.start().index.next(), damaged,
                 "the log begins later: no replica has the damaged entries before that any more, and readers do not see them"

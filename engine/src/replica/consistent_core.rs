@@ -19,7 +19,7 @@ impl PartitionReplica {
     /// Checks an append's fencing token against the consistent core's grants.
     pub(super) fn standing_of(&self, cx: &Context<'_>, fence: Fence) -> Standing {
         let (known, floor) = (self.replica.newest_token(fence.resource), self.replica.token_floor());
-        standing(fence, known, floor, cx.shared.granted.as_deref())
+        standing(fence, known, floor, cx.granted.as_deref())
     }
 
     /// Forwards a command of this node to the leader. It may be lost, so the sender watches the state and sends it

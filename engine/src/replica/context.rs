@@ -1,75 +1,36 @@
 //! The parts of the shard that a replica needs during a call.
 
 use super::apply_share::Applying;
-use super::{Asked, Heard, PendingRead, Waiter};
+use super::{Asked, Outbox, PendingRead, Waiter};
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
-use crate::model::error::Error;
-use crate::model::identity::Barred;
 use crate::model::transport::Transport;
 use crate::request::{Reply, RequestError, Response};
 use crate::shard::batch_delay::Returning;
-use crate::shard::beats::{Beats, Leases};
+use crate::shard::beats::Beats;
 use crate::shard::log_load::LogLoad;
 use crate::shard::reads::Reads;
 use bytes::Bytes;
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 use tidelog_consensus::{Disk, Effects, Reconfiguration};
 use tidelog_io::Io;
 use tidelog_metadata::Granted;
 use tidelog_types::{Clock, EntryMeta, Index, NodeId, PartitionId, Position};
 use tidelog_wal::Wal;
 
-/// The state that the partitions of a shard share: scratch space for one call, and work that is pending for some of
-/// them.
+/// Buffers that the replicas of a shard use during one call, so that a call allocates nothing.
 #[derive(Debug, Default)]
-pub(crate) struct Shared {
+pub(crate) struct Scratch {
     /// The effects of the current step.
     pub(super) effects: Effects,
     /// The headers of the records in the current message. `changes` has the content of those that change the members.
     pub(super) metas: Vec<EntryMeta>,
     pub(super) changes: Vec<(Index, Reconfiguration)>,
-    /// Partitions with steps that the growing batch had no room for.
-    pub(crate) unwritten: Vec<PartitionId>,
-    /// Partitions with damaged entries.
-    pub(crate) damaged: BTreeSet<PartitionId>,
-    /// Peers that violated the protocol, with the reason.
-    pub(crate) accused: Vec<(NodeId, PartitionId, &'static str)>,
-    /// Set if this node lacks an entry that it had confirmed, and must be excluded.
-    pub(crate) barred: Option<Barred>,
-    /// Partitions that have no replica on this node any more.
-    pub(crate) left: Vec<PartitionId>,
-    /// Partitions whose leaders send to a replica that this node does not have yet,
-    /// and the entry that added it.
-    pub(crate) joining: Vec<(PartitionId, Position)>,
-    /// Snapshot messages from peers.
-    pub(crate) heard: Vec<Heard>,
-    /// Partitions whose state machines are to be restored from a peer's snapshot.
-    pub(crate) installed: Vec<PartitionId>,
-    /// The failure of a state machine. The node must end with this error.
-    pub(crate) failed: Option<Error>,
     /// The result that a state machine writes, emptied for each entry.
     pub(super) result: Vec<u8>,
-    /// The state machines' share of this turn.
-    pub(crate) applying: Applying,
-    /// The shard heartbeats.
-    pub(crate) beats: Beats,
-    /// Partitions whose reads may wait for entries.
-    pub(crate) parked: BTreeSet<PartitionId>,
-    /// The write load of the WAL.
-    pub(crate) load: LogLoad,
-    /// The fencing tokens that the consistent core has granted, as far as this node knows.
-    pub(crate) granted: Option<Arc<Granted>>,
 }
 
-impl Shared {
-    /// Creates the state for a newly opened WAL.
-    pub(crate) fn new(leases: Option<Leases>) -> Shared {
-        Shared { beats: Beats::new(leases), ..Shared::default() }
-    }
-
+impl Scratch {
     /// Whether the effects of all steps have been processed.
     pub(crate) fn is_settled(&self) -> bool {
         self.effects.is_empty()
@@ -83,13 +44,18 @@ pub(crate) struct Context<'a> {
     pub(crate) transport: &'a mut dyn Transport,
     pub(crate) reads: &'a mut Reads,
     pub(crate) returning: &'a mut Returning,
-    pub(crate) shared: &'a mut Shared,
+    pub(crate) beats: &'a mut Beats,
+    pub(crate) load: &'a LogLoad,
+    pub(crate) applying: &'a mut Applying,
+    /// The fencing tokens that the consistent core has granted, as far as this node knows.
+    pub(crate) granted: &'a Option<Arc<Granted>>,
+    pub(crate) outbox: &'a mut Outbox,
+    pub(crate) scratch: &'a mut Scratch,
     pub(crate) clock: Clock,
     /// The health of the disk under the WAL.
     pub(crate) disk: Disk,
     pub(crate) cluster: u32,
     pub(crate) addresses: &'a AddressBook,
-    pub(crate) retry_after: Duration,
 }
 
 impl Context<'_> {

@@ -40,7 +40,7 @@ impl PartitionReplica {
         append.count = count as u64;
         let (metas, records) = (metas.get(..count).unwrap_or_default(), records.split_to(bytes));
         let message = Message::Free(Free::Append(append));
-        self.replica.step(cx.clock, from, message, Entries { metas, ..came }, &mut cx.shared.effects);
+        self.replica.step(cx.clock, from, message, Entries { metas, ..came }, &mut cx.scratch.effects);
         self.settle(cx, Source::Message { records: &records, metas });
     }
 

@@ -139,7 +139,7 @@ impl PartitionReplica {
 
     fn wait_for_room(&mut self, cx: &mut Context<'_>, ticket: Ticket, write: Write) {
         if self.unwritten.is_empty() {
-            cx.shared.unwritten.push(self.id);
+            cx.outbox.blocked(self.id);
         }
         self.unwritten.push_back((ticket, write));
     }

@@ -3,6 +3,7 @@
 use super::log_writes::Source;
 
 use super::{Asked, Context, Origin, PartitionReplica, Waiter};
+use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{InvalidReason, Reply, RequestError};
 use std::collections::BTreeSet;
 use tidelog_consensus::{Change, ChangeRefused};
@@ -15,7 +16,7 @@ impl PartitionReplica {
     /// cannot reach a majority, it also asks every connected node, because the partition may have continued on a node
     /// that this one has never heard of.
     pub(crate) fn ask_strangers(&mut self, cx: &mut Context<'_>, map: Option<&Map>) {
-        let (effects, beats, own) = (&mut cx.shared.effects, &cx.shared.beats, self.replica.member().node);
+        let (effects, beats, own) = (&mut cx.scratch.effects, &*cx.beats, self.replica.member().node);
         let reaches = |node| node == own || beats.is_connected(node, self.id);
         let dismissed = self.replica.dismissed_by().next().is_some();
         let mut asked = BTreeSet::new();
@@ -63,8 +64,8 @@ impl PartitionReplica {
         change: &Change,
     ) -> Result<(), ChangeRefused> {
         // The peers of a quiesced partition are heard only through shard heartbeats.
-        self.hear_beats(&cx.shared.beats, cx.clock);
-        let changed = self.replica.change(cx.clock, change, &mut cx.shared.effects);
+        self.hear_beats(cx.beats, cx.clock);
+        let changed = self.replica.change(cx.clock, change, &mut cx.scratch.effects);
         match changed {
             Ok(position) if position.index <= self.replica.marks().high_water => {
                 cx.respond(origin, Ok(Reply::Reconfigured { position }));
@@ -91,7 +92,7 @@ impl PartitionReplica {
 
     /// Handles an operator's statement that this replica no longer belongs to the partition.
     pub(super) fn forget(&mut self, cx: &mut Context<'_>, origin: Origin) {
-        if self.replica.forget(cx.clock, &mut cx.shared.effects) {
+        if self.replica.forget(cx.clock, &mut cx.scratch.effects) {
             cx.respond(origin, Ok(Reply::Forgotten));
             return self.settle(cx, Source::None);
         }
@@ -112,13 +113,17 @@ impl PartitionReplica {
         generation: Generation,
         chosen: NodeId,
     ) {
-        let answer = match self.replica.prepare_recovery(cx.clock, generation, chosen, &mut cx.shared.effects)
-        {
+        let answer = match self.replica.prepare_recovery(
+            cx.clock,
+            generation,
+            chosen,
+            &mut cx.scratch.effects,
+        ) {
             Ok(true) => {
                 tracing::info!(partition = %self.id, %generation, %chosen, "the replica is prepared for a recovery");
                 Ok(Reply::Prepared)
             }
-            Ok(false) => Err(RequestError::busy(cx.retry_after)),
+            Ok(false) => Err(RequestError::busy(RETRY_AFTER)),
             Err(why) => {
                 let node = self.replica.member().node;
                 let why =
@@ -140,7 +145,7 @@ impl PartitionReplica {
         kept: &[NodeId],
     ) {
         let node = self.replica.member().node;
-        match self.replica.go_on_alone(cx.clock, end, prepared, kept, &mut cx.shared.effects) {
+        match self.replica.go_on_alone(cx.clock, end, prepared, kept, &mut cx.scratch.effects) {
             Ok(position) => {
                 tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only voter");
                 cx.respond(origin, Ok(Reply::Reconfigured { position }));

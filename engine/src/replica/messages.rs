@@ -22,7 +22,7 @@ impl PartitionReplica {
             // date.
             if message.ends.to < self.replica.member().added {
                 let sender = Member { node: from, added: message.ends.from };
-                self.replica.turn_away(sender, &mut cx.shared.effects);
+                self.replica.turn_away(sender, &mut cx.scratch.effects);
                 self.settle(cx, Source::None);
             }
             return None;
@@ -30,7 +30,7 @@ impl PartitionReplica {
         if let PeerBody::Snapshot(said) = message.message {
             let from = Member { node: from, added: message.ends.from };
             let bytes = message.records.pop().unwrap_or_default();
-            cx.shared.heard.push(Heard { partition: self.id, from, message: said, bytes });
+            cx.outbox.snapshot_message(Heard { partition: self.id, from, message: said, bytes });
             return None;
         }
         if message.message == PeerBody::Command {
@@ -38,9 +38,9 @@ impl PartitionReplica {
             return None;
         }
         self.replica.note_disk(cx.disk);
-        self.hear_beats(&cx.shared.beats, cx.clock);
-        let mut metas = std::mem::take(&mut cx.shared.metas);
-        let mut changes = std::mem::take(&mut cx.shared.changes);
+        self.hear_beats(cx.beats, cx.clock);
+        let mut metas = std::mem::take(&mut cx.scratch.metas);
+        let mut changes = std::mem::take(&mut cx.scratch.changes);
         metas.clear();
         changes.clear();
         let records = message.records.pop().unwrap_or_default();
@@ -48,7 +48,7 @@ impl PartitionReplica {
         let came = Entries { metas: &metas, changes: &changes, base: base.as_ref() };
         let sender = Member { node: from, added: message.ends.from };
         if self.replica.is_leader() {
-            self.replica.note_next_beat(cx.shared.beats.next_number());
+            self.replica.note_next_beat(cx.beats.next_number());
         }
         let left = match (sound, &message.message) {
             (true, _) if cx.wal.is_full() && !metas.is_empty() => {
@@ -59,11 +59,11 @@ impl PartitionReplica {
             (true, _) => self.step_by_room(cx, sender, message, records, came),
             (false, _) => None,
         };
-        cx.shared.metas = metas;
-        cx.shared.changes = changes;
+        cx.scratch.metas = metas;
+        cx.scratch.changes = changes;
         if let Some(why) = self.replica.take_accusation() {
             tracing::warn!(partition = %self.id, %from, why, "a message that no correct peer sends; dropped");
-            cx.shared.accused.push((from, self.id, why));
+            cx.outbox.accuse(from, self.id, why);
         }
         left
     }
@@ -124,7 +124,7 @@ impl PartitionReplica {
         let (fits, bytes) = if self.unwritten.is_empty() { fitting(metas, cx.wal.room()) } else { (0, 0) };
         if fits == metas.len() {
             let PeerBody::Raft(message) = message.message else { return None };
-            self.replica.step(cx.clock, from, message, came, &mut cx.shared.effects);
+            self.replica.step(cx.clock, from, message, came, &mut cx.scratch.effects);
             self.settle(cx, Source::Message { records: &records, metas });
             return None;
         }
@@ -139,7 +139,7 @@ impl PartitionReplica {
                 from,
                 Message::Free(Free::Append(part)),
                 Entries { metas: first_part, ..came },
-                &mut cx.shared.effects,
+                &mut cx.scratch.effects,
             );
             self.settle(cx, Source::Message { records: &now, metas: first_part });
         }

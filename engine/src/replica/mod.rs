@@ -23,6 +23,7 @@ mod log_writes;
 mod members;
 mod memory;
 mod messages;
+mod outbox;
 mod parked;
 mod repair;
 mod replicate;
@@ -37,10 +38,12 @@ pub(crate) mod waiters;
 pub(crate) mod waits;
 
 pub(crate) use apply::Machine;
+pub(crate) use apply_share::Applying;
 pub(crate) use attach::{Start, refuse_ahead};
 use catch_up::Bases;
-pub(crate) use context::{Context, Shared};
+pub(crate) use context::{Context, Scratch};
 use log_writes::{Source, Write};
+pub(crate) use outbox::Outbox;
 pub(crate) use parked::PARKED_MAX;
 use parked::Parked;
 use repair::Repairs;
@@ -279,7 +282,7 @@ impl PartitionReplica {
     pub(crate) fn durable(&mut self, cx: &mut Context<'_>, ticket: Ticket) {
         assert!(ticket > self.durable, "tickets become durable in order");
         self.durable = ticket;
-        self.replica.durable(cx.clock, ticket, &mut cx.shared.effects);
+        self.replica.durable(cx.clock, ticket, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
         while self.held.front().is_some_and(|(t, _)| *t <= ticket) {
             if let Some((_, out)) = self.held.pop_front()
@@ -296,10 +299,10 @@ impl PartitionReplica {
         self.done.upkeep = cx.clock.now;
         self.read_again_at = self.read_again_at.filter(|at| *at > cx.clock.now);
         self.replica.note_disk(cx.disk);
-        self.hear_beats(&cx.shared.beats, cx.clock);
+        self.hear_beats(cx.beats, cx.clock);
         self.note_machine();
         let before = self.replica.handing_over_to();
-        self.replica.tick(cx.clock, &mut cx.shared.effects);
+        self.replica.tick(cx.clock, &mut cx.scratch.effects);
         if let Some(to) = self.replica.handing_over_to()
             && before != Some(to)
         {
@@ -356,8 +359,8 @@ impl PartitionReplica {
     // --- effects -----------------------------------------------------------------------------------------
 
     fn settle(&mut self, cx: &mut Context<'_>, source: Source<'_>) {
-        self.follow_bond(&mut cx.shared.beats);
-        let mut effects = std::mem::take(&mut cx.shared.effects);
+        self.follow_bond(cx.beats);
+        let mut effects = std::mem::take(&mut cx.scratch.effects);
         for op in effects.append.drain(..) {
             self.write(cx, op.ticket, &op.kind, &source);
         }
@@ -372,13 +375,13 @@ impl PartitionReplica {
             }
         }
         for trouble in effects.trouble.drain(..) {
-            self.tell(cx.shared, &trouble);
+            self.tell(cx.outbox, &trouble);
         }
         if let Some(why) = effects.transfer_aborted.take() {
             self.transfer_aborted(cx, why);
         }
         if std::mem::take(&mut effects.beat_wanted) {
-            cx.shared.beats.want(self.id);
+            cx.beats.want(self.id);
         }
         if let Some(generation) = effects.deposed.take() {
             tracing::info!(partition = %self.id, %generation, waiting = self.waiting.len(), "leadership lost");
@@ -434,7 +437,7 @@ impl PartitionReplica {
                 (None, _) => {}
             }
         }
-        cx.shared.effects = effects;
+        cx.scratch.effects = effects;
         again.into_iter().for_each(|wanted| self.read_round(cx, wanted));
     }
 
@@ -461,7 +464,7 @@ impl PartitionReplica {
     }
 
     /// Logs a problem that the protocol reports, and records what the shard must do about it.
-    fn tell(&self, shared: &mut Shared, trouble: &Trouble) {
+    fn tell(&self, outbox: &mut Outbox, trouble: &Trouble) {
         let partition = self.id;
         match *trouble {
             Trouble::Contradicted { leader, generation, index, high_water } => tracing::error!(
@@ -473,11 +476,11 @@ impl PartitionReplica {
                 "a follower lacks an entry that it had confirmed: its directory was restored to an older state, or its disk lost writes. It no longer counts for majorities"
             ),
             Trouble::Barred { confirmed } => {
-                shared.barred.get_or_insert(Barred::Lacks { partition, confirmed });
+                outbox.exclude(Barred::Lacks { partition, confirmed });
             }
             Trouble::Removed { by } => {
                 tracing::info!(%partition, by = %by.index, "the partition has no replica on this node any more");
-                shared.left.push(partition);
+                outbox.removed(partition);
             }
             Trouble::Jump { from, generation } => tracing::debug!(
                 %partition, %from, %generation, "a generation that no election explains; refused"

@@ -6,6 +6,7 @@
 //! served by one read of the log and share its bytes.
 
 use super::{Context, Origin, PartitionReplica, PendingRead, Round};
+use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{Records, Reply, RequestError, UnavailableReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -154,11 +155,11 @@ impl PartitionReplica {
     ) {
         match wanted.until.filter(|until| *until > cx.clock.now) {
             Some(_) if !self.parked.make_room(cx.clock.now) => {
-                let busy = RequestError::busy(cx.retry_after);
+                let busy = RequestError::busy(RETRY_AFTER);
                 cx.respond_reader(wanted, Err(busy));
             }
             Some(until) => {
-                cx.shared.parked.insert(self.id);
+                cx.outbox.parked(self.id);
                 self.parked.put(place, until, wanted);
             }
             None => self.answer_late(cx, place(0), wanted),

@@ -100,10 +100,10 @@ impl PartitionReplica {
     /// Marks a range of entries as damaged.
     pub(crate) fn found_damaged(&mut self, cx: &mut Context<'_>, range: DamagedRange) {
         let before = self.replica.damaged_entries();
-        self.replica.damaged(cx.clock, range, &mut cx.shared.effects);
+        self.replica.damaged(cx.clock, range, &mut cx.scratch.effects);
         let damaged = self.replica.damaged_entries();
         if damaged > 0 {
-            cx.shared.damaged.insert(self.id);
+            cx.outbox.damaged(self.id);
         }
         if damaged > before {
             // Earlier denials may have covered a smaller range.
@@ -193,7 +193,7 @@ impl PartitionReplica {
     pub(crate) fn seek_repair(&mut self, cx: &mut Context<'_>) {
         if self.is_damaged()
             && (self.is_alone() || self.hopeless().is_some())
-            && let Some(first) = self.replica.cut_torn_write(cx.clock, &mut cx.shared.effects)
+            && let Some(first) = self.replica.cut_torn_write(cx.clock, &mut cx.scratch.effects)
         {
             tracing::warn!(partition = %self.id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is cut before it");
             self.settle(cx, Source::None);
@@ -312,7 +312,7 @@ impl PartitionReplica {
                 }
                 if !damaged {
                     let entry = Position::new(first, generation);
-                    self.replica.denied(cx.clock, from, entry, promised, &mut cx.shared.effects);
+                    self.replica.denied(cx.clock, from, entry, promised, &mut cx.scratch.effects);
                     self.settle(cx, Source::None);
                 }
                 if self.replica.damaged_entries() < before {
@@ -351,7 +351,7 @@ impl PartitionReplica {
                 }
                 let now = records.slice(..bytes);
                 let part = Entries { metas: part, ..came };
-                let taken = self.replica.repair(cx.clock, part, &mut cx.shared.effects);
+                let taken = self.replica.repair(cx.clock, part, &mut cx.scratch.effects);
                 self.settle(cx, Source::Message { records: &now, metas: part.metas });
                 if taken > 0 {
                     tracing::info!(partition = %self.id, %from, %first, taken, "damaged entries came back");

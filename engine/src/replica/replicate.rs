@@ -147,7 +147,7 @@ fn begin_read(
     bytes_max: usize,
     urgent: bool,
 ) -> bool {
-    let (load, now) = (&cx.shared.load, cx.clock.now);
+    let (load, now) = (cx.load, cx.clock.now);
     let paced = !urgent && cx.reads.catch_up.is_paced(load, now);
     let bytes = if paced { cx.reads.catch_up.may_read(load, now, peer, bytes_max) } else { bytes_max };
     if let Some(others) = cx.reads.sweeps.take_turn(peer, id).or(urgent.then_some(0)).filter(|_| bytes > 0)

@@ -5,6 +5,7 @@
 use super::consistent_core::Standing;
 use super::log_writes::Source;
 use super::{Asked, Context, Origin, PartitionReplica, PendingRead, Round, Waiter};
+use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{
     BusyReason, Conditions, InvalidReason, Level, Patience, Request, RequestError, SessionScope, Until,
 };
@@ -63,7 +64,7 @@ impl PartitionReplica {
         origin: Origin,
         request: Request,
     ) -> Result<(), (Origin, Request)> {
-        self.hear_beats(&cx.shared.beats, cx.clock);
+        self.hear_beats(cx.beats, cx.clock);
         let leads = self.replica.is_leader();
         match request {
             Request::Append { ref payload, .. } if !leads && payload.len() <= PAYLOAD_BYTES_MAX => {
@@ -179,7 +180,7 @@ impl PartitionReplica {
             record_bytes: u32::try_from(record_bytes(payload.len(), extended)).unwrap_or(u32::MAX),
             payload_crc,
         };
-        let admitted = self.replica.propose(cx.clock, proposal, &mut cx.shared.effects);
+        let admitted = self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects);
         let asked = match admitted {
             Ok(Admitted::New(EntryMeta { position, .. }) | Admitted::Known(position))
                 if session_key.is_some() =>
@@ -220,7 +221,7 @@ impl PartitionReplica {
             Refused::NotLeader { hint } => {
                 self.refused_for_damage().unwrap_or_else(|| cx.not_leader(self.id, hint))
             }
-            Refused::Busy => RequestError::busy(cx.retry_after),
+            Refused::Busy => RequestError::busy(RETRY_AFTER),
             Refused::HandingOver => HANDING_OVER,
             Refused::SessionsFull { until_ms } => RequestError::SessionsFull {
                 scope: SessionScope::Partition,
@@ -249,8 +250,8 @@ impl PartitionReplica {
     fn confirm(&mut self, cx: &mut Context<'_>, origin: Origin, error: RequestError) {
         self.round_next += 1;
         let round = self.round_next;
-        self.replica.note_next_beat(cx.shared.beats.next_number());
-        match self.replica.confirm(cx.clock, round, &mut cx.shared.effects) {
+        self.replica.note_next_beat(cx.beats.next_number());
+        match self.replica.confirm(cx.clock, round, &mut cx.scratch.effects) {
             Ok(()) => {
                 self.rounds.insert(round, Round::Refusal(origin, error));
             }
@@ -259,7 +260,7 @@ impl PartitionReplica {
                 cx.respond(origin, Err(error));
             }
             Err(Refused::HandingOver) => cx.respond(origin, Err(HANDING_OVER)),
-            Err(_) => cx.respond(origin, Err(RequestError::busy(cx.retry_after))),
+            Err(_) => cx.respond(origin, Err(RequestError::busy(RETRY_AFTER))),
         }
         // The effects may include the proof of an expiry.
         self.settle(cx, Source::None);

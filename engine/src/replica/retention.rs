@@ -161,7 +161,7 @@ impl PartitionReplica {
         if !self.replica.takes_snapshot(covered) {
             return false;
         }
-        self.replica.snapshot_taken(covered, &mut cx.shared.effects);
+        self.replica.snapshot_taken(covered, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
         true
     }
@@ -179,7 +179,7 @@ impl PartitionReplica {
             && (cx.wal.room() > 0 || cx.wal.is_full())
         {
             (self.done.retain, self.done.retained) = (now, self.replica.marks().last);
-            if let Some(entry) = self.replica.retain(cx.clock, retention, &mut cx.shared.effects) {
+            if let Some(entry) = self.replica.retain(cx.clock, retention, &mut cx.scratch.effects) {
                 tracing::info!(partition = %self.id, first = ?entry.log_start, "a later log start is proposed");
                 self.settle(cx, Source::None);
             }
@@ -209,7 +209,7 @@ impl PartitionReplica {
             if first <= low {
                 return; // a pin was just taken
             }
-            self.replica.raise_low_water(first, &mut cx.shared.effects);
+            self.replica.raise_low_water(first, &mut cx.scratch.effects);
             self.settle(cx, Source::None);
         }
     }

@@ -6,6 +6,7 @@
 
 use super::parked::Place;
 use super::{Context, PartitionReplica, Round};
+use crate::mailbox::inbox::RETRY_AFTER;
 use crate::replica::PendingRead;
 use crate::request::{InvalidReason, Level, Records, Reply, RequestError, UnavailableReason, Until};
 use crate::shard::reads::ReadFor;
@@ -48,7 +49,7 @@ impl PartitionReplica {
                 }
             }
             Level::Lease => {
-                self.hear_beats(&cx.shared.beats, cx.clock);
+                self.hear_beats(cx.beats, cx.clock);
                 match self.replica.leased(cx.io.moment()) {
                     Some(index) => self.proven(cx, wanted, index),
                     None => self.read_round(cx, wanted),
@@ -110,13 +111,13 @@ impl PartitionReplica {
     /// Starts a read round, which waits for the proof that this replica leads, or for the leader's read index.
     pub(super) fn read_round(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
         if self.rounds.len() >= READS_WAITING_MAX {
-            let busy = RequestError::busy(cx.retry_after);
+            let busy = RequestError::busy(RETRY_AFTER);
             return cx.respond_reader(wanted, Err(busy));
         }
         self.round_next += 1;
         let round = self.round_next;
-        self.replica.note_next_beat(cx.shared.beats.next_number());
-        let mut asked = self.replica.read_index(cx.clock, round, &mut cx.shared.effects);
+        self.replica.note_next_beat(cx.beats.next_number());
+        let mut asked = self.replica.read_index(cx.clock, round, &mut cx.scratch.effects);
         if matches!(asked, Err(Refused::NotLeader { .. })) {
             let high_water = self.marks().high_water;
             if self.refused_for_damage().is_some() && self.replica.damaged_from(high_water.next()).is_none() {
@@ -143,7 +144,7 @@ impl PartitionReplica {
             }
             Err(Refused::HandingOver) => cx.respond_reader(wanted, Err(super::requests::HANDING_OVER)),
             Err(_) => {
-                let busy = RequestError::busy(cx.retry_after);
+                let busy = RequestError::busy(RETRY_AFTER);
                 cx.respond_reader(wanted, Err(busy));
             }
         }
@@ -152,7 +153,7 @@ impl PartitionReplica {
     /// Queues a read that is ready to be answered for its share of a turn.
     pub(super) fn serve(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
         if let Err(wanted) = cx.reads.wait(self.id, wanted) {
-            let busy = RequestError::busy(cx.retry_after);
+            let busy = RequestError::busy(RETRY_AFTER);
             cx.respond_reader(wanted, Err(busy));
         }
     }

@@ -165,7 +165,7 @@ impl PartitionReplica {
     /// is restored when that is durable. Returns `false` if the snapshot is obsolete.
     pub(crate) fn install(&mut self, cx: &mut Context<'_>, meta: &SnapshotMeta, from: NodeId) -> bool {
         let lacks = self.lacks_snapshot().is_some();
-        if !lacks || !self.replica.install(cx.clock, meta, from, &mut cx.shared.effects) {
+        if !lacks || !self.replica.install(cx.clock, meta, from, &mut cx.scratch.effects) {
             return false;
         }
         let covered = meta.position().index;
@@ -179,7 +179,7 @@ impl PartitionReplica {
     /// Requests the restore of the state machine once an installed snapshot has taken effect.
     pub(super) fn note_installed(&self, cx: &mut Context<'_>) {
         if self.replaced.is_some() && !self.replica.is_marking() {
-            cx.shared.installed.push(self.id);
+            cx.outbox.installed(self.id);
         }
     }
 

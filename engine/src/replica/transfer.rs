@@ -6,6 +6,7 @@
 
 use super::log_writes::Source;
 use super::{Context, Origin, PartitionReplica};
+use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{Reply, RequestError, TransferReason};
 use tidelog_consensus::NoTransfer;
 use tidelog_types::{Generation, Monotonic, NodeId};
@@ -37,7 +38,7 @@ impl PartitionReplica {
             return cx.respond(origin, Ok(Reply::Transferred { leader, generation }));
         }
         if self.transfer.as_ref().is_some_and(|transfer| transfer.asked.len() >= WAITING_MAX) {
-            return cx.respond(origin, Err(RequestError::busy(cx.retry_after)));
+            return cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
         }
         match self.begin_transfer(cx, to) {
             Ok(()) => {
@@ -64,8 +65,8 @@ impl PartitionReplica {
     ) -> Result<(), NoTransfer> {
         let before = self.replica.transferring_to();
         self.replica.note_disk(cx.disk);
-        self.hear_beats(&cx.shared.beats, cx.clock);
-        let to = self.replica.transfer(cx.clock, to, &mut cx.shared.effects)?;
+        self.hear_beats(cx.beats, cx.clock);
+        let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
         if before.is_none() {
             self.forget_transfer(cx, TransferReason::Changing, "another transfer has begun");
             let (partition, generation) = (self.id, self.replica.generation());

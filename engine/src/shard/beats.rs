@@ -417,24 +417,24 @@ fn first<T>(list: &mut Vec<T>, most: usize) -> Vec<T> {
 
 impl Shard {
     pub(super) fn beats_deadline(&self) -> Option<Monotonic> {
-        let beats = &self.life.as_ref()?.shared.beats;
+        let beats = &self.life.as_ref()?.beats;
         beats.deadline(self.options.election_timeout, self.options.heartbeat)
     }
 
     /// Handles a new channel to a peer's shard. Quiesced leaders contact the peer one after the other, because
     /// thousands at once would delay the heartbeats to all other nodes.
     pub(super) fn greet(&mut self, peer: PeerShard) {
-        let Some(Life { shared, replicas, .. }) = &mut self.life else { return };
-        if shared.beats.pairs.contains_key(&peer) {
-            replicas.keep_answers(peer, &shared.beats, self.clock);
+        let Some(Life { beats, replicas, .. }) = &mut self.life else { return };
+        if beats.pairs.contains_key(&peer) {
+            replicas.keep_answers(peer, beats, self.clock);
         }
-        shared.beats.connected(peer);
+        beats.connected(peer);
         let (clock, longest) = (self.clock, self.options.election_timeout / 4);
         let Replicas { partitions, touched, ticks, .. } = replicas;
         let mut quiet = 0;
         for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
             let was_quiet = p.replica().is_quiet();
-            p.note_pledge(&shared.beats, clock);
+            p.note_pledge(beats, clock);
             p.unvouch(peer.node, clock.now);
             p.peer_up(clock, peer.node);
             if was_quiet {
@@ -455,10 +455,10 @@ impl Shard {
             split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
         {
             for (from, beat) in &came {
-                if cx.shared.beats.ends_log(*from, beat) {
-                    replicas.keep_answers(*from, &cx.shared.beats, cx.clock);
+                if cx.beats.ends_log(*from, beat) {
+                    replicas.keep_answers(*from, cx.beats, cx.clock);
                 }
-                let news = cx.shared.beats.hear(cx.clock, *from, beat);
+                let news = cx.beats.hear(cx.clock, *from, beat);
                 if news.over {
                     replicas.visit_shared(*from, |p| {
                         p.beats_unanswered(from.node);
@@ -491,7 +491,7 @@ impl Shard {
                 }
             }
             if came.iter().any(|(_, beat)| beat.answers > 0) {
-                let mut readers = std::mem::take(&mut cx.shared.beats.readers);
+                let mut readers = std::mem::take(&mut cx.beats.readers);
                 readers.sort_unstable();
                 readers.dedup();
                 readers.retain(|id| {
@@ -500,13 +500,13 @@ impl Shard {
                         p.read_by_beats(&mut cx)
                     })
                 });
-                cx.shared.beats.readers.append(&mut readers);
+                cx.beats.readers.append(&mut readers);
             }
-            while let Some((peer, heard)) = cx.shared.beats.take_silent(now, timeout) {
+            while let Some((peer, heard)) = cx.beats.take_silent(now, timeout) {
                 tracing::info!(%peer, "no beat has come for an election time-out");
                 replicas.visit_shared(peer, |p| p.unvouch(peer.node, heard));
             }
-            while let Some(peer) = cx.shared.beats.take_unanswered(now, timeout) {
+            while let Some(peer) = cx.beats.take_unanswered(now, timeout) {
                 tracing::info!(%peer, "beats were not answered for an election time-out");
                 replicas.visit_shared(peer, |p| p.beats_unanswered(peer.node));
             }

@@ -252,7 +252,7 @@ impl Shard {
         for (partition, _) in map.orders() {
             // The peers of a quiesced partition are heard only through shard heartbeats.
             let led = life.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
-            led.into_iter().for_each(|local| local.hear_beats(&life.shared.beats, clock));
+            led.into_iter().for_each(|local| local.hear_beats(&life.beats, clock));
         }
         let mut moves = std::mem::take(&mut self.core.moves);
         let led = |partition| self.replica(partition).filter(|replica| replica.is_leader());
@@ -291,7 +291,7 @@ impl Shard {
         };
         let Some(replica) = replicas.partitions.get_mut(partition) else { return };
         replicas.touched.insert(partition);
-        replica.hear_beats(&cx.shared.beats, cx.clock);
+        replica.hear_beats(cx.beats, cx.clock);
         let stays = |node: NodeId| now.voters.contains(&node) && next.voters.contains(&node);
         // A leader that loses its vote would leave its writers without an answer. So it first transfers the leadership,
         // and the next leader continues. If that one attempt fails, the change goes ahead anyway.
@@ -407,7 +407,7 @@ impl Shard {
                 false => Presence::Away,
             };
             // A node whose disk hangs is as unfit for a replica as one that is away.
-            let disk = life.shared.beats.answered(node, core).map(|beat| beat.disk);
+            let disk = life.beats.answered(node, core).map(|beat| beat.disk);
             let hangs = Duration::from_millis(disk.map_or(0, |disk| disk.oldest_ms));
             presence.insert(node, (how, away.max(hangs)));
         }

@@ -12,9 +12,11 @@ use crate::model::identity::Identity;
 use crate::model::state_machine::StateMachine;
 use crate::replica::core_machine::CoreMachine;
 use crate::replica::schedule::Partitions;
-use crate::replica::{Machine, PartitionReplica, Shared, Start, refuse_ahead};
+use crate::replica::{Applying, Machine, Outbox, PartitionReplica, Scratch, Start, refuse_ahead};
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::batch_delay::Returning;
+use crate::shard::beats::Beats;
+use crate::shard::log_load::LogLoad;
 use crate::shard::reads::Reads;
 use crate::shard::recovery::{Founding, Recovering};
 use crate::snapshot::format::Header;
@@ -227,14 +229,13 @@ impl Shard {
             }
             partitions.insert(id, partition);
         }
-        let mut shared = Shared::new(Leases::of(&self.options));
-        shared.granted = self.granted();
-        shared.damaged.extend(partitions.iter().filter(|(_, p)| p.is_damaged()).map(|(id, _)| id));
+        let (mut beats, mut outbox) = (Beats::new(Leases::of(&self.options)), Outbox::default());
+        partitions.iter().filter(|(_, p)| p.is_damaged()).for_each(|(id, _)| outbox.damaged(id));
         let arrivals = Arrivals::new(self.options.peer_bytes_max);
         let mut replicas =
             Replicas { partitions, arrivals, former, kept_logs, directory, ..Replicas::default() };
         for peer in &self.connected {
-            shared.beats.connected(*peer);
+            beats.connected(*peer);
             replicas.shared_with(*peer).for_each(|p| p.peer_up(clock, peer.node));
         }
         replicas.touch_all();
@@ -245,7 +246,12 @@ impl Shard {
             wal,
             reads: Reads::new(self.options.catch_up_rate),
             returning: Returning::default(),
-            shared,
+            beats,
+            load: LogLoad::default(),
+            applying: Applying::default(),
+            granted: self.granted(),
+            outbox,
+            scratch: Scratch::default(),
             replicas,
             snapshots,
             disk: self.disk.disk(),
@@ -310,8 +316,8 @@ impl Shard {
             self.failures.pop_front();
         }
         self.abandon(io, UnavailableReason::Opening, "the shard is being recovered");
-        if let Some(Life { shared, disk, .. }) = &mut self.life {
-            shared.beats.close(&mut *self.transport, self.clock, *disk);
+        if let Some(Life { beats, disk, .. }) = &mut self.life {
+            beats.close(&mut *self.transport, self.clock, *disk);
         }
         self.transport.flush(io);
         if let Some(life) = self.end_life() {

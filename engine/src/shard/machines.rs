@@ -75,7 +75,7 @@ impl Shard {
     fn restore_installed(&mut self, io: &mut dyn Io) {
         let Some(life) = &mut self.life else { return };
         let replicas = &mut life.replicas.partitions;
-        let installed = std::mem::take(&mut life.shared.installed);
+        let installed = life.outbox.take_installed();
         let restores: Vec<_> =
             installed.iter().filter_map(|id| replicas.get_mut(*id)?.take_restore()).collect();
         for restore in restores {

@@ -69,8 +69,8 @@ impl Shard {
     pub(super) fn follow_members(&mut self, io: &mut dyn Io) {
         let Some(life) = &mut self.life else { return };
         life.replicas.kept_logs.release(&mut life.wal, self.clock.now);
-        let left = std::mem::take(&mut life.shared.left);
-        let mut joining = std::mem::take(&mut life.shared.joining);
+        let left = life.outbox.take_removed();
+        let mut joining = life.outbox.take_added();
         for id in left {
             self.end_replica(io, id);
         }
@@ -136,7 +136,7 @@ impl Shard {
         let Some(partition) = replicas.partitions.get(id) else { return };
         let added = partition.replica().member().added;
         if cx.wal.append_removed(id, added).is_err() {
-            return cx.shared.left.push(id); // retried when there is room
+            return cx.outbox.removed(id); // retried when there is room
         }
         let mut restored = Restored::joining(added, Ticket(0), cx.wal.promised(id));
         restored.learn_members(partition.replica());
@@ -195,10 +195,10 @@ impl Shard {
                 UnavailableReason::Other,
                 "the partition has no replica on this node any more",
             );
-            partition.end_bond(&mut cx.shared.beats);
+            partition.end_bond(cx.beats);
             partition.end();
             replicas.candidates.remove(&id);
-            cx.shared.damaged.remove(&id);
+            cx.outbox.repaired(id);
         }
     }
 }

@@ -301,7 +301,7 @@ impl Shard {
     /// Marks the node as excluded. The next turn closes the shard's channels.
     pub(crate) fn bar(&mut self, why: Barred) {
         if let Some(life) = &mut self.life {
-            life.shared.barred.get_or_insert(why);
+            life.outbox.exclude(why);
         }
     }
 
@@ -449,7 +449,7 @@ impl Shard {
             );
             self.disk.paused(self.clock.now);
             if let Some(life) = &mut self.life {
-                life.shared.beats.paused(self.clock.now);
+                life.beats.paused(self.clock.now);
                 for partition in life.replicas.partitions.iter_mut() {
                     partition.paused(self.clock);
                 }
@@ -462,9 +462,9 @@ impl Shard {
     fn watch_disk(&mut self) {
         let now = self.clock.now;
         let Some(life) = &mut self.life else { return };
-        life.shared.load.observe(now, life.wal.written_bytes());
+        life.load.observe(now, life.wal.written_bytes());
         let writing = life.wal.writing_since();
-        let waits = life.replicas.waits_for_room() || !life.shared.unwritten.is_empty();
+        let waits = life.replicas.waits_for_room() || life.outbox.has_blocked();
         life.blocked_since = (waits && writing.is_none()).then(|| life.blocked_since.unwrap_or(now));
         let oldest = writing.or(life.blocked_since);
         let events = &self.inbox.life_cycle.events;
@@ -518,7 +518,7 @@ impl Shard {
     /// Returns the error of a failed state machine, which ends the node. The replicas and the WAL are not told. The
     /// effect is that of a killed process, and waiting requests get *unknown*.
     fn heed_failed_machine(&mut self) -> Result<(), Error> {
-        let failed = self.life.as_mut().and_then(|life| life.shared.failed.take());
+        let failed = self.life.as_mut().and_then(|life| life.outbox.take_failure());
         failed.or(self.orders.failed.take()).map_or(Ok(()), Err)
     }
 
@@ -564,9 +564,9 @@ impl Shard {
                     if peer.shard == ShardId(0) {
                         news.push(News::Down(peer.node));
                     }
-                    if let Some(Life { shared, replicas, .. }) = &mut self.life {
-                        replicas.keep_answers(peer, &shared.beats, self.clock);
-                        let heard = shared.beats.disconnected(peer);
+                    if let Some(Life { beats, replicas, .. }) = &mut self.life {
+                        replicas.keep_answers(peer, beats, self.clock);
+                        let heard = beats.disconnected(peer);
                         // The next channel may come from another process, whose messages must not follow those queued
                         // from this one.
                         replicas.arrivals.forget(peer);
@@ -623,7 +623,7 @@ impl Shard {
                         let gone = |origin: &Origin| matches!(origin, Origin::Client(of) if of.connection == connection);
                         life.reads.forget(gone);
                         let partitions = &mut life.replicas.partitions;
-                        life.shared.parked.retain(|id| {
+                        life.outbox.retain_parked(|id| {
                             partitions.get_mut(*id).is_some_and(|partition| partition.forget_readers(&gone))
                         });
                     }
@@ -664,9 +664,9 @@ impl Shard {
             self.siblings.as_ref().and_then(siblings::Siblings::deadline),
             life.and(self.core.deadline()),
             self.sealing,
-            life.and_then(|l| l.reads.sweep_at(&l.shared.load, self.clock.now)),
+            life.and_then(|l| l.reads.sweep_at(&l.load, self.clock.now)),
             self.reading_on.then_some(self.clock.now),
-            life.and_then(|l| l.shared.applying.is_waited_for().then_some(self.clock.now)),
+            life.and_then(|l| l.applying.is_waited_for().then_some(self.clock.now)),
             Some(self.room.deadline()),
             // Commands that were left in the inbox by the bound on a turn, or for a
             // batch that has left since.

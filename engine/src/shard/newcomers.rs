@@ -310,7 +310,7 @@ impl Shard {
         if let Some(life) = &mut self.life
             && self.newcomers.replaced_by.len() >= others.clamp(1, 2)
         {
-            life.shared.barred.get_or_insert(Barred::Replaced);
+            life.outbox.exclude(Barred::Replaced);
         }
     }
 
@@ -330,7 +330,7 @@ impl Shard {
             tracing::warn!(%by, "a node that had accepted this data directory says now that it is an older state: it is not believed");
             return;
         }
-        life.shared.barred.get_or_insert(Barred::Older { by });
+        life.outbox.exclude(Barred::Older { by });
     }
 
     /// Applies the node's address book, if it has changed.

@@ -60,8 +60,8 @@ impl Shard {
     pub(super) fn heed_trouble(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
         news.extend(self.raises.take().map(News::Raise));
         let Some(life) = &mut self.life else { return };
-        let accused = std::mem::take(&mut life.shared.accused);
-        let barred = life.shared.barred.take();
+        let accused = life.outbox.take_accusations();
+        let barred = life.outbox.take_exclusion();
         for (peer, partition, why) in accused {
             self.transport.accuse(io, peer, partition, why);
         }

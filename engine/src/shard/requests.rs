@@ -5,7 +5,6 @@ use super::{DISK_FULL, Shard};
 use crate::mailbox::inbox::{Command, RETRY_AFTER};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::Transport;
-use crate::replica::Context;
 use crate::replica::schedule::AHEAD;
 use crate::request::{Level, Reply, Request, RequestError, UnavailableReason};
 use tidelog_io::Io;
@@ -160,20 +159,8 @@ impl Shard {
 
     fn ask_snapshot(&mut self, io: &mut dyn Io, origin: Origin, partition: PartitionId) {
         let Some(life) = &mut self.life else { return };
-        let mut cx = Context {
-            io,
-            wal: &mut life.wal,
-            transport: &mut *self.transport,
-            reads: &mut life.reads,
-            returning: &mut life.returning,
-            shared: &mut life.shared,
-            clock: self.clock,
-            disk: life.disk,
-            cluster: life.cluster,
-            addresses: &self.addresses,
-            retry_after: RETRY_AFTER,
-        };
-        life.snapshots.ask(&mut cx, partition, origin);
+        let (_, snapshots, mut cx) = life.split(io, &mut *self.transport, self.clock, &self.addresses);
+        snapshots.ask(&mut cx, partition, origin);
     }
 }
 

@@ -267,7 +267,7 @@ impl Shard {
         let (clock, spread) = (self.clock, &mut self.spread);
         let due = spread.deadline(self.options.balance_after).is_some_and(|at| clock.now >= at);
         if let Some(life) = self.life.as_mut().filter(|_| due) {
-            life.replicas.partitions.iter_mut().for_each(|p| p.hear_beats(&life.shared.beats, clock));
+            life.replicas.partitions.iter_mut().for_each(|p| p.hear_beats(&life.beats, clock));
         }
         let Some(life) =
             self.life.as_ref().filter(|_| due && self.leaving.is_none() && self.stopping.is_none())

@@ -6,23 +6,26 @@ use super::Shard;
 use super::arrivals::Arrivals;
 use super::kept_logs::KeptLogs;
 use super::members::FormerReplicas;
-use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::error::Error;
 use crate::model::transport::{PeerMessage, PeerShard, Transport};
 use crate::replica::schedule::{AHEAD, Idle, Partitions, Ticks, Touched};
-use crate::replica::{Context, PartitionReplica, Shared};
+use crate::replica::{Applying, Context, Outbox, PartitionReplica, Scratch};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::shard::batch_delay::Returning;
+use crate::shard::beats::Beats;
+use crate::shard::log_load::LogLoad;
 use crate::shard::reads::{Reads, TURN_BYTES_MAX, TURN_READS_MAX};
 use crate::shard::recovery::Founding;
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{Disk, Role};
 use tidelog_io::Io;
+use tidelog_metadata::Granted;
 use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId};
 use tidelog_wal::Wal;
@@ -34,7 +37,13 @@ pub(super) struct Life {
     pub(super) wal: Wal,
     pub(super) reads: Reads,
     pub(super) returning: Returning,
-    pub(super) shared: Shared,
+    pub(super) beats: Beats,
+    pub(super) load: LogLoad,
+    pub(super) applying: Applying,
+    /// The fencing tokens that the consistent core has granted, as far as this node knows.
+    pub(super) granted: Option<Arc<Granted>>,
+    pub(super) outbox: Outbox,
+    pub(super) scratch: Scratch,
     pub(super) replicas: Replicas,
     pub(super) snapshots: Snapshots,
     /// The health of the disk, as of this turn.
@@ -90,6 +99,35 @@ const CAMPAIGNS_MAX: usize = 512;
 const CAMPAIGNS_EVERY: Duration = Duration::from_millis(20);
 
 impl Life {
+    /// Splits the state into the replicas, the snapshots, and the context for a call into one of them.
+    #[inline]
+    pub(super) fn split<'a>(
+        &'a mut self,
+        io: &'a mut dyn Io,
+        transport: &'a mut dyn Transport,
+        clock: Clock,
+        addresses: &'a AddressBook,
+    ) -> (&'a mut Replicas, &'a mut Snapshots, Context<'a>) {
+        let cx = Context {
+            io,
+            wal: &mut self.wal,
+            transport,
+            reads: &mut self.reads,
+            returning: &mut self.returning,
+            beats: &mut self.beats,
+            load: &self.load,
+            applying: &mut self.applying,
+            granted: &self.granted,
+            outbox: &mut self.outbox,
+            scratch: &mut self.scratch,
+            clock,
+            disk: self.disk,
+            cluster: self.cluster,
+            addresses,
+        };
+        (&mut self.replicas, &mut self.snapshots, cx)
+    }
+
     /// Whether the growing batch has no room for more requests of this process, or should have none.
     pub(super) fn has_enough(&self) -> bool {
         !self.replicas.requests.is_empty() || self.wal.growing_bytes() >= BATCH_BYTES_ENOUGH
@@ -119,8 +157,8 @@ impl Replicas {
         from: NodeId,
         message: PeerMessage,
     ) -> Option<PeerMessage> {
-        if let Some(joining) = self.joining(&message) {
-            cx.shared.joining.push(joining);
+        if let Some((id, by)) = self.joining(&message) {
+            cx.outbox.added(id, by);
             return None;
         }
         let partition = self.partitions.get_mut(message.partition)?;
@@ -196,24 +234,8 @@ pub(super) fn split<'a>(
     clock: Clock,
     addresses: &'a AddressBook,
 ) -> Option<(&'a mut Replicas, Context<'a>)> {
-    let Life { cluster, wal, reads, returning, shared, replicas, disk, .. } = life.as_mut()?;
-    let (cluster, disk) = (*cluster, *disk);
-    Some((
-        replicas,
-        Context {
-            io,
-            wal,
-            transport,
-            reads,
-            returning,
-            shared,
-            clock,
-            disk,
-            cluster,
-            addresses,
-            retry_after: RETRY_AFTER,
-        },
-    ))
+    let (replicas, _, cx) = life.as_mut()?.split(io, transport, clock, addresses);
+    Some((replicas, cx))
 }
 
 impl Shard {
@@ -306,7 +328,7 @@ impl Shard {
         else {
             return;
         };
-        for id in cx.shared.applying.begin(now) {
+        for id in cx.applying.begin(now) {
             if let Some(p) = replicas.partitions.get_mut(id) {
                 p.apply(&mut cx);
                 replicas.touched.insert(id);
@@ -349,26 +371,13 @@ impl Shard {
     /// Takes the snapshots' next steps.
     pub(super) fn tick_snapshots(&mut self, io: &mut dyn Io) {
         let Some(life) = &mut self.life else { return };
-        let Life { cluster, wal, reads, returning, shared, replicas, snapshots, disk, .. } = life;
+        let (replicas, snapshots, mut cx) = life.split(io, &mut *self.transport, self.clock, &self.addresses);
         for id in std::mem::take(&mut replicas.due) {
             if !snapshots.has(id) {
                 snapshots.want(id);
             }
         }
         std::mem::take(&mut replicas.lacking).into_iter().for_each(|id| snapshots.lacks(id));
-        let mut cx = Context {
-            io,
-            wal,
-            transport: &mut *self.transport,
-            reads,
-            returning,
-            shared,
-            clock: self.clock,
-            disk: *disk,
-            cluster: *cluster,
-            addresses: &self.addresses,
-            retry_after: RETRY_AFTER,
-        };
         let Replicas { partitions, touched, .. } = replicas;
         snapshots.run(&mut cx, partitions, &mut |id| {
             touched.insert(id);
@@ -382,10 +391,10 @@ impl Shard {
         if let Some((replicas, mut cx)) =
             split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
         {
-            for id in std::mem::take(&mut cx.shared.unwritten) {
+            for id in cx.outbox.take_blocked() {
                 let Some(p) = replicas.partitions.get_mut(id) else { continue };
                 match p.write_waiting(&mut cx) {
-                    true => cx.shared.unwritten.push(id),
+                    true => cx.outbox.blocked(id),
                     false => replicas.touched.insert(id),
                 }
             }
@@ -395,7 +404,7 @@ impl Shard {
             }
             if self.sealing.is_some() {
                 // The batch is submitted in a later turn.
-            } else if cx.shared.unwritten.is_empty() && cx.shared.damaged.is_empty() {
+            } else if !cx.outbox.has_blocked() && !cx.outbox.has_damage() {
                 // No checkpoint begins while there is damage, which is found again only by reading the WAL that a
                 // checkpoint would skip. Here there is none, and every replica's steps are in the WAL, so their state
                 // may be saved.
@@ -414,7 +423,7 @@ impl Shard {
                 cx.wal.flush(cx.io);
             }
             replicas.unsent.drain(..).for_each(|id| replicas.touched.insert(id));
-            cx.reads.sweep(&cx.shared.load, now).for_each(|id| replicas.touched.insert(id));
+            cx.reads.sweep(cx.load, now).for_each(|id| replicas.touched.insert(id));
             let touched = replicas.touched.take(std::mem::take(&mut replicas.visited));
             self.visits.begin(&replicas.partitions, touched.iter().copied());
             let mut led_otherwise = false;
@@ -439,7 +448,7 @@ impl Shard {
                 if p.has_other_members() {
                     self.core.note(now, id);
                 }
-                p.rely_on(&cx.shared.beats, now);
+                p.rely_on(cx.beats, now);
                 if p.tells_marks() {
                     replicas.marked.insert(id);
                 }
@@ -447,7 +456,7 @@ impl Shard {
                     replicas.candidates.remove(&id);
                 }
                 if !p.is_damaged() {
-                    cx.shared.damaged.remove(&id);
+                    cx.outbox.repaired(id);
                 }
                 if !replicas.full && p.wants_snapshot(now) {
                     replicas.due.insert(id);
@@ -473,7 +482,7 @@ impl Shard {
                 self.inbox.life_cycle.leadership_changed();
             }
             assert!(
-                cx.shared.is_settled(),
+                cx.scratch.is_settled(),
                 "what a step of one replica asks for is done before the next one's"
             );
         }
@@ -481,13 +490,13 @@ impl Shard {
             self.transport.note_durable(life.wal.epoch(), life.wal.reported_batch());
             let opening = life.wal.epoch();
             let when = (self.clock, self.options.heartbeat);
-            if life.shared.beats.are_due(self.clock.now, self.options.heartbeat) {
+            if life.beats.are_due(self.clock.now, self.options.heartbeat) {
                 let Replicas { partitions, marked, visited, .. } = &mut life.replicas;
                 let ids = marked.take(std::mem::take(visited));
-                life.shared.beats.tell_marks(partitions, &ids, &mut self.visits);
+                life.beats.tell_marks(partitions, &ids, &mut self.visits);
                 *visited = ids;
             }
-            life.shared.beats.send(&mut *self.transport, when, (opening, life.disk));
+            life.beats.send(&mut *self.transport, when, (opening, life.disk));
         }
         self.transport.flush(io);
         Ok(())

@@ -3,6 +3,7 @@
 
 use super::turn::split;
 use super::{DISK_FULL, Shard};
+use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::reads::ReadFor;
 use tidelog_consensus::DamagedRange;
@@ -50,7 +51,7 @@ impl Shard {
                         }
                     }
                     let run = result.map_err(|error| match error {
-                        ReadError::Busy => RequestError::busy(cx.retry_after),
+                        ReadError::Busy => RequestError::busy(RETRY_AFTER),
                         error => {
                             tracing::warn!(%error, "a read from the log failed");
                             RequestError::unavailable(
@@ -64,7 +65,7 @@ impl Shard {
                             match (run, replicas.partitions.get(partition)) {
                                 // The run was read from the log of an earlier replica.
                                 (Ok(run), Some(p)) if run.last > p.marks().high_water => {
-                                    let error = RequestError::busy(cx.retry_after);
+                                    let error = RequestError::busy(RETRY_AFTER);
                                     cx.respond_reader(wanted, Err(error));
                                 }
                                 (Ok(run), Some(p)) => p.answer_read(&mut cx, wanted, run),
@@ -81,7 +82,7 @@ impl Shard {
                         }
                         Some(ReadFor::Peer { partition, peer }) => {
                             let bytes = run.as_ref().map_or(0, |run| run.read_bytes);
-                            cx.reads.catch_up.has_read(&cx.shared.load, cx.clock.now, peer, bytes);
+                            cx.reads.catch_up.has_read(cx.load, cx.clock.now, peer, bytes);
                             replicas.touched.insert(partition);
                             if let Some(p) = replicas.partitions.get_mut(partition) {
                                 p.fetched(peer, run.ok());

@@ -9,6 +9,7 @@ use super::give::Giving;
 use super::job::{Job, Wants};
 use super::pace::Pace;
 use super::take::{Progress, Taking};
+use crate::mailbox::inbox;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
@@ -118,7 +119,7 @@ impl Snapshots {
         if askers.len() >= ASKERS_MAX {
             return cx.respond(
                 origin,
-                Err(RequestError::Busy { retry_after: cx.retry_after, reason: BusyReason::Load }),
+                Err(RequestError::Busy { retry_after: inbox::RETRY_AFTER, reason: BusyReason::Load }),
             );
         }
         askers.push(origin);
@@ -153,7 +154,7 @@ impl Snapshots {
 
     /// Handles the peers' snapshot messages since the last turn.
     fn hear(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) {
-        for Heard { partition: id, from, message, bytes } in std::mem::take(&mut cx.shared.heard) {
+        for Heard { partition: id, from, message, bytes } in cx.outbox.take_snapshot_messages() {
             let Some(partition) = partitions.get_mut(id) else { continue };
             let SnapshotMessage::Fetch { covered, at, above } = message else {
                 self.taking.hear(cx, id, from, message, &bytes);
@@ -186,7 +187,7 @@ impl Snapshots {
         self.taking.run(cx, partitions, &mut self.tokens, touched);
         let now = cx.clock.now;
         if let (Some(took), Some(job)) = (self.took.take(), &self.job) {
-            self.resume = now.after(self.pace.pause(now, &cx.shared.load, job.moved(), took));
+            self.resume = now.after(self.pace.pause(now, cx.load, job.moved(), took));
         }
         while self.in_flight.is_none() {
             let Some(job) = &mut self.job else {
@@ -257,7 +258,7 @@ impl Snapshots {
                 let header = Header { partition: id, covered: begun.covered, cluster: cx.cluster };
                 self.job = Some(Job::new(&self.data_dir, header, begun, askers, now));
                 self.resume = now;
-                self.pace.begin(&cx.shared.load);
+                self.pace.begin(cx.load);
             }
             Beginning::Same(covered) => {
                 for asker in askers {

@@ -80,7 +80,7 @@ impl Shard {
     /// Passes the granted tokens from the node's view to the replicas.
     pub(in crate::shard) fn note_granted(&mut self) {
         let granted = self.granted();
-        self.life.iter_mut().for_each(|life| life.shared.granted.clone_from(&granted));
+        self.life.iter_mut().for_each(|life| life.granted.clone_from(&granted));
     }
 
     /// Returns the generation and the state of the core, if this node leads it. The state may lack the last commands.

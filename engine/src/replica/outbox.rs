@@ -1,0 +1,127 @@
+//! The notices that replicas leave for their shard. A replica never calls its shard.
+//!
+//! The shard takes each kind of notice in the phase of its turn that can act on it. For example, it ends removed
+//! replicas before it takes requests, and closes the channels of an excluded node before it sends anything.
+
+use super::Heard;
+use crate::model::error::Error;
+use crate::model::identity::Barred;
+use std::collections::BTreeSet;
+use std::mem::take;
+use tidelog_types::{NodeId, PartitionId, Position};
+
+/// The notices of all replicas on one open WAL.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    blocked: Vec<PartitionId>,
+    damaged: BTreeSet<PartitionId>,
+    parked: BTreeSet<PartitionId>,
+    accusations: Vec<(NodeId, PartitionId, &'static str)>,
+    exclusion: Option<Barred>,
+    removed: Vec<PartitionId>,
+    added: Vec<(PartitionId, Position)>,
+    snapshot_messages: Vec<Heard>,
+    installed: Vec<PartitionId>,
+    failure: Option<Error>,
+}
+
+impl Outbox {
+    /// Reports that a partition has writes for which the growing batch had no room.
+    pub(crate) fn blocked(&mut self, id: PartitionId) {
+        self.blocked.push(id);
+    }
+
+    pub(crate) fn has_blocked(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+
+    pub(crate) fn take_blocked(&mut self) -> Vec<PartitionId> {
+        take(&mut self.blocked)
+    }
+
+    /// Reports that a partition has damaged entries. The notice stays until [`Self::repaired`].
+    pub(crate) fn damaged(&mut self, id: PartitionId) {
+        self.damaged.insert(id);
+    }
+
+    pub(crate) fn repaired(&mut self, id: PartitionId) {
+        self.damaged.remove(&id);
+    }
+
+    pub(crate) fn has_damage(&self) -> bool {
+        !self.damaged.is_empty()
+    }
+
+    /// Reports that reads wait at a partition, so that the shard finds them when their client is gone.
+    pub(super) fn parked(&mut self, id: PartitionId) {
+        self.parked.insert(id);
+    }
+
+    /// Visits the partitions at which reads may wait, and forgets those for which `waits` returns `false`.
+    pub(crate) fn retain_parked(&mut self, waits: impl FnMut(&PartitionId) -> bool) {
+        self.parked.retain(waits);
+    }
+
+    /// Reports that a peer has violated the protocol.
+    pub(super) fn accuse(&mut self, peer: NodeId, id: PartitionId, why: &'static str) {
+        self.accusations.push((peer, id, why));
+    }
+
+    pub(crate) fn take_accusations(&mut self) -> Vec<(NodeId, PartitionId, &'static str)> {
+        take(&mut self.accusations)
+    }
+
+    /// Reports that this node must be excluded. The first reason is kept.
+    pub(crate) fn exclude(&mut self, why: Barred) {
+        self.exclusion.get_or_insert(why);
+    }
+
+    pub(crate) fn take_exclusion(&mut self) -> Option<Barred> {
+        self.exclusion.take()
+    }
+
+    /// Reports that a partition has no replica on this node any more.
+    pub(crate) fn removed(&mut self, id: PartitionId) {
+        self.removed.push(id);
+    }
+
+    pub(crate) fn take_removed(&mut self) -> Vec<PartitionId> {
+        take(&mut self.removed)
+    }
+
+    /// Reports that a leader sends to a replica that this node does not have yet. The entry `by` added it.
+    pub(crate) fn added(&mut self, id: PartitionId, by: Position) {
+        self.added.push((id, by));
+    }
+
+    pub(crate) fn take_added(&mut self) -> Vec<(PartitionId, Position)> {
+        take(&mut self.added)
+    }
+
+    /// Passes on a peer's message about a snapshot.
+    pub(super) fn snapshot_message(&mut self, message: Heard) {
+        self.snapshot_messages.push(message);
+    }
+
+    pub(crate) fn take_snapshot_messages(&mut self) -> Vec<Heard> {
+        take(&mut self.snapshot_messages)
+    }
+
+    /// Reports that a partition's state machine is to be restored from a peer's snapshot.
+    pub(super) fn installed(&mut self, id: PartitionId) {
+        self.installed.push(id);
+    }
+
+    pub(crate) fn take_installed(&mut self) -> Vec<PartitionId> {
+        take(&mut self.installed)
+    }
+
+    /// Reports that a state machine has failed. The node must end with the first such error.
+    pub(super) fn fail(&mut self, error: Error) {
+        self.failure.get_or_insert(error);
+    }
+
+    pub(crate) fn take_failure(&mut self) -> Option<Error> {
+        self.failure.take()
+    }
+}
