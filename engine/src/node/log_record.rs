@@ -112,6 +112,6 @@ impl LogRecord {
             }
             Err(error) => return Err(error),
         }
-        shard.begin_life(io, opened, self.identity.barred.is_some())
+        shard.start_replicas(io, opened, self.identity.barred.is_some())
     }
 }

@@ -26,7 +26,7 @@
 //! Nothing here counts votes or entries.
 
 use super::Shard;
-use super::turn::{Life, Replicas, split};
+use super::turn::{OpenWal, Replicas, split};
 use crate::model::options::Options;
 use crate::model::transport::{Beat, ENDED_MAX, MARKS_MAX, PeerShard, Transport};
 use crate::replica::schedule::Partitions;
@@ -417,14 +417,14 @@ fn first<T>(list: &mut Vec<T>, most: usize) -> Vec<T> {
 
 impl Shard {
     pub(super) fn beats_deadline(&self) -> Option<Monotonic> {
-        let beats = &self.life.as_ref()?.beats;
+        let beats = &self.state.open()?.beats;
         beats.deadline(self.options.election_timeout, self.options.heartbeat)
     }
 
     /// Handles a new channel to a peer's shard. Quiesced leaders contact the peer one after the other, because
     /// thousands at once would delay the heartbeats to all other nodes.
     pub(super) fn greet(&mut self, peer: PeerShard) {
-        let Some(Life { beats, replicas, .. }) = &mut self.life else { return };
+        let Some(OpenWal { beats, replicas, .. }) = self.state.open_mut() else { return };
         if beats.pairs.contains_key(&peer) {
             replicas.keep_answers(peer, beats, self.clock);
         }
@@ -452,7 +452,7 @@ impl Shard {
         let mut came = std::mem::take(&mut self.beats);
         let (timeout, now) = (self.options.election_timeout, self.clock.now);
         if let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         {
             for (from, beat) in &came {
                 if cx.beats.ends_log(*from, beat) {

@@ -164,7 +164,7 @@ impl Shard {
     }
 
     pub(super) fn core_replica(&self) -> Option<&PartitionReplica> {
-        self.life.as_ref()?.replicas.partitions.get(PartitionId::CORE)
+        self.state.open()?.replicas.partitions.get(PartitionId::CORE)
     }
 
     /// The changes of members that wait, as far as this shard sees them.
@@ -189,7 +189,7 @@ impl Shard {
 
     /// Does what is due for the core in this turn.
     pub(super) fn tend_core(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
-        if self.stopping.is_some() {
+        if self.stop.refuses_work() {
             (self.core.look_at, self.core.report_at, self.core.lead_at) = (NEVER, NEVER, NEVER);
             return;
         }
@@ -224,7 +224,7 @@ impl Shard {
 
     /// Sends the map and the granted tokens to the node, if they have changed.
     fn hand_out_map(&mut self, core: PartitionId, news: &mut Vec<News>) {
-        let replica = self.life.as_ref().and_then(|life| life.replicas.partitions.get(core));
+        let replica = self.state.open().and_then(|life| life.replicas.partitions.get(core));
         let Some(state) = replica.and_then(PartitionReplica::core) else { return };
         if self.core.given.as_ref().is_none_or(|given| given.version() != state.map().version()) {
             let map = self.core.given.insert(Arc::new(state.map().clone()));
@@ -248,7 +248,7 @@ impl Shard {
 
     /// Takes the next step of each order for a partition that this shard leads.
     fn carry_out_orders(&mut self, io: &mut dyn Io, map: &Map) {
-        let (clock, Some(life)) = (self.clock, &mut self.life) else { return };
+        let (clock, Some(life)) = (self.clock, self.state.open_mut()) else { return };
         for (partition, _) in map.orders() {
             // The peers of a quiesced partition are heard only through shard heartbeats.
             let led = life.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
@@ -285,7 +285,7 @@ impl Shard {
     ) {
         let own = self.options.node;
         let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return;
         };
@@ -315,7 +315,7 @@ impl Shard {
 
     /// Reports the members of this shard's partitions to the core, unless the map already has them.
     fn report_members(&mut self, io: &mut dyn Io, map: &Map) {
-        let (clock, Some(life)) = (self.clock, &self.life) else { return };
+        let (clock, Some(life)) = (self.clock, self.state.open()) else { return };
         let (mut reports, mut again) = (Vec::new(), REPORT_EVERY);
         self.core.unreported.retain(|partition, (sent, repeat_at)| {
             let replica = life.replicas.partitions.get(*partition).map(PartitionReplica::replica);
@@ -370,7 +370,7 @@ impl Shard {
     /// Maintains the core's members and the partition map, if this node leads the core.
     fn lead_core(&mut self, io: &mut dyn Io, core: PartitionId) {
         let clock = self.clock;
-        let led = self.life.as_ref().and_then(|life| Some((life, life.replicas.partitions.get(core)?)));
+        let led = self.state.open().and_then(|life| Some((life, life.replicas.partitions.get(core)?)));
         let Some((life, replica)) = led.filter(|(_, replica)| replica.replica().is_leader()) else {
             self.core.heard.clear();
             self.core.planned = None;
@@ -531,7 +531,7 @@ impl Shard {
     fn pass_command(&mut self, io: &mut dyn Io, command: Bytes) {
         let core = PartitionId::CORE;
         let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return;
         };

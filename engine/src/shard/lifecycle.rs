@@ -5,10 +5,12 @@ use super::beats::Leases;
 use super::kept_logs::KeptLogs;
 use super::members::{Former, FormerReplicas};
 use super::space::is_of_space;
-use super::turn::{Life, Replicas, split};
-use super::{CLOSE_MAX, FAILURE_WINDOW, FAILURES_MAX, Shard};
+use super::state::{Draining, State};
+use super::turn::{OpenWal, Replicas, split};
+use super::{CLOSE_MAX, FAILURE_WINDOW, FAILURES_MAX, MachineFactory, Shard};
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
+use crate::model::options::Options;
 use crate::model::state_machine::StateMachine;
 use crate::replica::core_machine::CoreMachine;
 use crate::replica::schedule::Partitions;
@@ -24,7 +26,7 @@ use crate::snapshot::{Snapshots, files};
 use std::path::Path;
 use tidelog_consensus::Replica;
 use tidelog_io::{Completion, Foreground, Io, IoErrorKind, TokenClass, Wait};
-use tidelog_types::{Incarnation, Monotonic, PartitionId, Position};
+use tidelog_types::{Incarnation, PartitionId, Position};
 use tidelog_wal::{OpenError, Wal, WalError, WalEvent};
 
 /// Verifies the snapshot that the WAL's mark names, and restores the state machine from it if that is behind.
@@ -68,6 +70,22 @@ fn open_snapshot(
     Ok(())
 }
 
+/// Makes the state machine of a partition, if it has one.
+pub(super) fn machine_of(
+    factory: &mut MachineFactory,
+    options: &Options,
+    founding: &Founding,
+    id: PartitionId,
+) -> Option<Machine> {
+    let core =
+        || Box::new(CoreMachine::new(founding.metadata(), options.core_fault)) as Box<dyn StateMachine>;
+    let machine = match id == PartitionId::CORE {
+        true => Some(core()),
+        false => factory(id),
+    };
+    machine.map(Machine::new)
+}
+
 /// An open WAL whose replicas have not started yet.
 pub(crate) struct OpenedLog {
     wal: Wal,
@@ -92,22 +110,6 @@ impl OpenedLog {
     }
 }
 
-/// A failed WAL whose operations have not all completed yet.
-pub(super) struct Draining {
-    wal: Wal,
-    snapshots: Snapshots,
-    since: Monotonic,
-    /// The error with which the node ends after the drain, if any.
-    ending: Option<Error>,
-}
-
-impl Draining {
-    /// The time of the next action if nothing completes.
-    pub(super) fn deadline(&self) -> Monotonic {
-        Wal::gives_up_reads_at(self.since)
-    }
-}
-
 impl Shard {
     /// Opens the WAL. Returns `None` if there is no space for that; the opening is retried later.
     ///
@@ -118,7 +120,6 @@ impl Shard {
         io: &mut dyn Io,
         identity: &Identity,
     ) -> Result<Option<OpenedLog>, Error> {
-        self.wants_log = false;
         let formed = identity.formed.clone().expect("the log is opened once the cluster is formed");
         let founding = Founding::new(&self.options, &formed)
             .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
@@ -165,7 +166,7 @@ impl Shard {
     ///
     /// # Errors
     /// If a partition's data in the WAL, or its snapshot, is not a valid state for a replica to start from.
-    pub(crate) fn begin_life(
+    pub(crate) fn start_replicas(
         &mut self,
         io: &mut dyn Io,
         opened: OpenedLog,
@@ -212,7 +213,8 @@ impl Shard {
             let mut replica = Replica::new(config, restored, clock);
             replica.keep_earlier_pledges(clock.now);
             let kept = self.machines_kept.remove(&id);
-            let mut machine = kept.unwrap_or_else(|| self.machine_of(&founding, id));
+            let mut machine =
+                kept.unwrap_or_else(|| machine_of(&mut self.machines, &self.options, &founding, id));
             let mut fg = Foreground::new(io);
             open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica, machine.as_mut())?;
             others.extend(fg.finish());
@@ -240,7 +242,9 @@ impl Shard {
         }
         replicas.touch_all();
         let snapshots = Snapshots::new(self.options.data_dir.clone());
-        self.life = Some(Life {
+        let (is_first, lacked_space) =
+            (matches!(self.state, State::Unopened), self.state.lacks_space_since());
+        self.state = State::Open(OpenWal {
             cluster,
             founding,
             wal,
@@ -256,25 +260,17 @@ impl Shard {
             snapshots,
             disk: self.disk.disk(),
             blocked_since: None,
+            failure: None,
         });
         self.hand_out(io, others);
-        self.had_space();
-        if std::mem::take(&mut self.reopening) {
+        if let Some(since) = lacked_space {
+            let waited = self.clock.now.since(since);
+            tracing::info!(waited_ms = waited.as_millis() as u64, "there was space: the log is open");
+        }
+        if !is_first {
             self.inbox.life_cycle.events.publish(crate::Event::Reopened);
         }
         Ok(())
-    }
-
-    /// The state machine of a partition, if it has one.
-    pub(super) fn machine_of(&mut self, founding: &Founding, id: PartitionId) -> Option<Machine> {
-        let core = || {
-            Box::new(CoreMachine::new(founding.metadata(), self.options.core_fault)) as Box<dyn StateMachine>
-        };
-        let machine = match id == PartitionId::CORE {
-            true => Some(core()),
-            false => (self.machines)(id),
-        };
-        machine.map(Machine::new)
     }
 
     /// Handles the completions that arrived while the node waited for an operation of its own.
@@ -316,15 +312,14 @@ impl Shard {
             self.failures.pop_front();
         }
         self.abandon(io, UnavailableReason::Opening, "the shard is being recovered");
-        if let Some(Life { beats, disk, .. }) = &mut self.life {
+        if let Some(OpenWal { beats, disk, .. }) = self.state.open_mut() {
             beats.close(&mut *self.transport, self.clock, *disk);
         }
         self.transport.flush(io);
-        if let Some(life) = self.end_life() {
-            let ending = (self.failures.len() >= FAILURES_MAX).then_some(Error::Fenced { why });
-            self.draining = Some(Draining { wal: life.0, snapshots: life.1, since: self.clock.now, ending });
+        if let Some((wal, snapshots)) = self.drop_replicas() {
+            let fatal = (self.failures.len() >= FAILURES_MAX).then_some(Error::Fenced { why });
+            self.state = State::Draining(Draining::new(wal, snapshots, self.clock.now, fatal));
         }
-        self.reopening = true;
     }
 
     /// Checks whether all operations of the failed WAL have ended, so that it may be reopened. Meanwhile the shard
@@ -333,29 +328,21 @@ impl Shard {
     /// # Errors
     /// If the WAL has failed too often. The node must stop with this error.
     pub(super) fn drain(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        let now = self.clock.now;
-        let drained = |d: &mut Draining| d.wal.has_ended(d.since, now) && d.snapshots.is_drained();
-        let Some(mut draining) = self.draining.take_if(drained) else { return Ok(()) };
-        let others = draining.wal.close(io).others;
-        self.hand_out(io, others);
-        self.wants_log = true;
-        draining.ending.map_or(Ok(()), Err)
-    }
-
-    /// Handles a completion of the failed WAL.
-    pub(super) fn complete_drained(&mut self, io: &mut dyn Io, completion: Completion) {
-        let Some(draining) = &mut self.draining else { return };
-        match completion.token.class {
-            TokenClass::Engine => draining.snapshots.drained(completion),
-            // The events are dropped, because all waiting requests were answered at the failure.
-            _ => draining.wal.complete(io, completion, &mut Vec::new()),
+        if let State::Draining(draining) = &self.state
+            && draining.has_ended(self.clock.now)
+            && let Some(mut draining) = self.state.take_draining()
+        {
+            let others = draining.wal_mut().close(io).others;
+            self.hand_out(io, others);
+            return draining.into_result();
         }
+        Ok(())
     }
 
     /// Answers all requests that wait for the open WAL.
     fn abandon(&mut self, io: &mut dyn Io, reason: UnavailableReason, why: &str) {
         if let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         {
             for wanted in cx.reads.abandon() {
                 cx.respond_reader(wanted, Err(RequestError::unavailable(reason, why)));
@@ -365,7 +352,7 @@ impl Shard {
             }
             replicas.partitions.iter_mut().for_each(|p| p.abandon(&mut cx, reason, why));
         }
-        let askers = self.life.as_mut().map(|life| life.snapshots.abandon()).unwrap_or_default();
+        let askers = self.state.open_mut().map(|life| life.snapshots.abandon()).unwrap_or_default();
         for origin in askers {
             super::answer(&mut *self.transport, origin, Err(RequestError::unavailable(reason, why)));
         }
@@ -373,17 +360,17 @@ impl Shard {
     }
 
     /// Drops the replicas, and returns the WAL and its snapshots. The state machines are kept for the next opening.
-    fn end_life(&mut self) -> Option<(Wal, Snapshots)> {
-        let life = self.life.take()?;
-        self.meter.life_ends(&life);
-        let Life { replicas, wal, snapshots, .. } = life;
+    fn drop_replicas(&mut self) -> Option<(Wal, Snapshots)> {
+        let life = self.state.take_open()?;
+        self.meter.wal_closes(&life);
+        let OpenWal { replicas, wal, snapshots, .. } = life;
         self.machines_kept = replicas.partitions.into_iter().map(|(id, p)| (id, p.into_machine())).collect();
         Some((wal, snapshots))
     }
 
     pub(super) fn drained(&self) -> bool {
-        self.draining.is_none()
-            && self.life.as_ref().is_none_or(|l| {
+        !matches!(self.state, State::Draining(_))
+            && self.state.open().is_none_or(|l| {
                 let r = &l.replicas;
                 r.requests.is_empty()
                     && r.arrivals.is_empty()
@@ -409,7 +396,7 @@ impl Shard {
         }
         let until = io.clock().now.after(CLOSE_MAX);
         let mut unfinished = 0;
-        if let Some(life) = &mut self.life {
+        if let Some(life) = self.state.open_mut() {
             let closed = life.wal.close_until(io, Some(until));
             unfinished += closed.unfinished;
             if !late {
@@ -420,13 +407,13 @@ impl Shard {
             }
             self.hand_out(io, closed.others);
         }
-        if let Some(mut draining) = self.draining.take() {
-            let closed = draining.wal.close_until(io, Some(until));
+        if let Some(mut draining) = self.state.take_draining() {
+            let closed = draining.wal_mut().close_until(io, Some(until));
             unfinished += closed.unfinished;
             self.hand_out(io, closed.others);
         }
         self.abandon(io, UnavailableReason::Stopped, "the node has stopped");
-        self.end_life();
+        self.drop_replicas();
         self.transport.flush(io);
         // One more submission sends the responses that were just queued.
         self.completions.clear();

@@ -73,7 +73,7 @@ impl Shard {
 
     /// Starts to restore state machines from the peers' snapshots that have taken effect.
     fn restore_installed(&mut self, io: &mut dyn Io) {
-        let Some(life) = &mut self.life else { return };
+        let Some(life) = self.state.open_mut() else { return };
         let replicas = &mut life.replicas.partitions;
         let installed = life.outbox.take_installed();
         let restores: Vec<_> =
@@ -86,14 +86,14 @@ impl Shard {
 
     /// Carries out an order, or returns it if it must wait.
     fn carry_out(&mut self, io: &mut dyn Io, order: MachineOrder) -> Option<MachineOrder> {
-        if self.stopping.is_some() {
+        if self.stop.refuses_work() {
             order.refuse(RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping"));
             return None;
         }
         let id = order.partition();
-        let takes_snapshot = self.life.as_ref().is_some_and(|life| life.snapshots.is_taking(id));
+        let takes_snapshot = self.state.open().is_some_and(|life| life.snapshots.is_taking(id));
         let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return Some(order);
         };
@@ -150,7 +150,7 @@ impl Shard {
             }
         };
         if let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         {
             if let Some(replica) = replicas.partitions.get_mut(partition) {
                 replicas.touched.insert(partition);

@@ -7,6 +7,7 @@
 //! that replica back.
 
 use super::Shard;
+use super::lifecycle::machine_of;
 use super::turn::{Replicas, split};
 use crate::model::transport::{PeerBody, PeerMessage};
 use crate::replica::PartitionReplica;
@@ -67,7 +68,7 @@ impl Replicas {
 impl Shard {
     /// Ends the replicas that have left their partitions, and begins those that leaders send to.
     pub(super) fn follow_members(&mut self, io: &mut dyn Io) {
-        let Some(life) = &mut self.life else { return };
+        let Some(life) = self.state.open_mut() else { return };
         life.replicas.kept_logs.release(&mut life.wal, self.clock.now);
         let left = life.outbox.take_removed();
         let mut joining = life.outbox.take_added();
@@ -129,7 +130,7 @@ impl Shard {
 
     fn end_replica(&mut self, io: &mut dyn Io, id: PartitionId) {
         let Some((replicas, cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return;
         };
@@ -147,7 +148,7 @@ impl Shard {
     }
 
     fn begin_replica(&mut self, io: &mut dyn Io, id: PartitionId, added: Position) {
-        let Some(life) = self.life.as_mut().filter(|life| life.founding.replicas(id).is_some()) else {
+        let Some(life) = self.state.open_mut().filter(|life| life.founding.replicas(id).is_some()) else {
             return;
         };
         let promise = life.wal.promised(id);
@@ -160,32 +161,28 @@ impl Shard {
     }
 
     fn insert_replica(&mut self, io: &mut dyn Io, id: PartitionId, restored: Restored) {
-        let Some(life) = self.life.take() else { return };
-        if let Some(voters) = life.founding.voters(id) {
-            let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
-            let mut replica = Replica::new(config, restored, self.clock);
-            replica.keep_earlier_pledges(self.clock.now);
-            let machine = self.machine_of(&life.founding, id);
-            let marks = self.marks.get(&id).cloned().unwrap_or_default();
-            marks.note_cluster(life.cluster);
-            let mut partition =
-                PartitionReplica::new(id, replica, machine, marks, self.options.keep, self.clock);
-            for peer in self.connected.iter().filter(|peer| peer.holds(id)) {
-                partition.peer_up(self.clock, peer.node);
-            }
-            let Replicas { former, partitions, touched, .. } = &mut self.life.insert(life).replicas;
-            former.remove(&id);
-            partitions.insert(id, partition);
-            touched.insert(id);
-        } else {
-            self.life = Some(life);
+        let Some(open) = self.state.open_mut() else { return };
+        let Some(voters) = open.founding.voters(id) else { return };
+        let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
+        let mut replica = Replica::new(config, restored, self.clock);
+        replica.keep_earlier_pledges(self.clock.now);
+        let machine = machine_of(&mut self.machines, &self.options, &open.founding, id);
+        let marks = self.marks.get(&id).cloned().unwrap_or_default();
+        marks.note_cluster(open.cluster);
+        let mut partition = PartitionReplica::new(id, replica, machine, marks, self.options.keep, self.clock);
+        for peer in self.connected.iter().filter(|peer| peer.holds(id)) {
+            partition.peer_up(self.clock, peer.node);
         }
+        let Replicas { former, partitions, touched, .. } = &mut open.replicas;
+        former.remove(&id);
+        partitions.insert(id, partition);
+        touched.insert(id);
     }
 
     /// Drops a replica, if there is one, and answers the requests that wait for it.
     fn drop_replica(&mut self, io: &mut dyn Io, id: PartitionId) {
         let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return;
         };

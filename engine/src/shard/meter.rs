@@ -1,7 +1,7 @@
 //! The shard's counters, published for programs at the end of each turn.
 
 use super::Shard;
-use super::turn::Life;
+use super::turn::OpenWal;
 use crate::mailbox::metrics::Metrics;
 use tidelog_consensus::Role;
 
@@ -27,7 +27,7 @@ impl Meter {
     }
 
     /// Records the duration of a durable write, if the WAL's last completion ended one.
-    pub(super) fn log_completed(&mut self, life: &Life) {
+    pub(super) fn log_completed(&mut self, life: &OpenWal) {
         let writes = life.wal.writes();
         if writes != self.writes_seen {
             self.writes_seen = writes;
@@ -36,13 +36,13 @@ impl Meter {
     }
 
     /// Keeps the counters of a WAL that is being closed.
-    pub(super) fn life_ends(&mut self, life: &Life) {
+    pub(super) fn wal_closes(&mut self, life: &OpenWal) {
         self.counted = self.with(life);
         self.writes_seen = 0;
     }
 
     /// Returns all counters, including those of the open WAL.
-    fn with(&self, life: &Life) -> Metrics {
+    fn with(&self, life: &OpenWal) -> Metrics {
         let (stats, scrubbed, mut all) = (life.wal.stats(), life.wal.scrubbed(), self.counted);
         all.records += stats.records;
         all.payload_bytes += stats.payload_bytes;
@@ -58,14 +58,14 @@ impl Shard {
     /// Publishes the counters and the current gauges.
     pub(super) fn publish_metrics(&self) {
         let mut now = self.meter.counted;
-        if let Some(life) = &self.life {
+        if let Some(life) = self.state.open() {
             now = self.meter.with(life);
             now.batches_in_flight = life.wal.stats().in_flight as u64;
             now.reads_waiting = (life.reads.waiting() + life.wal.stats().reads) as u64;
             now.peer_bytes_waiting = life.replicas.arrivals.bytes() as u64;
             now.disk_bytes = life.wal.disk_bytes();
         }
-        let free = self.life.as_ref().and_then(|life| life.wal.free_bytes());
+        let free = self.state.open().and_then(|life| life.wal.free_bytes());
         now.free_bytes = free.or(self.room.told().map(|space| space.free_bytes)).unwrap_or(0);
         now.requests_waiting = (self.inbox.len() + self.commands.len()) as u64;
         now.reservations_waiting = self.reservations.waiting() as u64;

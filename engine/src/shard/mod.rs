@@ -7,9 +7,9 @@
 //! | File | Content |
 //! |---|---|
 //! | `turn` | the parts of a turn that deal with replicas, and its end: write, send, publish |
-//! | `lifecycle`, `recovery` | opening the WAL and starting the replicas; failure, draining, closing |
+//! | `state`, `lifecycle`, `recovery` | the state of the WAL; opening the WAL and starting the replicas; failure, draining, closing |
 //! | `beats` | shard heartbeats, which replace the heartbeats of each partition |
-//! | `leaving`, `spread` | leadership transfers: before a stop, and because other nodes should lead |
+//! | `stop`, `spread` | leadership transfers: before a stop, and because other nodes should lead |
 //! | `wal_events` | reports of the WAL, passed to the replicas |
 //! | `schedule` | the replicas, and the time at which each wants its tick |
 //! | `requests`, `reservations` | requests of clients and programs, and the room that is reserved for them |
@@ -33,7 +33,6 @@ pub(crate) mod beats;
 mod consistent_core;
 mod disk_watch;
 mod kept_logs;
-mod leaving;
 mod lifecycle;
 pub(crate) mod log_load;
 mod machines;
@@ -52,8 +51,10 @@ mod siblings;
 mod small_file;
 mod space;
 mod spread;
+mod state;
 mod status;
 mod steady_clock;
+mod stop;
 mod sweeps;
 #[cfg(test)]
 mod tests;
@@ -61,9 +62,10 @@ mod turn;
 mod wal_events;
 
 use disk_watch::{DiskNews, DiskWatch};
-use lifecycle::Draining;
 use requests::answer;
-use turn::Life;
+use state::State;
+use stop::Stop;
+use turn::OpenWal;
 
 use crate::mailbox::inbox::{Command, Commands};
 use crate::mailbox::marks::SharedMarks;
@@ -90,7 +92,7 @@ use steady_clock::SteadyClock;
 use tidelog_consensus::{Health, Replica};
 use tidelog_io::{Completion, Io, Token, TokenClass, Wait};
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ReplicatedMs, ShardId};
-use tidelog_wal::{RecoveryReport, Wal, WalError, WalEvent};
+use tidelog_wal::{RecoveryReport, Wal, WalEvent};
 
 /// The time per partition over which the elections are spread after a peer's process has ended.
 const CAMPAIGN_SPREAD: Duration = Duration::from_micros(20);
@@ -118,7 +120,7 @@ pub enum Turn {
 }
 
 /// The newest timestamp in the logs of a shard's replicas.
-fn newest_timestamp(life: Option<&Life>) -> ReplicatedMs {
+fn newest_timestamp(life: Option<&OpenWal>) -> ReplicatedMs {
     let replicas = life.into_iter().flat_map(|life| life.replicas.partitions.iter());
     replicas.map(|(_, p)| p.replica().newest_timestamp()).max().unwrap_or_default()
 }
@@ -135,34 +137,24 @@ pub struct Shard {
     addresses: Arc<AddressBook>,
     newcomers: newcomers::Newcomers,
     started: Monotonic,
-    life: Option<Life>,
-    /// A failed WAL that is still draining.
-    draining: Option<Draining>,
+    state: State,
+    stop: Stop,
     /// The feature level that the node is to use from now on.
     raises: Option<u32>,
     /// The reason why the feature level could not be made durable, kept until it is reported.
     pub(crate) not_raised: Option<String>,
-    /// Whether the WAL is closed and ready to be opened.
-    wants_log: bool,
-    /// Whether the WAL was open before or has waited for space, so that its opening is published as an event.
-    reopening: bool,
     /// The state machines, kept while the WAL is closed.
     machines_kept: BTreeMap<PartitionId, Option<Machine>>,
     connected: BTreeSet<PeerShard>,
     marks: Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>,
-    /// The failure of the WAL, until the end of the turn that noticed it.
-    fenced: Option<WalError>,
     room: space::Room,
     failures: VecDeque<Monotonic>,
     /// The health of the disk, kept across openings of the WAL.
     disk: DiskWatch,
     pauses: u64,
     meter: meter::Meter,
-    /// Set while the node transfers its leaderships before a stop.
-    leaving: Option<leaving::Leaving>,
     spread: spread::Spread,
     core: consistent_core::CoreWork,
-    stopping: Option<Monotonic>,
     /// The time until which the growing batch waits for writers that are about to return.
     sealing: Option<Monotonic>,
     /// Whether clients' reads are queued that this turn had no time for.
@@ -220,24 +212,19 @@ impl Shard {
             machines,
             node: Arc::default(),
             started: clock.now,
-            life: None,
-            draining: None,
+            state: State::Unopened,
+            stop: Stop::NotAsked,
             raises: None,
             not_raised: None,
-            wants_log: false,
-            reopening: false,
             machines_kept: BTreeMap::new(),
             connected: BTreeSet::new(),
             marks: Arc::new(marks),
-            fenced: None,
             room: space::Room::default(),
             failures: VecDeque::new(),
             pauses: 0,
             meter: meter::Meter::default(),
-            leaving: None,
             spread: spread::Spread::default(),
             core: consistent_core::CoreWork::default(),
-            stopping: None,
             sealing: None,
             reading_on: false,
             wanted: clock.now,
@@ -279,7 +266,7 @@ impl Shard {
     ) -> Result<Option<SocketAddr>, Error> {
         self.transport.remember(known);
         let address = self.transport.start(io, hello)?;
-        self.steady.start(io.clock(), newest_timestamp(self.life.as_ref()));
+        self.steady.start(io.clock(), newest_timestamp(self.state.open()));
         // The time that the opening took must not count as a pause, or against the peers.
         self.clock = self.steady.read(io.clock());
         self.wanted = self.clock.now;
@@ -300,14 +287,14 @@ impl Shard {
 
     /// Marks the node as excluded. The next turn closes the shard's channels.
     pub(crate) fn bar(&mut self, why: Barred) {
-        if let Some(life) = &mut self.life {
+        if let Some(life) = self.state.open_mut() {
             life.outbox.exclude(why);
         }
     }
 
     /// Whether the node should open this shard's WAL now.
     pub(crate) fn wants_log(&self) -> bool {
-        self.wants_log && self.stopping.is_none()
+        self.state.wants_opening() && !self.stop.refuses_work()
     }
 
     /// Requests an immediate turn after the node changed this shard. That turn visits all of its replicas.
@@ -333,7 +320,7 @@ impl Shard {
 
     /// Whether the cluster is bootstrapped and the WAL is open.
     pub fn is_formed(&self) -> bool {
-        self.life.is_some()
+        self.state.open().is_some()
     }
 
     /// How often this process was found to have been paused.
@@ -350,8 +337,8 @@ impl Shard {
     /// it is given to the embedding program. A full disk also counts, because nothing can be committed then. This
     /// visits every replica, so a serving node must not call it in each turn.
     pub fn is_settled(&self) -> bool {
-        self.room.lacking().is_some()
-            || self.life.as_ref().is_some_and(|life| {
+        self.state.lacks_space().is_some()
+            || self.state.open().is_some_and(|life| {
                 life.replicas.full
                     || life.replicas.partitions.iter().all(|(_, p)| {
                         let (replica, marks) = (p.replica(), p.marks());
@@ -366,12 +353,12 @@ impl Shard {
 
     /// The replica of a partition, for checkers and status.
     pub fn replica(&self, partition: PartitionId) -> Option<&Replica> {
-        self.life.as_ref()?.replicas.partitions.get(partition).map(PartitionReplica::replica)
+        self.state.open()?.replicas.partitions.get(partition).map(PartitionReplica::replica)
     }
 
     /// The WAL, for checkers and measurements.
     pub fn wal(&self) -> Option<&Wal> {
-        self.life.as_ref().map(|l| &l.wal)
+        self.state.open().map(|l| &l.wal)
     }
 
     pub(crate) fn shared_marks(&self) -> Arc<BTreeMap<PartitionId, Arc<SharedMarks>>> {
@@ -400,10 +387,10 @@ impl Shard {
         self.log_tick(io);
         self.peer_memory.tick(io);
         self.address_file.tick(io);
-        self.steady.tick(io, || newest_timestamp(self.life.as_ref()));
+        self.steady.tick(io, || newest_timestamp(self.state.open()));
         self.watch_disk();
         self.heed_failed_machine()?;
-        if let Some(why) = self.fenced.take() {
+        if let Some(why) = self.state.open_mut().and_then(|open| open.failure.take()) {
             self.fence(io, &why);
         }
         self.drain(io)?;
@@ -425,7 +412,9 @@ impl Shard {
         self.heed_failed_machine()?;
         self.grant_room();
         self.wake_answered();
-        if self.stopping.is_some_and(|deadline| self.drained() || self.clock.now >= deadline) {
+        if let Stop::Finishing { until } = self.stop
+            && (self.drained() || self.clock.now >= until)
+        {
             let closed = self.close(io);
             self.publish_metrics();
             return closed.map(|()| Turn::Stopped);
@@ -448,7 +437,7 @@ impl Shard {
                 "this process was paused; one round of failure detection is skipped"
             );
             self.disk.paused(self.clock.now);
-            if let Some(life) = &mut self.life {
+            if let Some(life) = self.state.open_mut() {
                 life.beats.paused(self.clock.now);
                 for partition in life.replicas.partitions.iter_mut() {
                     partition.paused(self.clock);
@@ -461,7 +450,7 @@ impl Shard {
     /// Checks whether the disk has stalled, or takes writes again.
     fn watch_disk(&mut self) {
         let now = self.clock.now;
-        let Some(life) = &mut self.life else { return };
+        let Some(life) = self.state.open_mut() else { return };
         life.load.observe(now, life.wal.written_bytes());
         let writing = life.wal.writing_since();
         let waits = life.replicas.waits_for_room() || life.outbox.has_blocked();
@@ -497,20 +486,22 @@ impl Shard {
         if self.told_of_space(&completion) {
             return;
         }
-        match (completion.token.class, &mut self.life) {
+        match (completion.token.class, &mut self.state) {
             (TokenClass::Net, _) => self.transport.complete(io, completion, &mut self.events),
             _ if completion.token == Token::time() => self.steady.complete(io, completion.result),
             (TokenClass::Peers, _) if completion.token == Token::addresses() => {
                 self.address_file.complete(io, completion.result)
             }
             (TokenClass::Peers, _) => self.peer_memory.complete(io, completion.result),
-            (TokenClass::Wal, Some(life)) => {
+            (TokenClass::Wal, State::Open(life)) => {
                 life.wal.complete(io, completion, &mut self.wal_events);
                 self.meter.log_completed(life);
                 self.handle_wal_events(io);
             }
-            (TokenClass::Engine, Some(life)) => life.snapshots.complete(completion, self.clock.now),
-            (TokenClass::Wal | TokenClass::Engine, None) => self.complete_drained(io, completion),
+            (TokenClass::Engine, State::Open(life)) => life.snapshots.complete(completion, self.clock.now),
+            (TokenClass::Wal | TokenClass::Engine, State::Draining(draining)) => {
+                draining.complete(io, completion)
+            }
             _ => {}
         }
     }
@@ -518,20 +509,20 @@ impl Shard {
     /// Returns the error of a failed state machine, which ends the node. The replicas and the WAL are not told. The
     /// effect is that of a killed process, and waiting requests get *unknown*.
     fn heed_failed_machine(&mut self) -> Result<(), Error> {
-        let failed = self.life.as_mut().and_then(|life| life.outbox.take_failure());
+        let failed = self.state.open_mut().and_then(|life| life.outbox.take_failure());
         failed.or(self.orders.failed.take()).map_or(Ok(()), Err)
     }
 
     /// Wakes the callers whose answers are stored.
     pub(super) fn wake_answered(&mut self) {
-        if let Some(life) = &mut self.life {
+        if let Some(life) = self.state.open_mut() {
             life.returning.wake();
         }
     }
 
     fn handle_events(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
         let mut events = std::mem::take(&mut self.events);
-        if let Some(life) = &self.life {
+        if let Some(life) = self.state.open() {
             let asked = events.iter().filter_map(|event| match event {
                 Event::Request { request, .. } => request.partition(),
                 _ => None,
@@ -564,7 +555,7 @@ impl Shard {
                     if peer.shard == ShardId(0) {
                         news.push(News::Down(peer.node));
                     }
-                    if let Some(Life { beats, replicas, .. }) = &mut self.life {
+                    if let Some(OpenWal { beats, replicas, .. }) = self.state.open_mut() {
                         replicas.keep_answers(peer, beats, self.clock);
                         let heard = beats.disconnected(peer);
                         // The next channel may come from another process, whose messages must not follow those queued
@@ -581,7 +572,7 @@ impl Shard {
                     }
                 }
                 Event::Ended(peer) => {
-                    if let Some(life) = &mut self.life {
+                    if let Some(life) = self.state.open_mut() {
                         // Thousands of elections at once are spread a little.
                         let partitions =
                             u32::try_from(life.replicas.partitions.iter().count()).unwrap_or(u32::MAX);
@@ -605,21 +596,22 @@ impl Shard {
                 }
                 Event::Peer { from, message } => {
                     // A peer that is wrong about the number of shards here sends to the wrong one.
-                    if let Some(life) = self.life.as_mut().filter(|_| self.options.is_here(message.partition))
+                    if let Some(life) =
+                        self.state.open_mut().filter(|_| self.options.is_here(message.partition))
                     {
                         life.replicas.messages.push_back((from.node, message));
                     }
                 }
                 Event::Beat { from, beat } => self.beats.push((from, beat)),
                 Event::Request { client, request } => {
-                    if let Some(life) = &self.life {
+                    if let Some(life) = self.state.open() {
                         self.visits.next(&life.replicas.partitions, Some(&life.wal));
                     }
                     self.take_request(io, Origin::Client(client), request)
                 }
                 Event::ClientGone { connection } => {
                     self.siblings.iter_mut().for_each(|siblings| siblings.forget(connection));
-                    if let Some(life) = &mut self.life {
+                    if let Some(life) = self.state.open_mut() {
                         let gone = |origin: &Origin| matches!(origin, Origin::Client(of) if of.connection == connection);
                         life.reads.forget(gone);
                         let partitions = &mut life.replicas.partitions;
@@ -637,7 +629,7 @@ impl Shard {
 
     fn deadline(&self) -> Monotonic {
         let far = self.clock.now.after(Duration::from_secs(1));
-        let life = self.life.as_ref();
+        let life = self.state.open();
         [
             self.transport.deadline(),
             life.and_then(|l| l.wal.deadline()),
@@ -655,23 +647,21 @@ impl Shard {
             life.and_then(|l| l.replicas.ticks.next()),
             life.and(self.disk.deadline()),
             self.beats_deadline(),
-            // After that deadline, only completions wake the shard.
-            self.draining.as_ref().map(Draining::deadline).filter(|at| *at > self.clock.now),
-            self.leaving.as_ref().map(leaving::Leaving::deadline),
-            life.filter(|_| self.leaving.is_none() && self.stopping.is_none())
+            self.state.deadline(self.clock.now),
+            self.stop.deadline(),
+            life.filter(|_| !self.stop.has_begun())
                 .and_then(|_| self.spread.deadline(self.options.balance_after)),
-            self.stopping,
             self.siblings.as_ref().and_then(siblings::Siblings::deadline),
             life.and(self.core.deadline()),
             self.sealing,
             life.and_then(|l| l.reads.sweep_at(&l.load, self.clock.now)),
             self.reading_on.then_some(self.clock.now),
             life.and_then(|l| l.applying.is_waited_for().then_some(self.clock.now)),
-            Some(self.room.deadline()),
+            self.room.deadline(),
             // Commands that were left in the inbox by the bound on a turn, or for a
             // batch that has left since.
             ((!self.commands.is_empty() || !self.inbox.is_empty() || self.reservations.has_appends())
-                && (self.commands_left || !life.is_some_and(Life::has_enough)))
+                && (self.commands_left || !life.is_some_and(OpenWal::has_enough)))
             .then_some(self.clock.now),
         ]
         .into_iter()

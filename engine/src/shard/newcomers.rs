@@ -268,7 +268,7 @@ impl Shard {
             let why = format!("node {own} cannot write its file `identity`: {why}");
             return Err(RequestError::unavailable(UnavailableReason::Other, why));
         }
-        let replicas = self.life.iter().flat_map(|life| life.replicas.partitions.iter());
+        let replicas = self.state.open().into_iter().flat_map(|life| life.replicas.partitions.iter());
         let members: BTreeSet<NodeId> =
             replicas.flat_map(|(_, p)| p.replica().configuration().members()).filter(|n| *n != own).collect();
         let cannot = |node: &NodeId| match self.newcomers.heard.get(node) {
@@ -307,7 +307,7 @@ impl Shard {
     pub(super) fn note_replaced(&mut self, by: NodeId) {
         self.newcomers.replaced_by.insert(by);
         let others = self.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
-        if let Some(life) = &mut self.life
+        if let Some(life) = self.state.open_mut()
             && self.newcomers.replaced_by.len() >= others.clamp(1, 2)
         {
             life.outbox.exclude(Barred::Replaced);
@@ -316,7 +316,7 @@ impl Shard {
 
     /// Records that a peer has accepted the current opening of this node's WAL, since its channel is up.
     pub(super) fn note_accepted(&mut self, by: NodeId) {
-        if let Some(life) = &self.life {
+        if let Some(life) = self.state.open() {
             self.newcomers.accepted_by.insert(by, life.wal.epoch());
         }
     }
@@ -325,7 +325,7 @@ impl Shard {
     /// after a restart. One report is enough, because the other nodes may not have seen what this directory has lost. A
     /// report from a node that has accepted the current opening is ignored, since it must come from an impostor.
     pub(super) fn note_older(&mut self, by: NodeId) {
-        let Some(life) = &mut self.life else { return };
+        let Some(life) = self.state.open_mut() else { return };
         if self.newcomers.accepted_by.get(&by) == Some(&life.wal.epoch()) {
             tracing::warn!(%by, "a node that had accepted this data directory says now that it is an older state: it is not believed");
             return;

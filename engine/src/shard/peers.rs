@@ -1,7 +1,7 @@
 //! The shard's own dealings with other nodes: redirects of clients, peers that violate the protocol, and the exclusion
 //! of this node.
 
-use super::turn::Life;
+use super::turn::OpenWal;
 use super::{DISK_FULL, Shard};
 use crate::model::transport::PeerShard;
 use crate::model::view::News;
@@ -23,7 +23,7 @@ impl Shard {
     ///
     /// A node whose replica has left names the voters of that time, and one that never had a replica names the initial
     /// voters. So each node names one that was a member later than itself, and a client is not sent in a circle.
-    pub(super) fn elsewhere(&self, life: &Life, partition: PartitionId) -> RequestError {
+    pub(super) fn elsewhere(&self, life: &OpenWal, partition: PartitionId) -> RequestError {
         if life.founding.replicas(partition).is_none() {
             return RequestError::NoSuchPartition(partition);
         }
@@ -33,7 +33,7 @@ impl Shard {
     }
 
     /// A connected node that has a replica of a partition which has none here.
-    pub(super) fn holder(&self, life: &Life, partition: PartitionId) -> Option<NodeId> {
+    pub(super) fn holder(&self, life: &OpenWal, partition: PartitionId) -> Option<NodeId> {
         let formed = life.founding.replicas(partition)?;
         let former = life.replicas.former.get(&partition).and_then(|former| former.last.as_ref());
         // The map has the partition's later moves.
@@ -59,13 +59,13 @@ impl Shard {
     /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
     pub(super) fn heed_trouble(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
         news.extend(self.raises.take().map(News::Raise));
-        let Some(life) = &mut self.life else { return };
+        let Some(life) = self.state.open_mut() else { return };
         let accused = life.outbox.take_accusations();
         let barred = life.outbox.take_exclusion();
         for (peer, partition, why) in accused {
             self.transport.accuse(io, peer, partition, why);
         }
-        let (Some(barred), Some(life)) = (barred, &mut self.life) else { return };
+        let (Some(barred), Some(life)) = (barred, self.state.open_mut()) else { return };
         // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
         // exclusion durable.
         self.transport.barred(io);

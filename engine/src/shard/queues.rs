@@ -12,7 +12,7 @@ use tidelog_types::filled;
 impl Shard {
     /// The queues whose bounds do not depend on the configuration. For per-partition queues, the longest is reported.
     pub fn queues(&self) -> impl Iterator<Item = Queue> {
-        self.life.iter().flat_map(|life| {
+        self.state.open().into_iter().flat_map(|life| {
             let lengths = [
                 PartitionReplica::held,
                 PartitionReplica::rounds,
@@ -43,7 +43,7 @@ impl Shard {
         let mut queues = self.transport.queues();
         queues.push(Queue::new("inbox_requests", self.inbox.len(), options.inbox_max));
         queues.extend(self.siblings.as_ref().map(Siblings::queue));
-        if let Some(life) = &self.life {
+        if let Some(life) = self.state.open() {
             let leaders = life.replicas.partitions.iter().map(|(_, p)| p.replica()).filter(|r| r.is_leader());
             let uncommitted = leaders.map(|r| r.marks().last.get() - r.marks().high_water.get()).max();
             let count = |entries: u64| usize::try_from(entries).unwrap_or(usize::MAX);

@@ -25,7 +25,7 @@ impl Shard {
                 break;
             };
             // A request that does not fit the growing batch stays in the inbox, whose bound is the back-pressure.
-            if self.life.as_ref().is_some_and(|life| life.has_enough_for(&command.request)) {
+            if self.state.open().is_some_and(|life| life.has_enough_for(&command.request)) {
                 self.commands.push_front(command);
                 self.commands_left = false;
                 break;
@@ -36,7 +36,7 @@ impl Shard {
 
     /// Returns the next command. With many partitions, a few commands are taken ahead to prefetch their replicas.
     fn next_command(&mut self) -> Option<Command> {
-        let Some(life) = self.life.as_ref().filter(|life| life.replicas.partitions.are_many()) else {
+        let Some(life) = self.state.open().filter(|life| life.replicas.partitions.are_many()) else {
             return self.commands.pop_front().or_else(|| self.inbox.next());
         };
         if self.commands.is_empty() {
@@ -77,11 +77,11 @@ impl Shard {
             let Some(append) = self.take_core_command(io, command) else { return };
             request = append;
         }
-        let refusal = if self.stopping.is_some() {
+        let refusal = if self.stop.refuses_work() {
             Some(self.refused_for_stop(partition, &request))
         } else {
-            match &self.life {
-                None if self.room.lacking().is_some() => match request {
+            match self.state.open() {
+                None if self.state.lacks_space().is_some() => match request {
                     Request::Read { .. } => Some(RequestError::unavailable(
                         UnavailableReason::Opening,
                         "the log is not open: there is no space for its next segment",
@@ -151,14 +151,14 @@ impl Shard {
             _ => {}
         }
         if let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         {
             replicas.give(&mut cx, origin, partition, request);
         }
     }
 
     fn ask_snapshot(&mut self, io: &mut dyn Io, origin: Origin, partition: PartitionId) {
-        let Some(life) = &mut self.life else { return };
+        let Some(life) = self.state.open_mut() else { return };
         let (_, snapshots, mut cx) = life.split(io, &mut *self.transport, self.clock, &self.addresses);
         snapshots.ask(&mut cx, partition, origin);
     }

@@ -5,7 +5,7 @@
 //! turn pays nothing for this while nobody reserves.
 
 use super::Shard;
-use super::turn::Life;
+use super::turn::OpenWal;
 use crate::mailbox::inbox::Command;
 use crate::mailbox::origin::Origin;
 use crate::mailbox::reserve::{Ask, Reserved};
@@ -84,7 +84,7 @@ impl Reservations {
 
     /// Whether there is room for a caller. A caller whose append would be refused for another reason gets its permit,
     /// so that the append reports the error.
-    fn has_room(&self, life: &Life, partition: PartitionId, bytes: usize) -> bool {
+    fn has_room(&self, life: &OpenWal, partition: PartitionId, bytes: usize) -> bool {
         let Some(replica) = life.replicas.partitions.get(partition).map(|p| p.replica()) else { return true };
         if !replica.is_leader() {
             return true;
@@ -110,7 +110,7 @@ impl Shard {
             }
         }
         while let Some((bytes, command)) = self.reservations.appends.pop_front() {
-            if self.life.as_ref().is_some_and(|life| life.has_enough_for(&command.request)) {
+            if self.state.open().is_some_and(|life| life.has_enough_for(&command.request)) {
                 self.reservations.appends.push_front((bytes, command));
                 break;
             }
@@ -139,10 +139,10 @@ impl Shard {
             if ask.is_gone() {
                 continue;
             }
-            let room = match &self.life {
-                _ if self.stopping.is_some() => true,
+            let room = match self.state.open() {
+                _ if self.stop.refuses_work() => true,
                 Some(life) => self.reservations.has_room(life, partition, bytes),
-                None => self.room.lacking().is_none(),
+                None => self.state.lacks_space().is_none(),
             };
             if room {
                 self.reservations.hold(partition, bytes);

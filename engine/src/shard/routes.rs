@@ -28,7 +28,7 @@ impl Shard {
         let place =
             |node: NodeId| u8::try_from(hosts.binary_search_by_key(&node, |host| host.node).ok()?).ok();
         let way = |partition: PartitionId| {
-            let life = self.life.as_ref().filter(|_| self.options.is_here(partition))?;
+            let life = self.state.open().filter(|_| self.options.is_here(partition))?;
             match life.replicas.partitions.get(partition) {
                 Some(local) => place(local.replica().leader()?).map(Way::Leader),
                 None => place(self.holder(life, partition)?).map(Way::Replica),

@@ -19,8 +19,6 @@ const ASK_EVERY: Duration = Duration::from_secs(5);
 const ASK_SOON: Duration = Duration::from_millis(500);
 /// The timeout of a query.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
-/// The time after which an opening is retried even if the file system reports no space.
-const TRY_ANYWAY: Duration = Duration::from_secs(30);
 /// The initial and the maximum time for which no entry is taken after a batch found no space.
 const DOUBT_MIN: Duration = Duration::from_secs(1);
 const DOUBT_MAX: Duration = Duration::from_secs(30);
@@ -36,21 +34,10 @@ pub(super) struct Room {
     told: Option<Space>,
     /// Whether `SpaceLow` was published and still applies.
     low: bool,
-    pub(super) waiting: Option<Waiting>,
     /// The time since which the open WAL has been full, updated with each answer.
     full: Option<Monotonic>,
     /// The end and the length of the last back-off after a batch found no space.
     doubt: Option<(Monotonic, Duration)>,
-}
-
-/// A WAL that is not open for lack of space.
-pub(super) struct Waiting {
-    why: String,
-    since: Monotonic,
-    /// The time of the next attempt, whatever the file system reports.
-    anyway: Monotonic,
-    /// Whether the file system has reported enough space since the last attempt.
-    enough: bool,
 }
 
 impl Room {
@@ -59,21 +46,14 @@ impl Room {
         self.told
     }
 
-    /// The reason why the WAL is not open, if that is a lack of space.
-    pub(super) fn lacking(&self) -> Option<&str> {
-        self.waiting.as_ref().map(|waiting| waiting.why.as_str())
+    /// The time since which the open WAL has been full.
+    pub(super) fn full_since(&self) -> Option<Monotonic> {
+        self.full
     }
 
-    /// The time for which the WAL has taken no records for lack of space.
-    pub(super) fn full_for(&self, now: Monotonic) -> Option<Duration> {
-        self.waiting.as_ref().map(|waiting| waiting.since).or(self.full).map(|since| now.since(since))
-    }
-
-    /// The time of the next query or attempt to open.
-    pub(super) fn deadline(&self) -> Monotonic {
-        let tried = self.waiting.as_ref().map(|waiting| waiting.anyway);
-        let ask = if self.asked.is_some() { None } else { Some(self.ask_at) };
-        [tried, ask].into_iter().flatten().fold(Monotonic(u64::MAX), Monotonic::min)
+    /// The time of the next query.
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
+        self.asked.is_none().then_some(self.ask_at)
     }
 
     /// Starts a back-off after a batch found no space, and returns its end. It doubles if the last one was recent.
@@ -105,18 +85,11 @@ pub(super) fn is_of_space(error: &OpenError) -> bool {
 impl Shard {
     /// Leaves the WAL closed until there is space.
     pub(super) fn wait_for_space(&mut self, why: String) {
-        self.reopening = true;
-        let (now, before) = (self.clock.now, self.room.waiting.take());
-        if before.is_none() {
+        if self.state.lacks_space().is_none() {
             tracing::warn!(%why, "the log cannot be opened for lack of disk space. It is opened when there is space");
         }
-        self.room.ask_at = now.after(ASK_SOON);
-        self.room.waiting = Some(Waiting {
-            why,
-            since: before.map_or(now, |waiting| waiting.since),
-            anyway: now.after(TRY_ANYWAY),
-            enough: false,
-        });
+        self.room.ask_at = self.clock.now.after(ASK_SOON);
+        self.state.wait_for_space(self.clock.now, why);
     }
 
     /// Queries the free space. Requests the opening of a waiting WAL once there is some.
@@ -126,19 +99,19 @@ impl Shard {
             self.room.asked = None;
         }
         if self.room.asked.is_none() && now >= self.room.ask_at {
-            let soon =
-                self.room.waiting.is_some() || self.life.as_ref().is_some_and(|life| life.wal.is_full());
+            let soon = self.state.lacks_space().is_some()
+                || self.state.open().is_some_and(|life| life.wal.is_full());
             self.room.asked = Some(now);
             self.room.ask_at = now.after(if soon { ASK_SOON } else { ASK_EVERY });
             io.submit(Token::engine(QUESTION), Op::Space { path: self.options.data_dir.clone() });
         }
         self.heed_low_space();
-        self.wants_log |= self.room.waiting.as_ref().is_some_and(|w| w.enough || now >= w.anyway);
+        self.state.tick(now);
     }
 
     /// Publishes an event when space becomes low, while appends are still taken, and when there is enough again.
     fn heed_low_space(&mut self) {
-        let Some(wal) = self.life.as_ref().map(|life| &life.wal) else { return };
+        let Some(wal) = self.state.open().map(|life| &life.wal) else { return };
         let (Some(free_bytes), needed_bytes) = (wal.free_bytes(), wal.needed_bytes()) else { return };
         let events = &self.inbox.life_cycle.events;
         if !self.room.low && free_bytes < needed_bytes {
@@ -153,14 +126,6 @@ impl Shard {
         }
     }
 
-    /// Ends the wait for space, if any, now that the WAL is open.
-    pub(super) fn had_space(&mut self) {
-        if let Some(waiting) = self.room.waiting.take() {
-            let waited = self.clock.now.since(waiting.since);
-            tracing::info!(waited_ms = waited.as_millis() as u64, "there was space: the log is open");
-        }
-    }
-
     /// Handles the completion if it answers the space query, and returns whether it did.
     pub(super) fn told_of_space(&mut self, completion: &Completion) -> bool {
         if completion.token != Token::engine(QUESTION) {
@@ -169,14 +134,14 @@ impl Shard {
         self.room.asked = None;
         let Ok(Output::Space(space)) = &completion.result else { return true };
         let first = self.room.told.replace(*space).is_none();
-        if let Some(waiting) = &mut self.room.waiting {
-            // An opening needs one segment.
-            waiting.enough |= space.free_bytes > self.options.segment_bytes;
+        // An opening needs one segment.
+        if space.free_bytes > self.options.segment_bytes {
+            self.state.found_space();
         }
-        if let Some(life) = &mut self.life {
+        if let Some(life) = self.state.open_mut() {
             life.wal.note_space(*space);
         }
-        let is_full = self.life.as_ref().is_some_and(|life| life.wal.is_full());
+        let is_full = self.state.open().is_some_and(|life| life.wal.is_full());
         self.room.full = is_full.then(|| self.room.full.unwrap_or(self.clock.now));
         if first {
             let need = Need::of(&self.options);
@@ -190,16 +155,16 @@ impl Shard {
 
     /// Bytes of the WAL's segments, including the prepared ones.
     pub(super) fn log_bytes(&self) -> u64 {
-        self.life.as_ref().map_or(0, |life| life.wal.disk_bytes())
+        self.state.open().map_or(0, |life| life.wal.disk_bytes())
     }
 
     /// Returns a description of the lack of space, if there is one.
     pub(crate) fn space_trouble(&self) -> Option<String> {
-        if let Some(why) = self.room.lacking() {
+        if let Some(why) = self.state.lacks_space() {
             return Some(format!("the log is not open for lack of disk space: {why}"));
         }
         let lacks = self.room.told().and_then(|space| Need::of(&self.options).lacks(space, self.log_bytes()));
-        let full = self.life.as_ref().is_some_and(|life| life.wal.is_full());
+        let full = self.state.open().is_some_and(|life| life.wal.is_full());
         match (full, lacks) {
             (true, Some(lacks)) => Some(format!("full: appends are refused; {lacks}")),
             (true, None) => Some("full: appends are refused until there is space".to_owned()),

@@ -20,7 +20,7 @@
 //! finds a failure doubles the wait for the next one, because clients wait during a transfer that fails.
 
 use super::Shard;
-use super::turn::{Life, split};
+use super::turn::{OpenWal, split};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_consensus::{Health, Replica};
@@ -127,7 +127,7 @@ impl Spread {
     }
 
     /// Whether `to` could take a partition over now, keeps its replica, and has not failed a transfer of it.
-    fn is_open(&self, life: &Life, clock: Clock, map: Option<&Map>, (id, to): Move) -> bool {
+    fn is_open(&self, life: &OpenWal, clock: Clock, map: Option<&Map>, (id, to): Move) -> bool {
         let replica = life.replicas.partitions.get(id).map(|p| p.replica());
         !self.in_vain.contains(&(id, to))
             && keeps_vote(map, (id, to))
@@ -135,7 +135,7 @@ impl Spread {
     }
 
     /// Returns the moves of a drained node: every partition that another voter can lead.
-    fn moves_of_drained(&mut self, life: &Life, clock: Clock, map: Option<&Map>) -> Vec<Move> {
+    fn moves_of_drained(&mut self, life: &OpenWal, clock: Clock, map: Option<&Map>) -> Vec<Move> {
         let mut moves = Vec::new();
         for (id, partition) in life.replicas.partitions.iter() {
             let replica = partition.replica();
@@ -157,7 +157,7 @@ impl Spread {
     /// numbers differ by a multiple of `step` share a shard on each of these nodes.
     fn moves_to_level(
         &mut self,
-        life: &Life,
+        life: &OpenWal,
         clock: Clock,
         map: Option<&Map>,
         own: NodeId,
@@ -258,7 +258,7 @@ impl Shard {
                 false => self.clock.now.after(self.options.balance_after),
             };
         }
-        let partitions = self.life.iter().flat_map(|life| life.replicas.partitions.iter());
+        let partitions = self.state.open().into_iter().flat_map(|life| life.replicas.partitions.iter());
         partitions.filter(|(_, p)| p.replica().is_leader()).count() as u64
     }
 
@@ -266,12 +266,10 @@ impl Shard {
     pub(super) fn spread(&mut self, io: &mut dyn Io) {
         let (clock, spread) = (self.clock, &mut self.spread);
         let due = spread.deadline(self.options.balance_after).is_some_and(|at| clock.now >= at);
-        if let Some(life) = self.life.as_mut().filter(|_| due) {
+        if let Some(life) = self.state.open_mut().filter(|_| due) {
             life.replicas.partitions.iter_mut().for_each(|p| p.hear_beats(&life.beats, clock));
         }
-        let Some(life) =
-            self.life.as_ref().filter(|_| due && self.leaving.is_none() && self.stopping.is_none())
-        else {
+        let Some(life) = self.state.open().filter(|_| due && !self.stop.has_begun()) else {
             return;
         };
         let replica = |id: PartitionId| life.replicas.partitions.get(id).map(|p| p.replica());
@@ -298,7 +296,7 @@ impl Shard {
             false => clock.now.after(spread.wait(self.options.balance_after)),
         };
         let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, clock, &self.addresses)
         else {
             return;
         };

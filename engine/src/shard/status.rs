@@ -21,11 +21,11 @@ impl Shard {
     pub(crate) fn status_of(&self, first: PartitionId, partitions_max: u32) -> NodeStatus {
         let ms_since = |then| u64::try_from(self.clock.now.since(then).as_millis()).unwrap_or(u64::MAX);
         let most = usize::try_from(partitions_max).unwrap_or(usize::MAX);
-        let next_partition = self.life.as_ref().and_then(|life| {
+        let next_partition = self.state.open().and_then(|life| {
             let mut from = life.replicas.partitions.iter().map(|(id, _)| id).filter(|id| *id >= first);
             from.nth(most).map(PartitionId::get)
         });
-        let partitions = self.life.as_ref().map_or_else(Vec::new, |life| {
+        let partitions = self.state.open().map_or_else(Vec::new, |life| {
             life.replicas
                 .partitions
                 .iter()
@@ -117,13 +117,18 @@ impl Shard {
             drained: self.spread.is_drained(),
             ranks_behind_ms: self.disk.behind_ms(),
             stalls: self.disk.stalls(),
-            waiting_bytes: self.life.as_ref().map_or(0, |life| life.replicas.arrivals.bytes() as u64),
+            waiting_bytes: self.state.open().map_or(0, |life| life.replicas.arrivals.bytes() as u64),
             disk_free_bytes: self.room.told().map(|space| space.free_bytes),
             disk_needed_bytes: Need::of(&self.options).bytes(),
             disk_log_bytes: self.log_bytes(),
             disk_trouble: self.space_trouble().unwrap_or_default(),
             bounds: if first == PartitionId(0) { self.bounds() } else { Vec::new() },
-            scrub: self.life.iter().map(|life| scrub(self.options.shard, life.wal.scrubbed())).collect(),
+            scrub: self
+                .state
+                .open()
+                .into_iter()
+                .map(|life| scrub(self.options.shard, life.wal.scrubbed()))
+                .collect(),
         });
         status.waits = self.waits(&status);
         status.trim_waits(first.get());
@@ -134,10 +139,9 @@ impl Shard {
     fn waits(&self, status: &NodeStatus) -> Vec<WaitStatus> {
         let mut waits = Vec::from_iter(self.steady.wait());
         waits.extend(self.waits_of_moves());
-        let full = self
-            .room
-            .full_for(self.clock.now)
-            .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let full = self.state.lacks_space_since().or(self.room.full_since());
+        let full =
+            full.map(|since| u64::try_from(self.clock.now.since(since).as_millis()).unwrap_or(u64::MAX));
         let stalled = Some(status.stalled_ms).filter(|ms| *ms > 0);
         for (kind, waited_ms, event) in
             [("space", full, "free disk space"), ("disk", stalled, "a write to end")]
@@ -157,8 +161,8 @@ impl Shard {
         );
         for replica in &status.partitions {
             let local = self
-                .life
-                .as_ref()
+                .state
+                .open()
                 .and_then(|life| life.replicas.partitions.get(PartitionId(replica.partition)));
             waits.extend(local.and_then(|local| crate::replica::waits::of(local, replica, self.clock.now)));
         }

@@ -1,11 +1,12 @@
 //! A shard's open WAL, from one opening to the next, and the parts of a turn that work on it.
 //!
-//! [`Life`] holds the WAL and the replicas on it. They are dropped and opened again together.
+//! [`OpenWal`] holds the WAL and the replicas on it. They are dropped and opened again together.
 
 use super::Shard;
 use super::arrivals::Arrivals;
 use super::kept_logs::KeptLogs;
 use super::members::FormerReplicas;
+use super::state::State;
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
@@ -28,10 +29,10 @@ use tidelog_io::Io;
 use tidelog_metadata::Granted;
 use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId};
-use tidelog_wal::Wal;
+use tidelog_wal::{Wal, WalError};
 
 /// The open WAL and everything that depends on it. They are dropped and reopened together.
-pub(super) struct Life {
+pub(super) struct OpenWal {
     pub(super) cluster: u32,
     pub(super) founding: Founding,
     pub(super) wal: Wal,
@@ -50,6 +51,8 @@ pub(super) struct Life {
     pub(super) disk: Disk,
     /// The time since which steps have waited for room while the WAL has no write in flight that would make any.
     pub(super) blocked_since: Option<Monotonic>,
+    /// The failure of the WAL, until the turn has given it all of its completions.
+    pub(super) failure: Option<WalError>,
 }
 
 /// The replicas of a shard and what is to be done for them.
@@ -98,7 +101,7 @@ const CAMPAIGNS_MAX: usize = 512;
 /// The delay between two groups of `CAMPAIGNS_MAX` campaigns.
 const CAMPAIGNS_EVERY: Duration = Duration::from_millis(20);
 
-impl Life {
+impl OpenWal {
     /// Splits the state into the replicas, the snapshots, and the context for a call into one of them.
     #[inline]
     pub(super) fn split<'a>(
@@ -228,13 +231,13 @@ impl Replicas {
 
 /// Splits an open WAL's state into the replicas and the context for a call into one of them.
 pub(super) fn split<'a>(
-    life: &'a mut Option<Life>,
+    state: &'a mut State,
     io: &'a mut dyn Io,
     transport: &'a mut dyn Transport,
     clock: Clock,
     addresses: &'a AddressBook,
 ) -> Option<(&'a mut Replicas, Context<'a>)> {
-    let (replicas, _, cx) = life.as_mut()?.split(io, transport, clock, addresses);
+    let (replicas, _, cx) = state.open_mut()?.split(io, transport, clock, addresses);
     Some((replicas, cx))
 }
 
@@ -242,7 +245,7 @@ impl Shard {
     /// Gives peer messages, and then requests, that waited for room another chance, in order.
     pub(super) fn take_waiting(&mut self, io: &mut dyn Io) {
         let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return;
         };
@@ -288,7 +291,7 @@ impl Shard {
     pub(super) fn serve_reads(&mut self, io: &mut dyn Io) {
         self.reading_on = false;
         let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return;
         };
@@ -324,7 +327,7 @@ impl Shard {
     pub(super) fn go_on_applying(&mut self, io: &mut dyn Io) {
         let now = self.clock.now;
         let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return;
         };
@@ -339,7 +342,7 @@ impl Shard {
     pub(super) fn tick_replicas(&mut self, io: &mut dyn Io) {
         let now = self.clock.now;
         let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return;
         };
@@ -370,7 +373,7 @@ impl Shard {
 
     /// Takes the snapshots' next steps.
     pub(super) fn tick_snapshots(&mut self, io: &mut dyn Io) {
-        let Some(life) = &mut self.life else { return };
+        let Some(life) = self.state.open_mut() else { return };
         let (replicas, snapshots, mut cx) = life.split(io, &mut *self.transport, self.clock, &self.addresses);
         for id in std::mem::take(&mut replicas.due) {
             if !snapshots.has(id) {
@@ -389,7 +392,7 @@ impl Shard {
         let now = self.clock.now;
         self.sealing = None;
         if let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         {
             for id in cx.outbox.take_blocked() {
                 let Some(p) = replicas.partitions.get_mut(id) else { continue };
@@ -399,7 +402,7 @@ impl Shard {
                 }
             }
             // The batch may wait for writers that were just answered.
-            if cx.wal.is_ready() && self.stopping.is_none() {
+            if cx.wal.is_ready() && !self.stop.refuses_work() {
                 self.sealing = cx.returning.wait(self.clock.now, cx.wal.growing_bytes());
             }
             if self.sealing.is_some() {
@@ -486,7 +489,7 @@ impl Shard {
                 "what a step of one replica asks for is done before the next one's"
             );
         }
-        if let Some(life) = &mut self.life {
+        if let Some(life) = self.state.open_mut() {
             self.transport.note_durable(life.wal.epoch(), life.wal.reported_batch());
             let opening = life.wal.epoch();
             let when = (self.clock, self.options.heartbeat);

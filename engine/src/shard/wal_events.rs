@@ -8,19 +8,25 @@ use crate::request::{RequestError, UnavailableReason};
 use crate::shard::reads::ReadFor;
 use tidelog_consensus::DamagedRange;
 use tidelog_io::Io;
-use tidelog_wal::{ReadError, WalEvent};
+use tidelog_wal::{ReadError, WalError, WalEvent};
 
 impl Shard {
     pub(super) fn log_tick(&mut self, io: &mut dyn Io) {
-        if let Some(life) = &mut self.life {
+        if let Some(life) = self.state.open_mut() {
             life.wal.tick(io, &mut self.wal_events);
         }
         self.handle_wal_events(io);
     }
 
+    fn note_failure(&mut self, error: WalError) {
+        if let Some(open) = self.state.open_mut() {
+            open.failure = Some(error);
+        }
+    }
+
     pub(super) fn handle_wal_events(&mut self, io: &mut dyn Io) {
         let mut events = std::mem::take(&mut self.wal_events);
-        if let Some(life) = &self.life {
+        if let Some(life) = self.state.open() {
             let durable = events.iter().filter_map(|event| match event {
                 WalEvent::Durable { partition, .. } => Some(*partition),
                 _ => None,
@@ -29,7 +35,7 @@ impl Shard {
         }
         for event in events.drain(..) {
             let Some((replicas, mut cx)) =
-                split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
+                split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
             else {
                 continue;
             };
@@ -104,7 +110,7 @@ impl Shard {
                 }
                 // The WAL reports nothing durable from here on. It is closed and reopened after it has been given the
                 // rest of this turn's completions.
-                WalEvent::Fenced { error } => self.fenced = Some(error),
+                WalEvent::Fenced { error } => self.note_failure(error),
                 WalEvent::Full => {
                     tracing::warn!(
                         "there is no disk space for another segment: appends are refused until there is"

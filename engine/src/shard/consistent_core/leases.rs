@@ -80,13 +80,13 @@ impl Shard {
     /// Passes the granted tokens from the node's view to the replicas.
     pub(in crate::shard) fn note_granted(&mut self) {
         let granted = self.granted();
-        self.life.iter_mut().for_each(|life| life.granted.clone_from(&granted));
+        self.state.open_mut().into_iter().for_each(|life| life.granted.clone_from(&granted));
     }
 
     /// Returns the generation and the state of the core, if this node leads it. The state may lack the last commands.
     /// So each decision names the state that it saw, and changes nothing if that is outdated.
     fn led_core(&self, core: PartitionId) -> Option<(Generation, &Core)> {
-        let replica: &PartitionReplica = self.life.as_ref()?.replicas.partitions.get(core)?;
+        let replica: &PartitionReplica = self.state.open()?.replicas.partitions.get(core)?;
         let leads = replica.replica().is_leader();
         replica.core().filter(|_| leads).map(|state| (replica.replica().generation(), state))
     }

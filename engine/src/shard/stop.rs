@@ -1,4 +1,4 @@
-//! The transfer of a node's leaderships before it stops.
+//! The clean stop of a shard, which begins with the transfer of its leaderships.
 //!
 //! All transfers run at once, each to the best-placed voter, while the node serves its clients as before. The stop
 //! continues when each partition has another leader that this node knows, or cannot be transferred, and at the latest
@@ -15,20 +15,42 @@ use tidelog_types::{Monotonic, PartitionId};
 /// The maximum election time-outs for the transfers: one to catch up, one for the last part.
 const TIMEOUTS_MAX: u32 = 2;
 
-/// The leaderships of a node that is to stop.
+/// The progress of a clean stop. Each step ends at `until` at the latest.
 #[derive(Debug)]
-pub(super) struct Leaving {
-    until: Monotonic,
-    /// Partitions without another leader yet. `None` before the first check.
-    left: Option<BTreeSet<PartitionId>>,
-    /// Set once all leaderships are transferred. Clients are redirected until this time.
-    staying: Option<Monotonic>,
+pub(super) enum Stop {
+    NotAsked,
+    /// `left` has the partitions without another leader yet. It is `None` before the first check.
+    Transferring {
+        until: Monotonic,
+        left: Option<BTreeSet<PartitionId>>,
+    },
+    /// All leaderships are transferred, and clients are redirected.
+    Redirecting {
+        until: Monotonic,
+    },
+    /// New work is refused, and work in flight ends.
+    Finishing {
+        until: Monotonic,
+    },
 }
 
-impl Leaving {
+impl Stop {
+    pub(super) fn has_begun(&self) -> bool {
+        !matches!(self, Stop::NotAsked)
+    }
+
+    pub(super) fn refuses_work(&self) -> bool {
+        matches!(self, Stop::Finishing { .. })
+    }
+
     /// The time at which the stop continues even without any input.
-    pub(super) fn deadline(&self) -> Monotonic {
-        self.staying.unwrap_or(self.until)
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
+        match self {
+            Stop::NotAsked => None,
+            Stop::Transferring { until, .. } | Stop::Redirecting { until } | Stop::Finishing { until } => {
+                Some(*until)
+            }
+        }
     }
 }
 
@@ -36,25 +58,24 @@ impl Shard {
     /// Begins a clean stop: leaderships are transferred, new work is refused, work in flight drains, and the WAL is
     /// sealed.
     pub fn stop(&mut self) {
-        if self.stopping.is_none() && self.leaving.is_none() {
+        if !self.stop.has_begun() {
             let until = self.clock.now.after(self.options.election_timeout * TIMEOUTS_MAX);
-            self.leaving = Some(Leaving { until, left: None, staying: None });
+            self.stop = Stop::Transferring { until, left: None };
         }
     }
 
     /// Transfers this shard's leaderships, and begins to refuse new work when that has ended.
     pub(super) fn leave(&mut self, io: &mut dyn Io) {
-        let Some(Leaving { until, left, staying }) = &mut self.leaving else { return };
         let now = self.clock.now;
-        if staying.is_some_and(|staying| now < staying) {
-            return;
-        }
-        let mut led = if staying.is_some() { None } else { left.take() };
+        let (until, mut led) = match &mut self.stop {
+            Stop::Transferring { until, left } => (*until, left.take()),
+            Stop::Redirecting { until } if now >= *until => (*until, None),
+            _ => return,
+        };
         let first = led.is_none();
         if let Some((replicas, mut cx)) =
-            split(&mut self.life, io, &mut *self.transport, self.clock, &self.addresses)
-            && now < *until
-            && staying.is_none()
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
+            && now < until
         {
             let led = led.get_or_insert_with(|| {
                 let led = replicas.partitions.iter().filter(|(_, p)| p.replica().is_leader());
@@ -76,11 +97,11 @@ impl Shard {
                 begun.is_ok()
             });
             if !led.is_empty() {
-                *left = Some(std::mem::take(led));
+                self.stop = Stop::Transferring { until, left: Some(std::mem::take(led)) };
                 return;
             }
             if !first {
-                *staying = Some(now.after(self.options.heartbeat));
+                self.stop = Stop::Redirecting { until: now.after(self.options.heartbeat) };
                 return;
             }
         }
@@ -90,22 +111,21 @@ impl Shard {
                 "stopping: some leaderships were not handed over in time"
             );
         }
-        self.leaving = None;
         tracing::info!(
             "stopping: requests under way are answered for up to {} s, then the log is sealed",
             DRAIN_MAX.as_secs()
         );
-        self.stopping = Some(now.after(DRAIN_MAX));
+        self.stop = Stop::Finishing { until: now.after(DRAIN_MAX) };
     }
 
     /// Whether the node was asked to stop.
     pub(crate) fn is_to_stop(&self) -> bool {
-        self.leaving.is_some() || self.stopping.is_some() || self.inbox.life_cycle.is_stopping()
+        self.stop.has_begun() || self.inbox.life_cycle.is_stopping()
     }
 
     /// Returns the refusal of a request while the node stops. Requests for a leader are redirected to the new one.
     pub(super) fn refused_for_stop(&self, partition: PartitionId, request: &Request) -> RequestError {
-        let replica = self.life.as_ref().and_then(|life| life.replicas.partitions.get(partition));
+        let replica = self.state.open().and_then(|life| life.replicas.partitions.get(partition));
         let leader = replica.and_then(|p| p.replica().leader()).filter(|node| *node != self.options.node);
         match request {
             Request::Read { level: Level::Local | Level::Stale(_), .. } | Request::Snapshot { .. } => {}

@@ -1,0 +1,204 @@
+//! The state of a shard's WAL.
+//!
+//! ```text
+//! Unopened --> Open --> Draining --> Closed --> Open
+//!     |                                |         ^
+//!     +------------> NoSpace <---------+         |
+//!                       +------------------------+
+//! ```
+//!
+//! A clean stop can begin in each of these states, and the WAL can fail during it. So its progress is a value of its
+//! own ([`super::stop::Stop`]).
+
+use super::turn::OpenWal;
+use crate::model::error::Error;
+use crate::snapshot::Snapshots;
+use std::time::Duration;
+use tidelog_io::{Completion, Io, TokenClass};
+use tidelog_types::Monotonic;
+use tidelog_wal::Wal;
+
+/// The time after which an opening is retried even if the file system reports no space.
+const RETRY_ANYWAY: Duration = Duration::from_secs(30);
+
+/// The state of a shard's WAL. Only `Open` has replicas.
+#[allow(clippy::large_enum_variant)] // a shard has one, and a box would be followed on every access
+pub(super) enum State {
+    /// The WAL was never opened, because the cluster is not bootstrapped or the node is just starting.
+    Unopened,
+    Open(OpenWal),
+    Draining(Draining),
+    /// The WAL was open before. It is opened again unless the shard stops.
+    Closed,
+    NoSpace(SpaceWait),
+}
+
+impl State {
+    pub(super) fn open(&self) -> Option<&OpenWal> {
+        match self {
+            State::Open(open) => Some(open),
+            _ => None,
+        }
+    }
+
+    pub(super) fn open_mut(&mut self) -> Option<&mut OpenWal> {
+        match self {
+            State::Open(open) => Some(open),
+            _ => None,
+        }
+    }
+
+    /// Takes the open WAL, if there is one, and leaves `Closed`.
+    pub(super) fn take_open(&mut self) -> Option<OpenWal> {
+        self.open()?;
+        match std::mem::replace(self, State::Closed) {
+            State::Open(open) => Some(open),
+            _ => None,
+        }
+    }
+
+    /// Takes the failed WAL, if there is one, and leaves `Closed`.
+    pub(super) fn take_draining(&mut self) -> Option<Draining> {
+        let State::Draining(_) = self else { return None };
+        match std::mem::replace(self, State::Closed) {
+            State::Draining(draining) => Some(draining),
+            _ => None,
+        }
+    }
+
+    /// Whether it is time to open the WAL again.
+    pub(super) fn wants_opening(&self) -> bool {
+        matches!(self, State::Closed | State::NoSpace(SpaceWait { is_due: true, .. }))
+    }
+
+    /// The reason why the WAL is not open, if that is a lack of space.
+    pub(super) fn lacks_space(&self) -> Option<&str> {
+        match self {
+            State::NoSpace(wait) => Some(&wait.why),
+            _ => None,
+        }
+    }
+
+    /// The time of the first attempt to open the WAL that found no space, while the shard waits for some.
+    pub(super) fn lacks_space_since(&self) -> Option<Monotonic> {
+        match self {
+            State::NoSpace(wait) => Some(wait.since),
+            _ => None,
+        }
+    }
+
+    /// Records that an attempt to open the WAL found no space.
+    pub(super) fn wait_for_space(&mut self, now: Monotonic, why: String) {
+        let (since, retry_at) = (self.lacks_space_since().unwrap_or(now), now.after(RETRY_ANYWAY));
+        *self = State::NoSpace(SpaceWait { why, since, retry_at, has_space: false, is_due: false });
+    }
+
+    /// Records that the file system has reported enough space for an opening.
+    pub(super) fn found_space(&mut self) {
+        if let State::NoSpace(wait) = self {
+            wait.has_space = true;
+        }
+    }
+
+    /// Makes the next attempt to open the WAL due if there is space for it, or if the last one was long ago.
+    pub(super) fn tick(&mut self, now: Monotonic) {
+        if let State::NoSpace(wait) = self {
+            wait.is_due |= wait.has_space || now >= wait.retry_at;
+        }
+    }
+
+    /// The time at which a state without an open WAL may end even if nothing completes.
+    pub(super) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
+        match self {
+            // After that time, only completions end the drain.
+            State::Draining(draining) => Some(Wal::gives_up_reads_at(draining.since)).filter(|at| *at > now),
+            State::NoSpace(wait) => Some(wait.retry_at),
+            State::Unopened | State::Open(_) | State::Closed => None,
+        }
+    }
+}
+
+/// A failed WAL whose operations have not all completed yet.
+pub(super) struct Draining {
+    wal: Wal,
+    snapshots: Snapshots,
+    since: Monotonic,
+    /// The error with which the node ends after the drain, if any.
+    fatal: Option<Error>,
+}
+
+impl Draining {
+    pub(super) fn new(wal: Wal, snapshots: Snapshots, since: Monotonic, fatal: Option<Error>) -> Draining {
+        Draining { wal, snapshots, since, fatal }
+    }
+
+    /// Handles a completion of the failed WAL or of its snapshots.
+    pub(super) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
+        match completion.token.class {
+            TokenClass::Engine => self.snapshots.drained(completion),
+            // The events are dropped, because all waiting requests were answered at the failure.
+            _ => self.wal.complete(io, completion, &mut Vec::new()),
+        }
+    }
+
+    /// Whether all operations have ended, so that the WAL may be closed and opened again.
+    pub(super) fn has_ended(&self, now: Monotonic) -> bool {
+        self.wal.has_ended(self.since, now) && self.snapshots.is_drained()
+    }
+
+    pub(super) fn wal_mut(&mut self) -> &mut Wal {
+        &mut self.wal
+    }
+
+    /// Returns the error with which the node must end, if the WAL has failed too often.
+    pub(super) fn into_result(self) -> Result<(), Error> {
+        self.fatal.map_or(Ok(()), Err)
+    }
+}
+
+/// The wait of a WAL that could not be opened for lack of space.
+pub(super) struct SpaceWait {
+    why: String,
+    since: Monotonic,
+    /// The time of the next attempt, whatever the file system reports.
+    retry_at: Monotonic,
+    /// Whether the file system has reported enough space since the last attempt.
+    has_space: bool,
+    is_due: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Monotonic {
+        Monotonic(0).after(Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn an_opening_without_space_is_retried_when_there_is_some_or_after_a_while() {
+        let mut state = State::Unopened;
+        assert!(!state.wants_opening(), "the node decides on the first opening");
+        state.wait_for_space(at(1), "full".into());
+        state.tick(at(30));
+        assert_eq!((state.wants_opening(), state.deadline(at(30))), (false, Some(at(31))));
+        state.tick(at(31));
+        assert!(state.wants_opening());
+
+        state.wait_for_space(at(31), "still full".into());
+        state.tick(at(32));
+        assert!(!state.wants_opening());
+        assert_eq!((state.lacks_space(), state.lacks_space_since()), (Some("still full"), Some(at(1))));
+        state.found_space();
+        state.tick(at(33));
+        assert!(state.wants_opening());
+    }
+
+    #[test]
+    fn closing_a_wal_that_is_not_open_leaves_the_state() {
+        let mut state = State::Unopened;
+        state.wait_for_space(at(1), "full".into());
+        assert!(state.take_open().is_none() && state.take_draining().is_none());
+        assert_eq!(state.lacks_space(), Some("full"));
+    }
+}
