@@ -38,6 +38,7 @@ mod model;
 mod node;
 mod replica;
 mod runtime;
+mod services;
 mod shard;
 mod snapshot;
 

@@ -15,7 +15,7 @@ use crate::model::error::Error;
 use crate::model::state_machine::{Applied, Fatal, SnapshotView, StateMachine};
 use crate::replica::core_machine::CoreMachine;
 use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
-use crate::shard::reads::ReadFor;
+use crate::services::ReadFor;
 use bytes::Bytes;
 use std::any::Any;
 use tidelog_types::limits::RESULT_BYTES_MAX;

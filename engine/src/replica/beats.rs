@@ -2,14 +2,14 @@
 
 use super::log_writes::Source;
 use super::{Context, PartitionReplica};
-use crate::shard::beats::Beats;
+use crate::services::Liveness;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 
 impl PartitionReplica {
     /// On a leader, records which peers are connected and when they last answered a shard heartbeat. On a follower,
     /// records the lease promise. Call this before anything that depends on the peers' state. It costs one comparison
     /// if nothing has changed.
-    pub(crate) fn hear_beats(&mut self, beats: &Beats, clock: Clock) {
+    pub(crate) fn hear_beats(&mut self, beats: &Liveness, clock: Clock) {
         if !self.replica.is_leader() {
             self.beats_heard = 0;
             return self.note_pledge(beats, clock);
@@ -30,7 +30,7 @@ impl PartitionReplica {
 
     /// On a follower, records the lease promise that this shard has given to the leader's shard. Call this before
     /// anything that may end that leadership here, or close the channel.
-    pub(crate) fn note_pledge(&mut self, beats: &Beats, clock: Clock) {
+    pub(crate) fn note_pledge(&mut self, beats: &Liveness, clock: Clock) {
         if let Some(leader) = self.replica.leader()
             && let Some(until) = beats.pledged(leader)
         {
@@ -40,7 +40,7 @@ impl PartitionReplica {
 
     /// Quiesces a follower whose leader's shard sends shard heartbeats, so that it needs no other contact with the
     /// leader. Called at the end of a turn that involved this replica.
-    pub(crate) fn rely_on(&mut self, beats: &Beats, now: Monotonic) {
+    pub(crate) fn rely_on(&mut self, beats: &Liveness, now: Monotonic) {
         if let Some(leader) = self.replica.leader()
             && !self.replica.is_leader()
             && beats.vouches(leader, self.id)
@@ -58,7 +58,7 @@ impl PartitionReplica {
     }
 
     /// Tells the leader, or the followers, that the role which this replica had after its last step has ended.
-    pub(crate) fn end_bond(&self, beats: &mut Beats) {
+    pub(crate) fn end_bond(&self, beats: &mut Liveness) {
         match self.bond {
             (Some(leader), generation) if leader == self.replica.member().node => {
                 beats.end_leadership(self.id, generation)
@@ -120,7 +120,7 @@ impl PartitionReplica {
     }
 
     /// After a step, notifies the peers that relied on a leader or follower role that has ended.
-    pub(super) fn follow_bond(&mut self, beats: &mut Beats) {
+    pub(super) fn follow_bond(&mut self, beats: &mut Liveness) {
         let bond = (self.replica.leader(), self.replica.generation());
         if bond == self.bond {
             return;

@@ -6,10 +6,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::Transport;
 use crate::request::{Reply, RequestError, Response};
-use crate::shard::batch_delay::Returning;
-use crate::shard::beats::Beats;
-use crate::shard::log_load::LogLoad;
-use crate::shard::reads::Reads;
+use crate::services::{BatchDelay, Liveness, LogLoad, ReadScheduler};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_consensus::{Disk, Effects, Reconfiguration};
@@ -42,9 +39,9 @@ pub(crate) struct Context<'a> {
     pub(crate) io: &'a mut dyn Io,
     pub(crate) wal: &'a mut Wal,
     pub(crate) transport: &'a mut dyn Transport,
-    pub(crate) reads: &'a mut Reads,
-    pub(crate) returning: &'a mut Returning,
-    pub(crate) beats: &'a mut Beats,
+    pub(crate) reads: &'a mut ReadScheduler,
+    pub(crate) returning: &'a mut BatchDelay,
+    pub(crate) beats: &'a mut Liveness,
     pub(crate) load: &'a LogLoad,
     pub(crate) applying: &'a mut Applying,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.

@@ -16,7 +16,7 @@ use super::log_writes::{Source, fitting};
 use super::{Context, PartitionReplica};
 use crate::model::transport::{PeerBody, PeerMessage};
 use crate::request::{DamageStatus, RequestError, UnavailableReason};
-use crate::shard::reads::ReadFor;
+use crate::services::ReadFor;
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};

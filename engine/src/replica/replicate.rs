@@ -2,12 +2,11 @@
 
 use super::{Context, PartitionReplica};
 use crate::model::transport::PeerBody;
-use crate::shard::reads::ReadFor;
 use std::time::Duration;
 use tidelog_consensus::{Free, Message, Outgoing};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Index, Lsn, Monotonic, NodeId, PartitionId};
-use tidelog_wal::{Run, Sweep};
+use tidelog_wal::Run;
 
 /// A partition that has a majority commits its entries within this time.
 const COMMITS_WITHIN: Duration = Duration::from_millis(100);
@@ -147,15 +146,9 @@ fn begin_read(
     bytes_max: usize,
     urgent: bool,
 ) -> bool {
-    let (load, now) = (cx.load, cx.clock.now);
-    let paced = !urgent && cx.reads.catch_up.is_paced(load, now);
-    let bytes = if paced { cx.reads.catch_up.may_read(load, now, peer, bytes_max) } else { bytes_max };
-    if let Some(others) = cx.reads.sweeps.take_turn(peer, id).or(urgent.then_some(0)).filter(|_| bytes > 0)
-        && let Some(read) = cx.reads.start(ReadFor::Peer { partition: id, peer })
-    {
-        cx.wal.read_in_sweep(cx.io, read, id, first, last, bytes, Sweep { others, paced });
-        return true;
-    }
-    cx.reads.sweeps.wait(peer, id, || cx.wal.position_of(id, first).unwrap_or(Lsn(0)));
-    false
+    let position = || cx.wal.position_of(id, first).unwrap_or(Lsn(0));
+    let started = cx.reads.start_for_peer(cx.load, cx.clock.now, (id, peer), bytes_max, urgent, position);
+    let Some((read, bytes, sweep)) = started else { return false };
+    cx.wal.read_in_sweep(cx.io, read, id, first, last, bytes, sweep);
+    true
 }

@@ -9,7 +9,6 @@ use super::{Context, PartitionReplica, Round};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::replica::PendingRead;
 use crate::request::{InvalidReason, Level, Records, Reply, RequestError, UnavailableReason, Until};
-use crate::shard::reads::ReadFor;
 use std::time::Duration;
 use tidelog_consensus::Refused;
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -192,13 +191,9 @@ impl PartitionReplica {
                 self.answer_read(cx, wanted, run);
                 return Ok(bytes);
             }
-            return match cx.reads.start(ReadFor::Client { partition: self.id, wanted }) {
-                Some(read) => {
-                    cx.wal.read(cx.io, read, self.id, from, last, bytes_max);
-                    Ok(bytes_max)
-                }
-                None => cx.reads.refused().map_or(Ok(0), Err),
-            };
+            let read = cx.reads.start_for_client(self.id, wanted)?;
+            cx.wal.read(cx.io, read, self.id, from, last, bytes_max);
+            return Ok(bytes_max);
         } else {
             Err(self.damage_error(from))
         };

@@ -1,13 +1,11 @@
 //! The life cycle of a shard's WAL: opening it, starting the replicas, draining it after a failure, and closing it.
 
 use super::arrivals::Arrivals;
-use super::beats::Leases;
 use super::kept_logs::KeptLogs;
 use super::members::{Former, FormerReplicas};
-use super::space::is_of_space;
 use super::state::{Draining, State};
 use super::turn::{OpenWal, Replicas, split};
-use super::{CLOSE_MAX, FAILURE_WINDOW, FAILURES_MAX, MachineFactory, Shard};
+use super::{CLOSE_MAX, MachineFactory, Shard};
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
 use crate::model::options::Options;
@@ -16,10 +14,7 @@ use crate::replica::core_machine::CoreMachine;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Applying, Machine, Outbox, PartitionReplica, Scratch, Start, refuse_ahead};
 use crate::request::{RequestError, UnavailableReason};
-use crate::shard::batch_delay::Returning;
-use crate::shard::beats::Beats;
-use crate::shard::log_load::LogLoad;
-use crate::shard::reads::Reads;
+use crate::services::{BatchDelay, Leases, Liveness, LogLoad, ReadScheduler};
 use crate::shard::recovery::{Founding, Recovering};
 use crate::snapshot::format::Header;
 use crate::snapshot::{Snapshots, files};
@@ -68,6 +63,15 @@ fn open_snapshot(
         machine.restored(covered.index);
     }
     Ok(())
+}
+
+/// Whether an opening failed for want of space.
+fn is_of_space(error: &OpenError) -> bool {
+    match error {
+        OpenError::NoSpace { .. } => true,
+        OpenError::Io(error) => error.kind == IoErrorKind::NoSpace,
+        _ => false,
+    }
 }
 
 /// Makes the state machine of a partition, if it has one.
@@ -162,6 +166,15 @@ impl Shard {
         self.wait_for_space(why);
     }
 
+    /// Leaves the WAL closed until there is space.
+    fn wait_for_space(&mut self, why: String) {
+        if self.state.lacks_space().is_none() {
+            tracing::warn!(%why, "the log cannot be opened for lack of disk space. It is opened when there is space");
+        }
+        self.space.ask_soon(self.clock.now);
+        self.state.wait_for_space(self.clock.now, why);
+    }
+
     /// Starts a replica, as a follower, for each partition that has an initial replica here or one in the WAL.
     ///
     /// # Errors
@@ -175,10 +188,10 @@ impl Shard {
         let OpenedLog { mut wal, mut recovering, founding, cluster, directory, .. } = opened;
         let mut others = Vec::new();
         let clock = io.clock();
-        if let Some(space) = self.room.told() {
+        if let Some(space) = self.space.reported() {
             wal.note_space(space);
         }
-        if let Some(until) = self.room.doubted(clock.now) {
+        if let Some(until) = self.space.backs_off_until(clock.now) {
             wal.doubt_space(until);
         }
         let mut partitions = Partitions::default();
@@ -231,7 +244,10 @@ impl Shard {
             }
             partitions.insert(id, partition);
         }
-        let (mut beats, mut outbox) = (Beats::new(Leases::of(&self.options)), Outbox::default());
+        let (mut beats, mut outbox) = (
+            Liveness::new(self.options.heartbeat, self.options.election_timeout, Leases::of(&self.options)),
+            Outbox::default(),
+        );
         partitions.iter().filter(|(_, p)| p.is_damaged()).for_each(|(id, _)| outbox.damaged(id));
         let arrivals = Arrivals::new(self.options.peer_bytes_max);
         let mut replicas =
@@ -248,8 +264,8 @@ impl Shard {
             cluster,
             founding,
             wal,
-            reads: Reads::new(self.options.catch_up_rate),
-            returning: Returning::default(),
+            reads: ReadScheduler::new(self.options.catch_up_rate),
+            returning: BatchDelay::default(),
             beats,
             load: LogLoad::default(),
             applying: Applying::default(),
@@ -301,23 +317,21 @@ impl Shard {
         let why = error.to_string();
         self.meter.fenced();
         self.inbox.life_cycle.events.publish(crate::Event::Fenced { why: why.clone() });
-        if error.error.kind == IoErrorKind::NoSpace {
+        let lacks_space = error.error.kind == IoErrorKind::NoSpace;
+        if lacks_space {
             tracing::warn!(%why, "no space: nothing is acknowledged until the log is open again");
-            self.room.doubt(self.clock.now);
+            self.space.back_off(self.clock.now);
         } else {
             tracing::error!(%why, "the shard is fenced: nothing is acknowledged until its log is open again");
-            self.failures.push_back(self.clock.now);
         }
-        while self.failures.front().is_some_and(|at| self.clock.now.since(*at) > FAILURE_WINDOW) {
-            self.failures.pop_front();
-        }
+        let is_fatal = self.disk.failed(self.clock.now, lacks_space);
         self.abandon(io, UnavailableReason::Opening, "the shard is being recovered");
         if let Some(OpenWal { beats, disk, .. }) = self.state.open_mut() {
-            beats.close(&mut *self.transport, self.clock, *disk);
+            beats.close(self.clock, *disk, |peer, beat| self.transport.beat(peer, beat));
         }
         self.transport.flush(io);
         if let Some((wal, snapshots)) = self.drop_replicas() {
-            let fatal = (self.failures.len() >= FAILURES_MAX).then_some(Error::Fenced { why });
+            let fatal = is_fatal.then_some(Error::Fenced { why });
             self.state = State::Draining(Draining::new(wal, snapshots, self.clock.now, fatal));
         }
     }

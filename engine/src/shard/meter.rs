@@ -66,7 +66,7 @@ impl Shard {
             now.disk_bytes = life.wal.disk_bytes();
         }
         let free = self.state.open().and_then(|life| life.wal.free_bytes());
-        now.free_bytes = free.or(self.room.told().map(|space| space.free_bytes)).unwrap_or(0);
+        now.free_bytes = free.or(self.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
         now.requests_waiting = (self.inbox.len() + self.commands.len()) as u64;
         now.reservations_waiting = self.reservations.waiting() as u64;
         (now.stalls, now.stalled_ms, now.pauses) = (self.disk.stalls(), self.disk.stalled_ms(), self.pauses);

@@ -28,13 +28,10 @@
 //! stops the node. A lack of space does not count as a failure (see `space`).
 
 mod arrivals;
-pub(crate) mod batch_delay;
-pub(crate) mod beats;
 mod consistent_core;
-mod disk_watch;
+mod heartbeats;
 mod kept_logs;
 mod lifecycle;
-pub(crate) mod log_load;
 mod machines;
 mod members;
 mod meter;
@@ -42,26 +39,22 @@ mod newcomers;
 pub(crate) mod peer_memory;
 mod peers;
 mod queues;
-pub(crate) mod reads;
 pub(crate) mod recovery;
 mod requests;
 mod reservations;
 mod routes;
 mod siblings;
 mod small_file;
-mod space;
 mod spread;
 mod state;
 mod status;
 mod steady_clock;
 mod stop;
-mod sweeps;
 #[cfg(test)]
 mod tests;
 mod turn;
 mod wal_events;
 
-use disk_watch::{DiskNews, DiskWatch};
 use requests::answer;
 use state::State;
 use stop::Stop;
@@ -76,12 +69,14 @@ use crate::model::formation::Hello;
 use crate::model::identity::Barred;
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
+use crate::model::space::Need;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::{Beat, Event, Expelled, PeerShard, Transport};
 use crate::model::view::{News, NodeView};
 use crate::replica::schedule::Visits;
 use crate::replica::{Machine, PartitionReplica};
 use crate::request::{BusyReason, RequestError};
+use crate::services::{DiskChange, DiskMonitor, SpaceMonitor};
 use crate::snapshot::Restores;
 use small_file::SmallFile;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -90,18 +85,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use steady_clock::SteadyClock;
 use tidelog_consensus::{Health, Replica};
-use tidelog_io::{Completion, Io, Token, TokenClass, Wait};
+use tidelog_io::{Completion, Io, Op, Output, Token, TokenClass, Wait};
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ReplicatedMs, ShardId};
 use tidelog_wal::{RecoveryReport, Wal, WalEvent};
 
 /// The time per partition over which the elections are spread after a peer's process has ended.
 const CAMPAIGN_SPREAD: Duration = Duration::from_micros(20);
-/// Failures of the WAL within [`FAILURE_WINDOW`] after which the node stops.
-const FAILURES_MAX: usize = 3;
 /// The answer to a writer when the disk is full.
 const DISK_FULL: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(500), reason: BusyReason::DiskFull };
-const FAILURE_WINDOW: Duration = Duration::from_secs(600);
+/// The number of the query for free space among the engine's own I/O operations.
+const SPACE_QUERY: u64 = 1 << 55;
 /// How long a stopping shard waits for what is in flight.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// How long a stopping shard then waits for the disk to finish its writes. All requests are answered by then.
@@ -147,18 +141,13 @@ pub struct Shard {
     machines_kept: BTreeMap<PartitionId, Option<Machine>>,
     connected: BTreeSet<PeerShard>,
     marks: Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>,
-    room: space::Room,
-    failures: VecDeque<Monotonic>,
+    space: SpaceMonitor,
     /// The health of the disk, kept across openings of the WAL.
-    disk: DiskWatch,
+    disk: DiskMonitor,
     pauses: u64,
     meter: meter::Meter,
     spread: spread::Spread,
     core: consistent_core::CoreWork,
-    /// The time until which the growing batch waits for writers that are about to return.
-    sealing: Option<Monotonic>,
-    /// Whether clients' reads are queued that this turn had no time for.
-    reading_on: bool,
     wanted: Monotonic,
     /// The readings of this turn, with the steady clock as the wall clock.
     clock: Clock,
@@ -205,7 +194,7 @@ impl Shard {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
             newcomers: newcomers::Newcomers::default(),
             steady: SteadyClock::new(&options, clock),
-            disk: DiskWatch::new(options.stall_timeout, options.election_timeout, clock.now),
+            disk: DiskMonitor::new(options.stall_timeout, options.election_timeout, clock.now),
             options,
             transport,
             inbox,
@@ -219,14 +208,12 @@ impl Shard {
             machines_kept: BTreeMap::new(),
             connected: BTreeSet::new(),
             marks: Arc::new(marks),
-            room: space::Room::default(),
-            failures: VecDeque::new(),
+            space: SpaceMonitor::default(),
             pauses: 0,
             meter: meter::Meter::default(),
             spread: spread::Spread::default(),
             core: consistent_core::CoreWork::default(),
-            sealing: None,
-            reading_on: false,
+
             wanted: clock.now,
             clock,
             report: None,
@@ -330,7 +317,7 @@ impl Shard {
 
     /// The number of WAL failures within the window in which they are counted.
     pub fn failures(&self) -> usize {
-        self.failures.len()
+        self.disk.failures()
     }
 
     /// Whether every replica here leads, with its whole log committed and applied. A single node waits for this before
@@ -370,7 +357,7 @@ impl Shard {
     /// # Errors
     /// If the shard cannot continue. The node must stop with this error.
     pub(crate) fn turn(&mut self, io: &mut dyn Io, wait: Wait, news: &mut Vec<News>) -> Result<Turn, Error> {
-        let wait = match (self.sealing, wait) {
+        let wait = match (self.state.open().and_then(|life| life.returning.deadline()), wait) {
             (Some(sealing), Wait::Until(deadline)) => Wait::Briefly(sealing.min(deadline)),
             _ => wait,
         };
@@ -394,7 +381,7 @@ impl Shard {
             self.fence(io, &why);
         }
         self.drain(io)?;
-        self.look_after_space(io);
+        self.watch_space(io);
         self.handle_events(io, news);
         self.follow_members(io);
         self.wake_answered();
@@ -458,14 +445,14 @@ impl Shard {
         let oldest = writing.or(life.blocked_since);
         let events = &self.inbox.life_cycle.events;
         match self.disk.observe(now, oldest) {
-            Some(DiskNews::Stalled { oldest }) => {
+            Some(DiskChange::Stalled { oldest }) => {
                 tracing::warn!(
                     oldest_ms = oldest.as_millis() as u64,
                     "the disk has stalled: it reports no error, and does not complete the oldest write. Partitions that this node leads are handed over to nodes with healthy disks"
                 );
                 events.publish(crate::Event::DiskStalled { oldest });
             }
-            Some(DiskNews::Back { stalled, behind }) => {
+            Some(DiskChange::Back { stalled, behind }) => {
                 tracing::warn!(
                     stalled_ms = stalled.as_millis() as u64,
                     ranks_behind_ms = behind.as_millis() as u64,
@@ -482,9 +469,46 @@ impl Shard {
         }
     }
 
+    /// Queries the free space, and reports when it is low. Lets a WAL that waits for space be opened once there is some.
+    fn watch_space(&mut self, io: &mut dyn Io) {
+        let (now, wal) = (self.clock.now, self.state.open().map(|open| &open.wal));
+        let is_short = || self.state.lacks_space().is_some() || wal.is_some_and(Wal::is_full);
+        if self.space.begin_query(now, is_short) {
+            io.submit(Token::engine(SPACE_QUERY), Op::Space { path: self.options.data_dir.clone() });
+        }
+        if let Some(wal) = wal
+            && let Some(free_bytes) = wal.free_bytes()
+            && let Some(event) =
+                self.space.observe(free_bytes, wal.needed_bytes(), self.options.segment_bytes)
+        {
+            self.inbox.life_cycle.events.publish(event);
+        }
+        self.state.tick(now);
+    }
+
+    /// Handles the file system's answer to the query for free space.
+    fn space_reported(&mut self, completion: &Completion) {
+        self.space.end_query();
+        let Ok(Output::Space(space)) = completion.result else { return };
+        // An opening needs one segment.
+        if space.free_bytes > self.options.segment_bytes {
+            self.state.found_space();
+        }
+        if let Some(open) = self.state.open_mut() {
+            open.wal.note_space(space);
+        }
+        if self.space.report(self.clock.now, space, self.wal().is_some_and(Wal::is_full)) {
+            let need = Need::of(&self.options);
+            match need.lacks(space, self.log_bytes()) {
+                None => tracing::info!("disk space: {}", need.beside(space)),
+                Some(lacks) => tracing::warn!("disk space: {}. It is {lacks}", need.beside(space)),
+            }
+        }
+    }
+
     fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
-        if self.told_of_space(&completion) {
-            return;
+        if completion.token == Token::engine(SPACE_QUERY) {
+            return self.space_reported(&completion);
         }
         match (completion.token.class, &mut self.state) {
             (TokenClass::Net, _) => self.transport.complete(io, completion, &mut self.events),
@@ -646,18 +670,17 @@ impl Shard {
             }),
             life.and_then(|l| l.replicas.ticks.next()),
             life.and(self.disk.deadline()),
-            self.beats_deadline(),
+            life.and_then(|l| l.beats.deadline()),
             self.state.deadline(self.clock.now),
             self.stop.deadline(),
             life.filter(|_| !self.stop.has_begun())
                 .and_then(|_| self.spread.deadline(self.options.balance_after)),
             self.siblings.as_ref().and_then(siblings::Siblings::deadline),
             life.and(self.core.deadline()),
-            self.sealing,
-            life.and_then(|l| l.reads.sweep_at(&l.load, self.clock.now)),
-            self.reading_on.then_some(self.clock.now),
+            life.and_then(|l| l.returning.deadline()),
+            life.and_then(|l| l.reads.deadline(&l.load, self.clock.now)),
             life.and_then(|l| l.applying.is_waited_for().then_some(self.clock.now)),
-            self.room.deadline(),
+            self.space.deadline(),
             // Commands that were left in the inbox by the bound on a turn, or for a
             // batch that has left since.
             ((!self.commands.is_empty() || !self.inbox.is_empty() || self.reservations.has_appends())

@@ -1,7 +1,6 @@
 //! How full the shard's queues are. `docs/guarantees.md` says what happens at each bound.
 
 use super::Shard;
-use super::reads::{READS_MAX, WAITING_MAX};
 use super::siblings::Siblings;
 use crate::model::transport::Queue;
 use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
@@ -24,11 +23,12 @@ impl Shard {
                 longest.iter_mut().zip(lengths).for_each(|(most, length)| *most = length(replica).max(*most));
             }
             let [held, rounds, parked, transfers] = longest;
+            let [disk_reads, queued_reads] = life.reads.queues();
             [
                 Queue { name: "peer_messages", used: life.replicas.messages.len(), limit: None },
                 Queue { name: "held_answers", used: held, limit: None },
-                Queue::new("disk_reads", life.reads.in_flight(), READS_MAX),
-                Queue::new("queued_reads", life.reads.waiting(), WAITING_MAX),
+                disk_reads,
+                queued_reads,
                 Queue::new("unconfirmed_reads", rounds, READS_WAITING_MAX),
                 Queue::new("parked_reads", parked, PARKED_MAX),
                 Queue::new("snapshot_requests", life.snapshots.asked_pieces(), PIECES_WAITING_MAX),

@@ -118,7 +118,7 @@ impl Shard {
             ranks_behind_ms: self.disk.behind_ms(),
             stalls: self.disk.stalls(),
             waiting_bytes: self.state.open().map_or(0, |life| life.replicas.arrivals.bytes() as u64),
-            disk_free_bytes: self.room.told().map(|space| space.free_bytes),
+            disk_free_bytes: self.space.reported().map(|space| space.free_bytes),
             disk_needed_bytes: Need::of(&self.options).bytes(),
             disk_log_bytes: self.log_bytes(),
             disk_trouble: self.space_trouble().unwrap_or_default(),
@@ -135,11 +135,31 @@ impl Shard {
         status
     }
 
+    /// Bytes of the WAL's segments, including the prepared ones.
+    pub(super) fn log_bytes(&self) -> u64 {
+        self.state.open().map_or(0, |life| life.wal.disk_bytes())
+    }
+
+    /// Returns a description of the lack of space, if there is one.
+    pub(crate) fn space_trouble(&self) -> Option<String> {
+        if let Some(why) = self.state.lacks_space() {
+            return Some(format!("the log is not open for lack of disk space: {why}"));
+        }
+        let lacks =
+            self.space.reported().and_then(|space| Need::of(&self.options).lacks(space, self.log_bytes()));
+        let full = self.state.open().is_some_and(|life| life.wal.is_full());
+        match (full, lacks) {
+            (true, Some(lacks)) => Some(format!("full: appends are refused; {lacks}")),
+            (true, None) => Some("full: appends are refused until there is space".to_owned()),
+            (false, lacks) => lacks,
+        }
+    }
+
     /// The waits of this shard that may not end by themselves. `status` has the replicas that were asked for.
     fn waits(&self, status: &NodeStatus) -> Vec<WaitStatus> {
         let mut waits = Vec::from_iter(self.steady.wait());
         waits.extend(self.waits_of_moves());
-        let full = self.state.lacks_space_since().or(self.room.full_since());
+        let full = self.state.lacks_space_since().or(self.space.full_since());
         let full =
             full.map(|since| u64::try_from(self.clock.now.since(since).as_millis()).unwrap_or(u64::MAX));
         let stalled = Some(status.stalled_ms).filter(|ms| *ms > 0);

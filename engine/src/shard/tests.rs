@@ -3,7 +3,7 @@
 use crate::model::keep::Keep;
 use crate::model::options::Options;
 use crate::request::{Level, Reply, Request};
-use crate::shard::reads::TURN_BYTES_MAX;
+use crate::services::TURN_BYTES_MAX;
 use crate::snapshot::tests::{Life, P, keep, options};
 use bytes::Bytes;
 use std::task::{Context, Poll, Waker};

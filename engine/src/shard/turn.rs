@@ -15,10 +15,7 @@ use crate::model::transport::{PeerMessage, PeerShard, Transport};
 use crate::replica::schedule::{AHEAD, Idle, Partitions, Ticks, Touched};
 use crate::replica::{Applying, Context, Outbox, PartitionReplica, Scratch};
 use crate::request::{Request, RequestError, UnavailableReason};
-use crate::shard::batch_delay::Returning;
-use crate::shard::beats::Beats;
-use crate::shard::log_load::LogLoad;
-use crate::shard::reads::{Reads, TURN_BYTES_MAX, TURN_READS_MAX};
+use crate::services::{BatchDelay, Liveness, LogLoad, ReadScheduler};
 use crate::shard::recovery::Founding;
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeSet, VecDeque};
@@ -36,9 +33,9 @@ pub(super) struct OpenWal {
     pub(super) cluster: u32,
     pub(super) founding: Founding,
     pub(super) wal: Wal,
-    pub(super) reads: Reads,
-    pub(super) returning: Returning,
-    pub(super) beats: Beats,
+    pub(super) reads: ReadScheduler,
+    pub(super) returning: BatchDelay,
+    pub(super) beats: Liveness,
     pub(super) load: LogLoad,
     pub(super) applying: Applying,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
@@ -289,15 +286,13 @@ impl Shard {
 
     /// Serves clients' reads in order of arrival, up to the byte limit of a turn.
     pub(super) fn serve_reads(&mut self, io: &mut dyn Io) {
-        self.reading_on = false;
         let Some((replicas, mut cx)) =
             split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         else {
             return;
         };
-        let mut served = 0;
-        for _ in 0..TURN_READS_MAX {
-            let Some((id, wanted)) = cx.reads.next_waiting() else { return };
+        cx.reads.begin_turn();
+        while let Some((id, wanted)) = cx.reads.next_waiting() {
             // The reader has given up.
             if !wanted.is_awaited() {
                 continue;
@@ -312,15 +307,11 @@ impl Shard {
                 replicas.touched.insert(id); // its deadline may have changed
             }
             match served_now {
-                Ok(bytes) => served += bytes,
+                Ok(bytes) => cx.reads.served(bytes),
                 // The queue resumes when one of the disk reads in flight completes.
                 Err(wanted) => return cx.reads.wait_first(id, wanted),
             }
-            if served >= TURN_BYTES_MAX {
-                break;
-            }
         }
-        self.reading_on = cx.reads.waiting() > 0;
     }
 
     /// At the start of a turn, resumes the state machines that had no share left in the last one.
@@ -390,7 +381,6 @@ impl Shard {
     /// Submits the batch, feeds the peers, flushes the sockets, publishes the marks.
     pub(super) fn finish(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let now = self.clock.now;
-        self.sealing = None;
         if let Some((replicas, mut cx)) =
             split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         {
@@ -402,10 +392,9 @@ impl Shard {
                 }
             }
             // The batch may wait for writers that were just answered.
-            if cx.wal.is_ready() && !self.stop.refuses_work() {
-                self.sealing = cx.returning.wait(self.clock.now, cx.wal.growing_bytes());
-            }
-            if self.sealing.is_some() {
+            let ready_bytes =
+                (cx.wal.is_ready() && !self.stop.refuses_work()).then(|| cx.wal.growing_bytes());
+            if cx.returning.holds(now, ready_bytes) {
                 // The batch is submitted in a later turn.
             } else if !cx.outbox.has_blocked() && !cx.outbox.has_damage() {
                 // No checkpoint begins while there is damage, which is found again only by reading the WAL that a
@@ -492,14 +481,18 @@ impl Shard {
         if let Some(life) = self.state.open_mut() {
             self.transport.note_durable(life.wal.epoch(), life.wal.reported_batch());
             let opening = life.wal.epoch();
-            let when = (self.clock, self.options.heartbeat);
-            if life.beats.are_due(self.clock.now, self.options.heartbeat) {
+            if life.beats.are_due(self.clock.now) {
                 let Replicas { partitions, marked, visited, .. } = &mut life.replicas;
                 let ids = marked.take(std::mem::take(visited));
-                life.beats.tell_marks(partitions, &ids, &mut self.visits);
+                self.visits.begin(partitions, ids.iter().copied());
+                for &id in &ids {
+                    self.visits.next(partitions, None);
+                    let Some(p) = partitions.get_mut(id) else { continue };
+                    p.take_marks(|node, generation, mark| life.beats.queue_mark(node, id, generation, mark));
+                }
                 *visited = ids;
             }
-            life.beats.send(&mut *self.transport, when, (opening, life.disk));
+            life.beats.send(self.clock, opening, life.disk, |peer, beat| self.transport.beat(peer, beat));
         }
         self.transport.flush(io);
         Ok(())

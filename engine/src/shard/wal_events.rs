@@ -5,7 +5,7 @@ use super::turn::split;
 use super::{DISK_FULL, Shard};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{RequestError, UnavailableReason};
-use crate::shard::reads::ReadFor;
+use crate::services::ReadFor;
 use tidelog_consensus::DamagedRange;
 use tidelog_io::Io;
 use tidelog_wal::{ReadError, WalError, WalEvent};
@@ -88,7 +88,7 @@ impl Shard {
                         }
                         Some(ReadFor::Peer { partition, peer }) => {
                             let bytes = run.as_ref().map_or(0, |run| run.read_bytes);
-                            cx.reads.catch_up.has_read(cx.load, cx.clock.now, peer, bytes);
+                            cx.reads.charge(cx.load, cx.clock.now, peer, bytes);
                             replicas.touched.insert(partition);
                             if let Some(p) = replicas.partitions.get_mut(partition) {
                                 p.fetched(peer, run.ok());

@@ -162,8 +162,8 @@ impl Giving {
             _ => {}
         }
         let urgent = partitions.get(wanted.partition).is_some_and(|replica| replica.lacks_majority(now));
-        if !urgent && cx.reads.catch_up.may_read(cx.load, now, wanted.to.node, PIECE_BYTES) == 0 {
-            self.resume = cx.reads.catch_up.next_at(wanted.to.node);
+        if !urgent && let Some(until) = cx.reads.throttled_until(cx.load, now, wanted.to.node) {
+            self.resume = until;
             self.waiting.push_front(wanted);
             return;
         }
@@ -172,7 +172,7 @@ impl Giving {
                 if wanted.at >= open.bytes {
                     return tell(cx, partitions, &wanted, SnapshotMessage::Lacking);
                 }
-                cx.reads.catch_up.has_read(cx.load, now, wanted.to.node, PIECE_BYTES);
+                cx.reads.charge(cx.load, now, wanted.to.node, PIECE_BYTES);
                 let (file, offset) = (open.file, wanted.at);
                 let most = if cx.load.is_idle(now) { IDLE_PIECES } else { 1 };
                 let bytes = PIECE_BYTES * most.min(room / (2 * PIECE_BYTES));

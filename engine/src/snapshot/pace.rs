@@ -7,7 +7,7 @@
 //! - If the WAL has written more than the snapshot since that began, the pause is only as long as the piece took. A
 //!   busy WAL would otherwise grow without bound during a large snapshot.
 
-use crate::shard::log_load::LogLoad;
+use crate::services::LogLoad;
 use std::time::Duration;
 use tidelog_types::Monotonic;
 

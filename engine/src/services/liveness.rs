@@ -6,7 +6,7 @@
 //! ([`tidelog_consensus`], `replica/beats.rs`). Both sides rely on being told when that ends:
 //!
 //! - Every heartbeat and answer names the partitions in which its sender has stopped leading or following the receiver
-//!   since the last one ([`Beats::end`]). Heartbeats are sent after the other messages of their turn, and are processed
+//!   since the last one ([`Liveness::end`]). Heartbeats are sent after the other messages of their turn, and are processed
 //!   after all messages that came with them, so no older message overtakes them.
 //! - A heartbeat carries the epoch of its sender's WAL. When the WAL is closed or reopened, all of its roles end.
 //! - If the channel breaks, or heartbeats or answers stop for an election time-out, each partition falls back to its
@@ -25,16 +25,11 @@
 //!
 //! Nothing here counts votes or entries.
 
-use super::Shard;
-use super::turn::{OpenWal, Replicas, split};
 use crate::model::options::Options;
-use crate::model::transport::{Beat, ENDED_MAX, MARKS_MAX, PeerShard, Transport};
-use crate::replica::schedule::Partitions;
-use crate::replica::schedule::Visits;
+use crate::model::transport::{Beat, ENDED_MAX, MARKS_MAX, PeerShard};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{AnsweredBeat, Disk, PLEDGE_MAX};
-use tidelog_io::Io;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, ShardId};
 
 /// The maximum number of send times kept for a peer. With [`TIMES_PART`] they cover several election time-outs.
@@ -45,8 +40,6 @@ const TIMES_PART: u32 = 4;
 /// After the interval divided by this number, reads send their heartbeat without waiting for the answer to an earlier
 /// one, because the peer may hang or be far away.
 const READS_PART: u32 = 8;
-/// The spacing at which quiesced leaders contact a peer that has reconnected.
-const GREET_EVERY: Duration = Duration::from_micros(20);
 
 /// The lease settings of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,14 +70,14 @@ impl Leases {
 
 /// The changes that a received heartbeat caused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct News {
+pub(crate) struct Changes {
     /// The peer's WAL was closed or reopened, so no replica there leads or follows one of this shard any more.
-    pub(super) over: bool,
+    pub(crate) over: bool,
     /// The peer's heartbeats have resumed, so its followers here can quiesce.
-    pub(super) vouches: bool,
+    pub(crate) vouches: bool,
     /// The peer has begun to answer heartbeats and to name the roles that end. Until now it may have stopped following
     /// leaders here unnoticed.
-    pub(super) answers: bool,
+    pub(crate) answers: bool,
 }
 
 /// The heartbeat state between this shard and one other.
@@ -123,8 +116,12 @@ impl Pair {
 }
 
 /// The heartbeat state of a shard with all connected peer shards.
-#[derive(Debug, Default)]
-pub(crate) struct Beats {
+#[derive(Debug)]
+pub(crate) struct Liveness {
+    /// The time between two heartbeats.
+    interval: Duration,
+    /// The time without a heartbeat, or without an answer, after which a peer counts as silent.
+    timeout: Duration,
     pairs: BTreeMap<PeerShard, Pair>,
     /// The number of the last heartbeat.
     number: u64,
@@ -140,10 +137,20 @@ pub(crate) struct Beats {
     pledges: BTreeMap<NodeId, Monotonic>,
 }
 
-impl Beats {
+impl Liveness {
     /// Creates the state for a newly opened WAL.
-    pub(crate) fn new(leases: Option<Leases>) -> Beats {
-        Beats { leases, ..Beats::default() }
+    pub(crate) fn new(interval: Duration, timeout: Duration, leases: Option<Leases>) -> Liveness {
+        Liveness {
+            interval,
+            timeout,
+            pairs: BTreeMap::new(),
+            number: 0,
+            next_at: Monotonic(0),
+            version: 0,
+            readers: Vec::new(),
+            leases,
+            pledges: BTreeMap::new(),
+        }
     }
 
     /// Returns the end of the lease promise to `leader`.
@@ -158,9 +165,14 @@ impl Beats {
     }
 
     /// Removes a closed channel. Returns the time of the peer's last heartbeat, if they were still arriving.
-    pub(super) fn disconnected(&mut self, peer: PeerShard) -> Option<Monotonic> {
+    pub(crate) fn disconnected(&mut self, peer: PeerShard) -> Option<Monotonic> {
         self.version += 1;
         self.pairs.remove(&peer)?.heard
+    }
+
+    /// Whether there is a channel to this shard of a peer.
+    pub(crate) fn has_channel(&self, peer: PeerShard) -> bool {
+        self.pairs.contains_key(&peer)
     }
 
     /// The connected shard of a node that holds a partition.
@@ -191,6 +203,19 @@ impl Beats {
         if self.readers.last() != Some(&partition) {
             self.readers.push(partition);
         }
+    }
+
+    /// Takes the partitions whose reads wait for answers, each once.
+    pub(crate) fn take_readers(&mut self) -> Vec<PartitionId> {
+        let mut readers = std::mem::take(&mut self.readers);
+        readers.sort_unstable();
+        readers.dedup();
+        readers
+    }
+
+    /// Gives back the partitions whose reads still wait. They cause no further heartbeat.
+    pub(crate) fn keep_readers(&mut self, mut readers: Vec<PartitionId>) {
+        self.readers.append(&mut readers);
     }
 
     /// The last heartbeat that a node's shard of a partition answered, as long as it keeps answering.
@@ -226,23 +251,23 @@ impl Beats {
     }
 
     /// Whether a heartbeat shows that its sender's WAL was closed or reopened.
-    fn ends_log(&self, from: PeerShard, beat: &Beat) -> bool {
+    pub(crate) fn ends_log(&self, from: PeerShard, beat: &Beat) -> bool {
         let before = self.pairs.get(&from).and_then(|pair| pair.opening);
         before.is_some_and(|before| before != 0 && before != beat.opening)
     }
 
     /// Handles a heartbeat or an answer. The caller handles the partitions that it names.
-    pub(super) fn hear(&mut self, clock: Clock, from: PeerShard, beat: &Beat) -> News {
+    pub(crate) fn hear(&mut self, clock: Clock, from: PeerShard, beat: &Beat) -> Changes {
         let (newest, over) = (self.number, self.ends_log(from, beat));
-        let Some(pair) = self.pairs.get_mut(&from) else { return News::default() };
+        let Some(pair) = self.pairs.get_mut(&from) else { return Changes::default() };
         pair.opening = Some(beat.opening);
         if over {
             (pair.heard, pair.answered) = (None, None);
             self.version += 1;
         }
-        let mut news = News { over, ..News::default() };
+        let mut changes = Changes { over, ..Changes::default() };
         if beat.opening == 0 {
-            return news;
+            return changes;
         }
         let earlier = pair.sent.partition_point(|(number, _)| *number <= beat.answers);
         if beat.answers <= newest
@@ -255,21 +280,21 @@ impl Beats {
             let pledge = self.leases.map_or(Duration::ZERO, |leases| leases.certain(beat.pledge));
             let (wall, disk, pledged) = (beat.wall, beat.disk, sent.after(pledge));
             pair.answered = Some(AnsweredBeat { number, sent, answered, wall, disk, pledged });
-            news.answers = !std::mem::replace(&mut pair.answers, true);
+            changes.answers = !std::mem::replace(&mut pair.answers, true);
             self.version += 1;
         }
         if beat.number == 0 {
-            return news;
+            return changes;
         }
         pair.to_answer = beat.number;
         pair.excused = false;
-        news.vouches = pair.heard.replace(clock.now).is_none();
-        news
+        changes.vouches = pair.heard.replace(clock.now).is_none();
+        changes
     }
 
     /// Restarts the peers' time-outs after a pause of this process, except for peers that have been silent since the
     /// previous pause.
-    pub(super) fn paused(&mut self, now: Monotonic) {
+    pub(crate) fn paused(&mut self, now: Monotonic) {
         for pair in self.pairs.values_mut() {
             if !std::mem::replace(&mut pair.excused, true) {
                 pair.heard = pair.heard.map(|_| now);
@@ -278,20 +303,17 @@ impl Beats {
     }
 
     /// Takes a peer whose heartbeats have stopped for an election time-out, with the time of the last one.
-    pub(super) fn take_silent(
-        &mut self,
-        now: Monotonic,
-        timeout: Duration,
-    ) -> Option<(PeerShard, Monotonic)> {
+    pub(crate) fn take_silent(&mut self, now: Monotonic) -> Option<(PeerShard, Monotonic)> {
+        let timeout = self.timeout;
         self.pairs.iter_mut().find_map(|(peer, pair)| {
             let heard = pair.heard.take_if(|heard| now.since(*heard) >= timeout)?;
             Some((*peer, heard))
         })
     }
 
-    /// Takes a peer that has answered no heartbeat sent within `timeout`.
-    pub(super) fn take_unanswered(&mut self, now: Monotonic, timeout: Duration) -> Option<PeerShard> {
-        let version = &mut self.version;
+    /// Takes a peer that has answered no heartbeat sent within an election time-out.
+    pub(crate) fn take_unanswered(&mut self, now: Monotonic) -> Option<PeerShard> {
+        let (timeout, version) = (self.timeout, &mut self.version);
         self.pairs.iter_mut().find_map(|(peer, pair)| {
             pair.answered.take_if(|answered| now.since(answered.sent) >= timeout)?;
             *version += 1;
@@ -300,7 +322,8 @@ impl Beats {
     }
 
     /// The next time at which something is due without any input.
-    pub(super) fn deadline(&self, timeout: Duration, interval: Duration) -> Option<Monotonic> {
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        let (timeout, interval) = (self.timeout, self.interval);
         let silent = self.pairs.values().filter_map(|pair| Some(pair.heard?.after(timeout)));
         let unanswered = self.pairs.values().filter_map(|pair| Some(pair.answered?.sent.after(timeout)));
         let next = (!self.pairs.is_empty()).then_some(self.next_at);
@@ -309,45 +332,43 @@ impl Beats {
     }
 
     /// Whether a heartbeat is sent in this turn.
-    pub(super) fn are_due(&self, now: Monotonic, interval: Duration) -> bool {
-        let for_reads = |pair: &Pair| pair.reads_at(interval).is_some_and(|at| now >= at);
-        self.are_all_due(now, interval) || self.pairs.values().any(for_reads)
+    pub(crate) fn are_due(&self, now: Monotonic) -> bool {
+        let for_reads = |pair: &Pair| pair.reads_at(self.interval).is_some_and(|at| now >= at);
+        self.are_all_due(now) || self.pairs.values().any(for_reads)
     }
 
     /// Whether heartbeats are sent to all peers in this turn.
-    fn are_all_due(&self, now: Monotonic, interval: Duration) -> bool {
-        let joins = |pair: &Pair| pair.to_answer > 0 && now.after(interval / 2) >= self.next_at;
+    fn are_all_due(&self, now: Monotonic) -> bool {
+        let joins = |pair: &Pair| pair.to_answer > 0 && now.after(self.interval / 2) >= self.next_at;
         !self.pairs.is_empty() && now >= self.next_at || self.pairs.values().any(joins)
     }
 
-    /// Queues the high-water marks of partitions that this shard leads, for the peers that have all their entries.
-    pub(super) fn tell_marks(
+    /// Queues the high-water mark of a partition that this shard leads, for a node that has all of its entries.
+    pub(crate) fn queue_mark(
         &mut self,
-        partitions: &mut Partitions,
-        ids: &[PartitionId],
-        visits: &mut Visits,
+        node: NodeId,
+        partition: PartitionId,
+        generation: Generation,
+        mark: Index,
     ) {
-        visits.begin(partitions, ids.iter().copied());
-        for id in ids {
-            visits.next(partitions, None);
-            let Some(p) = partitions.get_mut(*id) else { continue };
-            p.take_marks(|node, generation, mark| {
-                let peer = self.holder(node, *id);
-                let Some(pair) = peer.and_then(|peer| self.pairs.get_mut(&peer)) else { return };
-                pair.marks.push((*id, generation, mark));
-            });
+        let peer = self.holder(node, partition);
+        if let Some(pair) = peer.and_then(|peer| self.pairs.get_mut(&peer)) {
+            pair.marks.push((partition, generation, mark));
         }
     }
 
-    /// Sends the due heartbeats and answers the received ones, at the end of a turn.
-    pub(super) fn send(
+    /// Passes the due heartbeats, and the answers to the received ones, to `send` at the end of a turn. `opening` is the
+    /// epoch of the WAL.
+    pub(crate) fn send(
         &mut self,
-        transport: &mut dyn Transport,
-        (clock, interval): (Clock, Duration),
-        (opening, disk): (u64, Disk),
+        clock: Clock,
+        opening: u64,
+        disk: Disk,
+        mut send: impl FnMut(PeerShard, Beat),
     ) {
-        self.number += u64::from(self.are_due(clock.now, interval));
-        let all = self.are_all_due(clock.now, interval);
+        let interval = self.interval;
+        self.number += u64::from(self.are_due(clock.now));
+        let all = self.are_all_due(clock.now);
         if all {
             self.next_at = clock.now.after(interval);
         }
@@ -369,7 +390,7 @@ impl Beats {
             };
             while pair.ended.len() > ENDED_MAX || pair.marks.len() > MARKS_MAX {
                 let (ended, marks) = (first(&mut pair.ended, ENDED_MAX), first(&mut pair.marks, MARKS_MAX));
-                transport.beat(*peer, beat(0, 0, ended, marks));
+                send(*peer, beat(0, 0, ended, marks));
             }
             let number = if due { self.number } else { 0 };
             let answers = std::mem::take(&mut pair.to_answer);
@@ -377,7 +398,7 @@ impl Beats {
                 self.pledges.insert(peer.node, clock.now.after(pledge));
             }
             let (ended, marks) = (std::mem::take(&mut pair.ended), std::mem::take(&mut pair.marks));
-            transport.beat(*peer, beat(number, answers, ended, marks));
+            send(*peer, beat(number, answers, ended, marks));
             if due {
                 (pair.wanted, pair.under_way) = (false, Some((number, clock.now)));
             }
@@ -392,7 +413,7 @@ impl Beats {
     }
 
     /// Tells all peers that the WAL is closed, so that no replica here leads or follows any more.
-    pub(super) fn close(&mut self, transport: &mut dyn Transport, clock: Clock, disk: Disk) {
+    pub(crate) fn close(&mut self, clock: Clock, disk: Disk, mut send: impl FnMut(PeerShard, Beat)) {
         let beat = Beat {
             opening: 0,
             number: 0,
@@ -404,7 +425,7 @@ impl Beats {
             pledge: Duration::ZERO,
         };
         for peer in std::mem::take(&mut self.pairs).into_keys() {
-            transport.beat(peer, beat.clone());
+            send(peer, beat.clone());
         }
     }
 }
@@ -413,129 +434,6 @@ impl Beats {
 fn first<T>(list: &mut Vec<T>, most: usize) -> Vec<T> {
     let rest = list.split_off(most.min(list.len()));
     std::mem::replace(list, rest)
-}
-
-impl Shard {
-    pub(super) fn beats_deadline(&self) -> Option<Monotonic> {
-        let beats = &self.state.open()?.beats;
-        beats.deadline(self.options.election_timeout, self.options.heartbeat)
-    }
-
-    /// Handles a new channel to a peer's shard. Quiesced leaders contact the peer one after the other, because
-    /// thousands at once would delay the heartbeats to all other nodes.
-    pub(super) fn greet(&mut self, peer: PeerShard) {
-        let Some(OpenWal { beats, replicas, .. }) = self.state.open_mut() else { return };
-        if beats.pairs.contains_key(&peer) {
-            replicas.keep_answers(peer, beats, self.clock);
-        }
-        beats.connected(peer);
-        let (clock, longest) = (self.clock, self.options.election_timeout / 4);
-        let Replicas { partitions, touched, ticks, .. } = replicas;
-        let mut quiet = 0;
-        for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
-            let was_quiet = p.replica().is_quiet();
-            p.note_pledge(beats, clock);
-            p.unvouch(peer.node, clock.now);
-            p.peer_up(clock, peer.node);
-            if was_quiet {
-                p.greet_at(clock.now.after((GREET_EVERY * quiet).min(longest)));
-                ticks.want(p.id(), p.deadline());
-                quiet += 1;
-            } else {
-                touched.insert(p.id());
-            }
-        }
-    }
-
-    /// Processes the heartbeats of this turn, after its messages. Detects peers whose heartbeats or answers are late.
-    pub(super) fn hear_beats(&mut self, io: &mut dyn Io) {
-        let mut came = std::mem::take(&mut self.beats);
-        let (timeout, now) = (self.options.election_timeout, self.clock.now);
-        if let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
-        {
-            for (from, beat) in &came {
-                if cx.beats.ends_log(*from, beat) {
-                    replicas.keep_answers(*from, cx.beats, cx.clock);
-                }
-                let news = cx.beats.hear(cx.clock, *from, beat);
-                if news.over {
-                    replicas.visit_shared(*from, |p| {
-                        p.beats_unanswered(from.node);
-                        p.bond_ended(&mut cx, from.node, None);
-                    });
-                }
-                if news.answers {
-                    let Replicas { partitions, ticks, .. } = &mut *replicas;
-                    for p in partitions.iter_mut().filter(|p| from.holds(p.id())) {
-                        p.beats_unanswered(from.node);
-                        ticks.want(p.id(), p.deadline());
-                    }
-                }
-                for (id, generation) in beat.ended.iter().filter(|(id, _)| from.holds(*id)) {
-                    if let Some(p) = replicas.partitions.get_mut(*id) {
-                        p.bond_ended(&mut cx, from.node, Some(*generation));
-                        replicas.touched.insert(*id);
-                    }
-                }
-                self.visits.begin(&replicas.partitions, beat.marks.iter().map(|(id, ..)| *id));
-                for (id, generation, mark) in &beat.marks {
-                    self.visits.next(&replicas.partitions, Some(cx.wal));
-                    if let Some(p) = replicas.partitions.get_mut(*id) {
-                        p.learn_mark(&mut cx, from.node, *generation, *mark);
-                        replicas.touched.insert(*id);
-                    }
-                }
-                if news.vouches {
-                    replicas.visit_shared(*from, |_| {});
-                }
-            }
-            if came.iter().any(|(_, beat)| beat.answers > 0) {
-                let mut readers = std::mem::take(&mut cx.beats.readers);
-                readers.sort_unstable();
-                readers.dedup();
-                readers.retain(|id| {
-                    replicas.partitions.get_mut(*id).is_some_and(|p| {
-                        replicas.touched.insert(*id);
-                        p.read_by_beats(&mut cx)
-                    })
-                });
-                cx.beats.readers.append(&mut readers);
-            }
-            while let Some((peer, heard)) = cx.beats.take_silent(now, timeout) {
-                tracing::info!(%peer, "no beat has come for an election time-out");
-                replicas.visit_shared(peer, |p| p.unvouch(peer.node, heard));
-            }
-            while let Some(peer) = cx.beats.take_unanswered(now, timeout) {
-                tracing::info!(%peer, "beats were not answered for an election time-out");
-                replicas.visit_shared(peer, |p| p.beats_unanswered(peer.node));
-            }
-        }
-        came.clear();
-        self.beats = came;
-    }
-}
-
-impl Replicas {
-    /// Passes a peer's last answer, and the lease promises to it, to the replicas before the shard discards them. A
-    /// quiesced leader has not checked them for a long time, and would otherwise count the peer as silent since then.
-    pub(super) fn keep_answers(&mut self, peer: PeerShard, beats: &Beats, clock: Clock) {
-        self.shared_with(peer).for_each(|p| p.hear_beats(beats, clock));
-    }
-
-    /// Calls `visit` on each replica whose partition this shard shares with `peer`, and marks it for the end of the
-    /// turn.
-    fn visit_shared(
-        &mut self,
-        peer: PeerShard,
-        mut visit: impl FnMut(&mut crate::replica::PartitionReplica),
-    ) {
-        let Replicas { partitions, touched, .. } = self;
-        for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
-            visit(p);
-            touched.insert(p.id());
-        }
-    }
 }
 
 #[cfg(test)]

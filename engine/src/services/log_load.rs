@@ -53,7 +53,7 @@ impl LogLoad {
 /// While the WAL is idle, the rate is unlimited. Otherwise it is `replication.catch_up_rate`, or twice the WAL's write
 /// rate if that is more, so that every peer catches up in any case.
 #[derive(Debug, Default)]
-pub(crate) struct CatchUp {
+pub(super) struct CatchUp {
     /// Bytes per second. 0 means no limit.
     rate: u64,
     /// For each peer, the earliest time of the next read while the WAL is busy.
@@ -61,12 +61,12 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    pub(crate) fn new(rate: u64) -> CatchUp {
+    pub(super) fn new(rate: u64) -> CatchUp {
         CatchUp { rate, next_at: BTreeMap::new() }
     }
 
     /// Returns how much of `bytes` may be read for a peer now. With 0, the read must wait until [`Self::next_at`].
-    pub(crate) fn may_read(&self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) -> usize {
+    pub(super) fn may_read(&self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) -> usize {
         match self.is_paced(load, now) {
             false => bytes,
             true if now < self.next_at(peer) => 0,
@@ -75,17 +75,17 @@ impl CatchUp {
     }
 
     /// Whether the rate is limited now.
-    pub(crate) fn is_paced(&self, load: &LogLoad, now: Monotonic) -> bool {
+    pub(super) fn is_paced(&self, load: &LogLoad, now: Monotonic) -> bool {
         self.rate > 0 && !load.is_idle(now)
     }
 
     /// The earliest time of the next read for a peer while the WAL is busy.
-    pub(crate) fn next_at(&self, peer: NodeId) -> Monotonic {
+    pub(super) fn next_at(&self, peer: NodeId) -> Monotonic {
         self.next_at.get(&peer).copied().unwrap_or_default()
     }
 
     /// Records that `bytes` were read for a peer.
-    pub(crate) fn has_read(&mut self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) {
+    pub(super) fn has_read(&mut self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) {
         let rate = self.rate.max(load.rate.saturating_mul(2)).max(1);
         let took = Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate);
         let earliest = Monotonic(now.0.saturating_sub(BURST.as_nanos() as u64));

@@ -2,50 +2,8 @@ use super::*;
 use tidelog_types::WallMs;
 
 const PEER: PeerShard = PeerShard { node: NodeId(2), shard: ShardId(0), shards: 1 };
+const INTERVAL: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_millis(100);
-
-/// Records the heartbeats that are sent.
-#[derive(Default)]
-struct Wire(Vec<Beat>);
-
-impl Transport for Wire {
-    fn start(
-        &mut self,
-        _: &mut dyn Io,
-        _: crate::model::formation::Hello,
-    ) -> Result<Option<std::net::SocketAddr>, crate::Error> {
-        Ok(None)
-    }
-    fn remember(&mut self, _: crate::model::openings::PeerOpenings) {}
-    fn introduce(&mut self, _: &mut dyn Io, _: crate::model::formation::Hello) {}
-    fn note_durable(&mut self, _: u64, _: u64) {}
-    fn barred(&mut self, _: &mut dyn Io) {}
-    fn accuse(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
-    fn follow(&mut self, _: &mut dyn Io, _: &crate::model::address_book::AddressBook) {}
-    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: crate::Address) {}
-    fn complete(
-        &mut self,
-        _: &mut dyn Io,
-        _: tidelog_io::Completion,
-        _: &mut Vec<crate::model::transport::Event>,
-    ) {
-    }
-    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<crate::model::transport::Event>) {}
-    fn deadline(&self) -> Option<Monotonic> {
-        None
-    }
-    fn send(&mut self, _: NodeId, _: crate::model::transport::PeerMessage) -> bool {
-        false
-    }
-    fn beat(&mut self, _: PeerShard, beat: Beat) {
-        self.0.push(beat);
-    }
-    fn room(&self, _: NodeId, _: PartitionId) -> usize {
-        0
-    }
-    fn respond(&mut self, _: crate::model::transport::ClientRef, _: crate::request::Response) {}
-    fn flush(&mut self, _: &mut dyn Io) {}
-}
 
 fn clock(ms: u64) -> Clock {
     Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) }
@@ -56,14 +14,14 @@ fn beat(opening: u64, number: u64, answers: u64) -> Beat {
     Beat { opening, number, answers, wall: WallMs(0), disk: Disk::default(), ended, marks, pledge }
 }
 
-fn send(beats: &mut Beats, ms: u64) -> Vec<Beat> {
-    let mut wire = Wire::default();
-    beats.send(&mut wire, (clock(ms), Duration::from_millis(10)), (7, Disk::default()));
-    wire.0
+fn send(beats: &mut Liveness, ms: u64) -> Vec<Beat> {
+    let mut sent = Vec::new();
+    beats.send(clock(ms), 7, Disk::default(), |_, beat| sent.push(beat));
+    sent
 }
 
-fn pair() -> Beats {
-    let mut beats = Beats::default();
+fn pair() -> Liveness {
+    let mut beats = Liveness::new(INTERVAL, TIMEOUT, None);
     beats.connected(PEER);
     beats
 }
@@ -74,7 +32,7 @@ fn beats_are_sent_once_an_interval_and_answered_at_once() {
     let sent = send(&mut beats, 10);
     assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 1, 0));
     assert_eq!(send(&mut beats, 13), []);
-    let first = News { over: false, vouches: true, answers: true };
+    let first = Changes { over: false, vouches: true, answers: true };
     assert_eq!(beats.hear(clock(14), PEER, &beat(3, 5, 1)), first);
     let answered = beats.answered(PEER.node, PartitionId(0)).expect("an answer");
     assert_eq!((answered.sent, answered.answered), (clock(10).now, clock(14).now));
@@ -82,7 +40,7 @@ fn beats_are_sent_once_an_interval_and_answered_at_once() {
     assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 0, 5));
     assert_eq!(
         beats.hear(clock(17), PEER, &beat(3, 6, 99)),
-        News::default(),
+        Changes::default(),
         "an answer to no beat of this shard"
     );
     assert_eq!(
@@ -124,7 +82,7 @@ fn an_answer_counts_however_many_beats_left_since() {
 /// Clocks may drift by one part in a hundred, so the peer's may gain as much as this one loses.
 #[test]
 fn a_pledge_counts_from_the_sending_of_the_beat_and_less_the_drift() {
-    let mut beats = Beats::new(Some(Leases::new(TIMEOUT, 10_000)));
+    let mut beats = Liveness::new(INTERVAL, TIMEOUT, Some(Leases::new(TIMEOUT, 10_000)));
     beats.connected(PEER);
     send(&mut beats, 10);
     let pledge = Duration::from_millis(50);
@@ -165,7 +123,7 @@ fn reads_share_the_beat_that_follows_the_answer() {
     assert_eq!(send(&mut beats, 12), [], "no read waits for another one");
     beats.want(PartitionId(0));
     let due = clock(12).now.after(Duration::from_micros(1250));
-    assert_eq!(beats.deadline(TIMEOUT, Duration::from_millis(10)), Some(due));
+    assert_eq!(beats.deadline(), Some(due));
     assert_eq!(send(&mut beats, 14)[0].number, 4, "the answer to beat 3 may be lost");
 }
 
@@ -174,11 +132,11 @@ fn another_log_of_the_peer_ends_everything_once() {
     let mut beats = pair();
     send(&mut beats, 10);
     beats.hear(clock(11), PEER, &beat(3, 1, 1));
-    assert_eq!(beats.hear(clock(12), PEER, &beat(0, 0, 0)), News { over: true, ..News::default() });
+    assert_eq!(beats.hear(clock(12), PEER, &beat(0, 0, 0)), Changes { over: true, ..Changes::default() });
     assert!(beats.answered(PEER.node, PartitionId(0)).is_none() && !beats.vouches(PEER.node, PartitionId(0)));
-    let again = News { vouches: true, ..News::default() };
+    let again = Changes { vouches: true, ..Changes::default() };
     assert_eq!(beats.hear(clock(13), PEER, &beat(4, 1, 0)), again);
-    assert_eq!(beats.hear(clock(14), PEER, &beat(5, 1, 0)), News { over: true, ..again });
+    assert_eq!(beats.hear(clock(14), PEER, &beat(5, 1, 0)), Changes { over: true, ..again });
 }
 
 #[test]
@@ -186,16 +144,16 @@ fn silence_is_noticed_once_and_a_pause_excuses_it_once() {
     let mut beats = pair();
     send(&mut beats, 0);
     beats.hear(clock(1), PEER, &beat(3, 1, 1));
-    assert_eq!(beats.take_silent(clock(100).now, TIMEOUT), None);
+    assert_eq!(beats.take_silent(clock(100).now), None);
     beats.paused(clock(100).now);
-    assert_eq!(beats.take_silent(clock(199).now, TIMEOUT), None);
+    assert_eq!(beats.take_silent(clock(199).now), None);
     beats.paused(clock(199).now);
-    assert_eq!(beats.take_silent(clock(200).now, TIMEOUT), Some((PEER, clock(100).now)));
-    assert_eq!(beats.take_silent(clock(300).now, TIMEOUT), None);
-    assert_eq!(beats.take_unanswered(clock(99).now, TIMEOUT), None);
-    assert_eq!(beats.take_unanswered(clock(100).now, TIMEOUT), Some(PEER));
+    assert_eq!(beats.take_silent(clock(200).now), Some((PEER, clock(100).now)));
+    assert_eq!(beats.take_silent(clock(300).now), None);
+    assert_eq!(beats.take_unanswered(clock(99).now), None);
+    assert_eq!(beats.take_unanswered(clock(100).now), Some(PEER));
     assert_eq!(
-        (beats.take_unanswered(clock(300).now, TIMEOUT), beats.answered(PEER.node, PartitionId(0))),
+        (beats.take_unanswered(clock(300).now), beats.answered(PEER.node, PartitionId(0))),
         (None, None)
     );
 }

@@ -25,18 +25,20 @@ const CONFIDENCE_MAX: u8 = 8;
 
 /// Counts the writers that were just answered and are expected to return.
 #[derive(Debug, Default)]
-pub(crate) struct Returning {
+pub(crate) struct BatchDelay {
     /// The number of writers that were answered and have not returned yet.
     away: usize,
     /// The time at which the last writer was answered.
     since: Monotonic,
     bound: Duration,
     confidence: u8,
+    /// The time until which the growing batch waits, as decided at the end of the last turn.
+    until: Option<Monotonic>,
     /// The wakers of the answers that were stored in this turn.
     wakers: Vec<Waker>,
 }
 
-impl Returning {
+impl BatchDelay {
     /// Records that a writer was answered. `write` is the duration of the write that made its record durable.
     pub(crate) fn answered(&mut self, now: Monotonic, write: Duration) {
         if now > self.since {
@@ -64,8 +66,19 @@ impl Returning {
         }
     }
 
+    /// Decides at the end of a turn whether the growing batch waits. `ready_bytes` is its size if it could leave now.
+    pub(crate) fn holds(&mut self, now: Monotonic, ready_bytes: Option<usize>) -> bool {
+        self.until = ready_bytes.and_then(|bytes| self.wait(now, bytes));
+        self.until.is_some()
+    }
+
+    /// The time at which a batch that waits must leave.
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        self.until
+    }
+
     /// Returns the time until which a batch of `bytes` that is ready now should wait, if at all.
-    pub(crate) fn wait(&self, now: Monotonic, bytes: usize) -> Option<Monotonic> {
+    fn wait(&self, now: Monotonic, bytes: usize) -> Option<Monotonic> {
         let until = self.since.after(self.bound);
         (bytes < ENOUGH_BYTES && self.away > 0 && self.confidence >= CONFIDENT && now < until)
             .then_some(until)
@@ -87,7 +100,7 @@ impl Returning {
     }
 }
 
-impl Drop for Returning {
+impl Drop for BatchDelay {
     fn drop(&mut self) {
         self.wake();
     }
@@ -104,7 +117,7 @@ mod tests {
     }
 
     /// Runs rounds of three writers that are answered together. The last one returns after `last`.
-    fn rounds(returning: &mut Returning, from: u64, count: u64, last: u64) -> u64 {
+    fn rounds(returning: &mut BatchDelay, from: u64, count: u64, last: u64) -> u64 {
         for round in 0..count {
             let start = from + round * 1000;
             (0..3).for_each(|_| returning.answered(at(start), WRITE));
@@ -115,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_batch_waits_for_writers_that_come_back_at_once() {
-        let mut returning = Returning::default();
+        let mut returning = BatchDelay::default();
         let next = rounds(&mut returning, 0, u64::from(CONFIDENT) - 1, 20);
         returning.answered(at(next), WRITE);
         assert_eq!(returning.wait(at(next), 1000), None, "not before they have shown it");
@@ -133,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_batch_does_not_wait_for_writers_that_stay_away() {
-        let mut returning = Returning::default();
+        let mut returning = BatchDelay::default();
         let next = rounds(&mut returning, 0, 100, 5);
         // Each writer returns, but late.
         let next = rounds(&mut returning, next, 3, 61);
@@ -147,7 +160,7 @@ mod tests {
 
     #[test]
     fn the_bound_is_a_part_of_a_write_and_never_long() {
-        let mut returning = Returning::default();
+        let mut returning = BatchDelay::default();
         let next = rounds(&mut returning, 0, 10, 5);
         returning.answered(at(next), Duration::from_millis(20));
         assert_eq!(returning.wait(at(next), 1000), Some(at(next).after(LONGEST)));

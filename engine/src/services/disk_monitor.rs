@@ -1,4 +1,4 @@
-//! Detection of a disk that hangs without an error, and its lower ranking after the stall.
+//! The health of a disk: stalls without an error, its lower ranking after a stall, and repeated failures.
 //!
 //! A hanging disk reports nothing, so the shard watches the age of the oldest write that is not durable. A
 //! disk whose oldest write is older than the stall time-out is *stalled* until that write is done. Then it is
@@ -6,6 +6,7 @@
 //! return too soon and move back and forth. The consensus core decides what follows
 //! ([`tidelog_consensus::Disk`]). Nothing here reads the disk or waits for it.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 use tidelog_consensus::{Disk, Health};
 use tidelog_types::Monotonic;
@@ -14,10 +15,13 @@ use tidelog_types::Monotonic;
 const BEHIND_TIMEOUTS: u32 = 10;
 /// The maximum number of times that this period doubles.
 const DOUBLINGS_MAX: u32 = 6;
+/// Failures of the WAL within [`FAILURE_WINDOW`] after which the node stops.
+const FAILURES_MAX: usize = 3;
+const FAILURE_WINDOW: Duration = Duration::from_secs(600);
 
 /// A change in the health of the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum DiskNews {
+pub(crate) enum DiskChange {
     /// The disk has stalled.
     Stalled {
         /// The age of the oldest write.
@@ -34,7 +38,7 @@ pub(super) enum DiskNews {
 
 /// The stall history and current health of a shard's disk.
 #[derive(Debug)]
-pub(super) struct DiskWatch {
+pub(crate) struct DiskMonitor {
     timeout: Duration,
     behind_least: Duration,
     /// The number of relapses in a row.
@@ -48,11 +52,13 @@ pub(super) struct DiskWatch {
     now: Monotonic,
     oldest: Option<Monotonic>,
     stalls: u64,
+    /// The times of the recent failures of the WAL.
+    failures: VecDeque<Monotonic>,
 }
 
-impl DiskWatch {
-    pub(super) fn new(stall_timeout: Duration, election_timeout: Duration, now: Monotonic) -> DiskWatch {
-        DiskWatch {
+impl DiskMonitor {
+    pub(crate) fn new(stall_timeout: Duration, election_timeout: Duration, now: Monotonic) -> DiskMonitor {
+        DiskMonitor {
             timeout: stall_timeout,
             behind_least: election_timeout * BEHIND_TIMEOUTS,
             relapses: 0,
@@ -63,12 +69,13 @@ impl DiskWatch {
             now,
             oldest: None,
             stalls: 0,
+            failures: VecDeque::new(),
         }
     }
 
     /// Restarts the age of the oldest write after a pause of the process, because the WAL may not have seen the disk's
     /// completions yet. Each write is excused only once.
-    pub(super) fn paused(&mut self, now: Monotonic) {
+    pub(crate) fn paused(&mut self, now: Monotonic) {
         if let Some(oldest) = self.oldest
             && self.excused.is_none_or(|(write, _)| write != oldest)
         {
@@ -77,7 +84,7 @@ impl DiskWatch {
     }
 
     /// Updates the disk's health. `oldest` is the start time of the oldest write that is not durable.
-    pub(super) fn observe(&mut self, now: Monotonic, oldest: Option<Monotonic>) -> Option<DiskNews> {
+    pub(crate) fn observe(&mut self, now: Monotonic, oldest: Option<Monotonic>) -> Option<DiskChange> {
         (self.now, self.oldest) = (now, oldest);
         let age = self.age();
         match (self.stalled_since, age >= self.timeout) {
@@ -86,14 +93,14 @@ impl DiskWatch {
                     if now < self.forgiven_at { (self.relapses + 1).min(DOUBLINGS_MAX) } else { 0 };
                 self.stalled_since = Some(now);
                 self.stalls += 1;
-                Some(DiskNews::Stalled { oldest: age })
+                Some(DiskChange::Stalled { oldest: age })
             }
             (Some(since), false) => {
                 let behind = self.behind_least * (1 << self.relapses);
                 self.stalled_since = None;
                 self.behind_until = now.after(behind);
                 self.forgiven_at = self.behind_until.after(behind);
-                Some(DiskNews::Back { stalled: now.since(since) + self.timeout, behind })
+                Some(DiskChange::Back { stalled: now.since(since) + self.timeout, behind })
             }
             _ => None,
         }
@@ -108,7 +115,7 @@ impl DiskWatch {
     }
 
     /// Returns the disk's state for the replicas.
-    pub(super) fn disk(&self) -> Disk {
+    pub(crate) fn disk(&self) -> Disk {
         let health = match self.stalled_since {
             Some(_) => Health::Stalled,
             None if self.now < self.behind_until => Health::Behind,
@@ -118,23 +125,37 @@ impl DiskWatch {
     }
 
     /// The time at which the disk would stall if nothing became durable.
-    pub(super) fn deadline(&self) -> Option<Monotonic> {
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
         let left = self.timeout.saturating_sub(self.age());
         (self.oldest.is_some() && self.stalled_since.is_none()).then(|| self.now.after(left))
     }
 
     /// The age of the oldest write during a stall, otherwise 0.
-    pub(super) fn stalled_ms(&self) -> u64 {
+    pub(crate) fn stalled_ms(&self) -> u64 {
         self.stalled_since.map_or(0, |_| millis(self.age()).max(1))
     }
 
     /// The remaining time for which the disk ranks behind others.
-    pub(super) fn behind_ms(&self) -> u64 {
+    pub(crate) fn behind_ms(&self) -> u64 {
         if self.stalled_since.is_some() { 0 } else { millis(self.behind_until.since(self.now)) }
     }
 
+    /// Records a failure of the WAL, and returns whether the node must stop. A lack of space does not count.
+    pub(crate) fn failed(&mut self, now: Monotonic, lacks_space: bool) -> bool {
+        if !lacks_space {
+            self.failures.push_back(now);
+        }
+        self.failures.retain(|at| now.since(*at) <= FAILURE_WINDOW);
+        self.failures.len() >= FAILURES_MAX
+    }
+
+    /// The number of failures in the window that ends with the last one.
+    pub(crate) fn failures(&self) -> usize {
+        self.failures.len()
+    }
+
     /// The number of stalls so far.
-    pub(super) fn stalls(&self) -> u64 {
+    pub(crate) fn stalls(&self) -> u64 {
         self.stalls
     }
 }
@@ -153,16 +174,16 @@ mod tests {
         Monotonic(ms * MS)
     }
 
-    fn watch() -> DiskWatch {
-        DiskWatch::new(Duration::from_millis(200), Duration::from_millis(100), at(0))
+    fn watch() -> DiskMonitor {
+        DiskMonitor::new(Duration::from_millis(200), Duration::from_millis(100), at(0))
     }
 
     /// Stalls the disk at `from` for `ms`, and returns the time for which it ranks behind.
-    fn stall(watch: &mut DiskWatch, from: u64, ms: u64) -> u64 {
+    fn stall(watch: &mut DiskMonitor, from: u64, ms: u64) -> u64 {
         assert_eq!(watch.observe(at(from), Some(at(from))), None);
-        assert!(matches!(watch.observe(at(from + ms), Some(at(from))), Some(DiskNews::Stalled { .. })));
+        assert!(matches!(watch.observe(at(from + ms), Some(at(from))), Some(DiskChange::Stalled { .. })));
         match watch.observe(at(from + ms), None) {
-            Some(DiskNews::Back { behind, .. }) => millis(behind),
+            Some(DiskChange::Back { behind, .. }) => millis(behind),
             other => panic!("{other:?}"),
         }
     }
@@ -175,7 +196,7 @@ mod tests {
         assert_eq!(watch.observe(at(204), Some(at(5))), None);
         assert_eq!(
             watch.observe(at(205), Some(at(5))),
-            Some(DiskNews::Stalled { oldest: Duration::from_millis(200) })
+            Some(DiskChange::Stalled { oldest: Duration::from_millis(200) })
         );
         assert_eq!(
             (watch.disk(), watch.deadline()),
@@ -185,7 +206,7 @@ mod tests {
         assert_eq!(watch.stalled_ms(), 295);
         // The oldest write is done, and the next one is younger.
         let back =
-            DiskNews::Back { stalled: Duration::from_millis(395), behind: Duration::from_millis(1000) };
+            DiskChange::Back { stalled: Duration::from_millis(395), behind: Duration::from_millis(1000) };
         assert_eq!(watch.observe(at(400), Some(at(390))), Some(back));
         assert_eq!((watch.disk(), watch.behind_ms()), (Disk { oldest_ms: 10, health: Health::Behind }, 1000));
         watch.observe(at(1399), None);
@@ -209,6 +230,15 @@ mod tests {
     }
 
     #[test]
+    fn the_third_failure_within_ten_minutes_is_fatal() {
+        let mut watch = watch();
+        assert!(!watch.failed(at(0), false) && !watch.failed(at(1000), false));
+        assert!(!watch.failed(at(2000), true), "a lack of space does not count");
+        assert!(!watch.failed(at(600_001), false), "the first one is forgotten");
+        assert!(watch.failed(at(601_000), false));
+    }
+
+    #[test]
     fn a_pause_excuses_a_write_once() {
         let mut watch = watch();
         watch.observe(at(10), Some(at(10)));
@@ -216,7 +246,7 @@ mod tests {
         assert_eq!(watch.observe(at(500), Some(at(10))), None, "its end may not have been told yet");
         watch.paused(at(800));
         assert!(
-            matches!(watch.observe(at(800), Some(at(10))), Some(DiskNews::Stalled { .. })),
+            matches!(watch.observe(at(800), Some(at(10))), Some(DiskChange::Stalled { .. })),
             "300 ms later it has been"
         );
     }

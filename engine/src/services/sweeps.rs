@@ -26,7 +26,7 @@ struct Line {
 
 /// The queues of partitions that wait to read for lagging peers.
 #[derive(Debug, Default)]
-pub(crate) struct Sweeps {
+pub(super) struct Sweeps {
     /// No queue is empty.
     lines: BTreeMap<NodeId, Line>,
     /// The partitions that may read in this turn, each with the number of its neighbours.
@@ -35,7 +35,7 @@ pub(crate) struct Sweeps {
 
 impl Sweeps {
     /// Queues a partition at a position of the WAL, unless it is already queued.
-    pub(crate) fn wait(&mut self, peer: NodeId, id: PartitionId, position: impl FnOnce() -> Lsn) {
+    pub(super) fn wait(&mut self, peer: NodeId, id: PartitionId, position: impl FnOnce() -> Lsn) {
         let line = self.lines.entry(peer).or_default();
         if line.members.insert(id) {
             line.by_position.insert((position(), id));
@@ -43,7 +43,7 @@ impl Sweeps {
     }
 
     /// Returns the number of a partition's neighbours if it may read now, and uses up its turn.
-    pub(crate) fn take_turn(&mut self, peer: NodeId, id: PartitionId) -> Option<usize> {
+    pub(super) fn take_turn(&mut self, peer: NodeId, id: PartitionId) -> Option<usize> {
         self.let_in.remove(&(peer, id))
     }
 
