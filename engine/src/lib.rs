@@ -31,6 +31,7 @@
 //! ```
 
 mod api;
+mod control;
 #[doc(hidden)]
 pub mod internal;
 mod mailbox;

@@ -215,7 +215,7 @@ impl Node {
                 if let Err(error) = self.store(io) {
                     self.record.identity.feature_level = before;
                     tracing::warn!(%error, level, "the feature level is not raised: the file `identity` cannot be written");
-                    self.shard.not_raised = Some(error.to_string());
+                    self.shard.raise_failed(error.to_string());
                     return Ok(());
                 }
                 tracing::info!(

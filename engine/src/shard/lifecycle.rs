@@ -19,6 +19,7 @@ use crate::shard::recovery::{Founding, Recovering};
 use crate::snapshot::format::Header;
 use crate::snapshot::{Snapshots, files};
 use std::path::Path;
+use std::sync::Arc;
 use tidelog_consensus::Replica;
 use tidelog_io::{Completion, Foreground, Io, IoErrorKind, TokenClass, Wait};
 use tidelog_types::{Incarnation, PartitionId, Position};
@@ -269,7 +270,7 @@ impl Shard {
             beats,
             load: LogLoad::default(),
             applying: Applying::default(),
-            granted: self.granted(),
+            granted: Some(Arc::clone(&self.node.granted)),
             outbox,
             scratch: Scratch::default(),
             replicas,

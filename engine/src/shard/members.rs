@@ -11,14 +11,11 @@ use super::lifecycle::machine_of;
 use super::turn::{Replicas, split};
 use crate::model::transport::{PeerBody, PeerMessage};
 use crate::replica::PartitionReplica;
-use crate::request::{InvalidReason, Request, RequestError, UnavailableReason};
+use crate::request::UnavailableReason;
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, Free, Message, Replica, Restored};
 use tidelog_io::Io;
-use tidelog_types::{NodeId, PartitionId, Position, Ticket};
-
-/// The reason why a cluster without replication refuses changes of members.
-pub(super) const SINGLE_VOTERS: &str = "the cluster was formed with [cluster] replication = 1, and its logs are kept for single voters: their members cannot change";
+use tidelog_types::{PartitionId, Position, Ticket};
 
 /// A replica that has left its partition.
 #[derive(Debug)]
@@ -80,52 +77,6 @@ impl Shard {
         for (id, added) in joining {
             self.begin_replica(io, id, added);
         }
-    }
-
-    /// Returns the refusal of a membership request that is invalid regardless of the partition's decision.
-    pub(super) fn cannot_be_members(&self, request: &Request) -> Option<RequestError> {
-        let refused = |why: String| Some(RequestError::invalid(InvalidReason::NotPermitted, why));
-        let (partition, voters, learners, force) = match request {
-            Request::Reconfigure { .. } | Request::Admit { .. } if self.options.replication == 1 => {
-                return refused(SINGLE_VOTERS.into());
-            }
-            Request::Reconfigure { partition, voters, learners, force, .. } => {
-                (*partition, voters, learners, *force)
-            }
-            _ => return None,
-        };
-        let (now, replication) = (self.replica(partition)?.configuration(), self.options.replication);
-        if voters.len() < replication.min(now.voters().len()) && !force {
-            return refused(format!(
-                "partition {partition} would have fewer voters than its {replication} replicas. If that is meant, add --force"
-            ));
-        }
-        let leaves = |node: NodeId| self.node.map.as_ref().is_some_and(|map| map.leaves(node));
-        if let Some(node) =
-            voters.iter().chain(learners).find(|node| now.member(**node).is_none() && leaves(**node))
-        {
-            return refused(format!(
-                "node {node} was removed from the cluster: `tidelog member add {node}` adds it again"
-            ));
-        }
-        let mut nodes = voters.iter().chain(learners);
-        let unknown = nodes.find(|node| !self.addresses.contains_key(node) || self.is_strange(**node));
-        unknown.map(|node| {
-            RequestError::invalid(
-                InvalidReason::UnknownNode,
-                format!("node {node} is not known here: `tidelog member add {node} --address ADDRESS` says where it is"),
-            )
-        })
-    }
-
-    /// Refuses to add a node that is not connected, because it would only hold the log back.
-    pub(super) fn is_not_there(&self, replica: &Replica, request: &Request) -> Option<RequestError> {
-        let Request::Reconfigure { voters, learners, .. } = request else { return None };
-        let now = replica.configuration();
-        let mut new = voters.iter().chain(learners).filter(|node| now.member(**node).is_none());
-        let away = new.find(|node| **node != self.options.node && !self.newcomers.is_heard(**node))?;
-        let why = format!("node {away} is not connected to the leader: start it");
-        Some(RequestError::MembersUnchanged { current: replica.configured_at().index, again: true, why })
     }
 
     fn end_replica(&mut self, io: &mut dyn Io, id: PartitionId) {

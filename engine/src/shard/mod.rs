@@ -9,7 +9,7 @@
 //! | `turn` | the parts of a turn that deal with replicas, and its end: write, send, publish |
 //! | `state`, `lifecycle`, `recovery` | the state of the WAL; opening the WAL and starting the replicas; failure, draining, closing |
 //! | `beats` | shard heartbeats, which replace the heartbeats of each partition |
-//! | `stop`, `spread` | leadership transfers: before a stop, and because other nodes should lead |
+//! | `stop` | leadership transfers before a stop |
 //! | `wal_events` | reports of the WAL, passed to the replicas |
 //! | `schedule` | the replicas, and the time at which each wants its tick |
 //! | `requests`, `reservations` | requests of clients and programs, and the room that is reserved for them |
@@ -18,34 +18,32 @@
 //! | `space`, `disk_watch` | disks that are full, disks that hang |
 //! | `steady_clock`, `small_file` | the time of day that replicas see; the writer of the files beside the WAL |
 //! | `machines` | state machines that are attached and detached while the node runs |
-//! | `members`, `newcomers` | replicas that begin and end because the members of their partitions change; nodes that join the cluster |
+//! | `members` | replicas that begin and end because the members of their partitions change |
 //! | `kept_logs` | the logs of removed replicas, which stay for a while |
-//! | `consistent_core` | the consistent core: its commands and queries, and the moves of partitions that it orders |
+//! | `control`, `admin` | the execution of the control plane's decisions; administrative requests |
 //! | `peers`, `peer_memory`, `status` | other nodes; what is remembered of them; reports for operators |
 //!
 //! After a failed write or sync the shard has *failed*. Waiting writers get `Unknown`, the replicas are dropped, and
 //! the node opens the WAL again from disk; its replicas begin as followers (R12). The third failure within ten minutes
 //! stops the node. A lack of space does not count as a failure (see `space`).
 
+mod admin;
 mod arrivals;
-mod consistent_core;
+mod control;
 mod heartbeats;
 mod kept_logs;
 mod lifecycle;
 mod machines;
 mod members;
 mod meter;
-mod newcomers;
 pub(crate) mod peer_memory;
 mod peers;
 mod queues;
 pub(crate) mod recovery;
 mod requests;
 mod reservations;
-mod routes;
 mod siblings;
 mod small_file;
-mod spread;
 mod state;
 mod status;
 mod steady_clock;
@@ -60,6 +58,7 @@ use state::State;
 use stop::Stop;
 use turn::OpenWal;
 
+use crate::control::{Admission, Controller, LeaderBalancer, LevelRaise, PeerDirectories, RouteCache};
 use crate::mailbox::inbox::{Command, Commands};
 use crate::mailbox::marks::SharedMarks;
 use crate::mailbox::origin::Origin;
@@ -71,7 +70,7 @@ use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
 use crate::model::space::Need;
 use crate::model::state_machine::StateMachine;
-use crate::model::transport::{Beat, Event, Expelled, PeerShard, Transport};
+use crate::model::transport::{Beat, Event, PeerShard, Transport};
 use crate::model::view::{News, NodeView};
 use crate::replica::schedule::Visits;
 use crate::replica::{Machine, PartitionReplica};
@@ -129,14 +128,9 @@ pub struct Shard {
     node: Arc<NodeView>,
     /// The address book that was last passed to the transport.
     addresses: Arc<AddressBook>,
-    newcomers: newcomers::Newcomers,
     started: Monotonic,
     state: State,
     stop: Stop,
-    /// The feature level that the node is to use from now on.
-    raises: Option<u32>,
-    /// The reason why the feature level could not be made durable, kept until it is reported.
-    pub(crate) not_raised: Option<String>,
     /// The state machines, kept while the WAL is closed.
     machines_kept: BTreeMap<PartitionId, Option<Machine>>,
     connected: BTreeSet<PeerShard>,
@@ -146,8 +140,12 @@ pub struct Shard {
     disk: DiskMonitor,
     pauses: u64,
     meter: meter::Meter,
-    spread: spread::Spread,
-    core: consistent_core::CoreWork,
+    controller: Controller,
+    balancer: LeaderBalancer,
+    admission: Admission,
+    directories: PeerDirectories,
+    level_raise: LevelRaise,
+    routes: RouteCache,
     wanted: Monotonic,
     /// The readings of this turn, with the steady clock as the wall clock.
     clock: Clock,
@@ -169,7 +167,6 @@ pub struct Shard {
     peer_memory: SmallFile,
     /// The file `addresses`. Only shard 0 writes it.
     address_file: SmallFile,
-    routes: routes::Recent,
     /// `None` if the node has only one shard.
     siblings: Option<siblings::Siblings>,
 }
@@ -192,7 +189,16 @@ impl Shard {
         let siblings = inbox.board.clone().map(|board| siblings::Siblings::new(board, io.waker()));
         Shard {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
-            newcomers: newcomers::Newcomers::default(),
+            controller: Controller::new(
+                options.node,
+                options.replication,
+                options.is_here(PartitionId::CORE),
+            ),
+            balancer: LeaderBalancer::new(options.node, options.balance_after),
+            admission: Admission::default(),
+            directories: PeerDirectories::default(),
+            level_raise: LevelRaise::default(),
+            routes: RouteCache::default(),
             steady: SteadyClock::new(&options, clock),
             disk: DiskMonitor::new(options.stall_timeout, options.election_timeout, clock.now),
             options,
@@ -203,16 +209,12 @@ impl Shard {
             started: clock.now,
             state: State::Unopened,
             stop: Stop::NotAsked,
-            raises: None,
-            not_raised: None,
             machines_kept: BTreeMap::new(),
             connected: BTreeSet::new(),
             marks: Arc::new(marks),
             space: SpaceMonitor::default(),
             pauses: 0,
             meter: meter::Meter::default(),
-            spread: spread::Spread::default(),
-            core: consistent_core::CoreWork::default(),
 
             wanted: clock.now,
             clock,
@@ -228,7 +230,6 @@ impl Shard {
             beats: Vec::new(),
             peer_memory,
             address_file,
-            routes: routes::Recent::default(),
             siblings,
         }
     }
@@ -268,8 +269,7 @@ impl Shard {
     /// Applies a new view of the node.
     pub(crate) fn see(&mut self, node: Arc<NodeView>) {
         let before = std::mem::replace(&mut self.node, node);
-        self.note_granted();
-        self.follow_map(&before);
+        self.follow_core(&before);
     }
 
     /// Marks the node as excluded. The next turn closes the shard's channels.
@@ -389,7 +389,7 @@ impl Shard {
         self.hear_siblings(io);
         self.tick_replicas(io);
         self.leave(io);
-        self.spread(io);
+        self.balance_leaders(io);
         self.tend_core(io, news);
         self.tick_snapshots(io);
         self.take_orders(io);
@@ -463,8 +463,8 @@ impl Shard {
             None => {}
         }
         life.disk = self.disk.disk();
-        self.spread.note_space(now, life.wal.is_full());
-        if self.spread.stands_back() && life.disk.health == Health::Steady {
+        self.balancer.note_space(now, life.wal.is_full());
+        if self.balancer.stands_back() && life.disk.health == Health::Steady {
             life.disk.health = Health::Behind; // so that other nodes are preferred as leaders
         }
     }
@@ -556,7 +556,7 @@ impl Shard {
         for event in events.drain(..) {
             match event {
                 Event::Hello { hello, dialled, admitted } => {
-                    self.newcomers.heard(&hello);
+                    self.directories.connected(hello.node, hello.incarnation, hello.feature_level);
                     // Shard 0 of a node speaks for the node.
                     if hello.shard == 0 {
                         news.push(News::Hello { hello, dialled, admitted });
@@ -564,17 +564,19 @@ impl Shard {
                 }
                 Event::Remember(known) => self.peer_memory.store(io, known.encode()),
                 Event::Learned(learned) => news.push(News::Learned(learned)),
-                Event::Sought { node, found } => self.newcomers.found(node, found),
+                Event::Sought { node, found } => self.admission.found(node, found),
                 Event::Up(peer) => {
                     self.connected.insert(peer);
-                    self.note_accepted(peer.node);
+                    if let Some(open) = self.state.open() {
+                        self.directories.note_accepted(peer.node, open.wal.epoch());
+                    }
                     news.push(News::Up(peer.node));
                     self.greet(peer);
                 }
                 Event::Down(peer) => {
                     self.connected.remove(&peer);
                     if !self.connected.iter().any(|other| other.node == peer.node) {
-                        self.newcomers.gone(peer);
+                        self.directories.disconnected(peer.node);
                     }
                     if peer.shard == ShardId(0) {
                         news.push(News::Down(peer.node));
@@ -611,11 +613,7 @@ impl Shard {
                 Event::Refused { node, reason, verdict } => {
                     if self.addresses.peers().any(|peer| peer == node) {
                         news.push(News::Refused(node, reason));
-                        match verdict {
-                            Some(Expelled::Replaced) => self.note_replaced(node),
-                            Some(Expelled::Older) => self.note_older(node),
-                            None => {}
-                        }
+                        verdict.into_iter().for_each(|verdict| self.note_expelled(node, verdict));
                     }
                 }
                 Event::Peer { from, message } => {
@@ -673,10 +671,9 @@ impl Shard {
             life.and_then(|l| l.beats.deadline()),
             self.state.deadline(self.clock.now),
             self.stop.deadline(),
-            life.filter(|_| !self.stop.has_begun())
-                .and_then(|_| self.spread.deadline(self.options.balance_after)),
+            life.filter(|_| !self.stop.has_begun()).and_then(|_| self.balancer.deadline()),
             self.siblings.as_ref().and_then(siblings::Siblings::deadline),
-            life.and(self.core.deadline()),
+            life.and(self.controller.deadline()),
             life.and_then(|l| l.returning.deadline()),
             life.and_then(|l| l.reads.deadline(&l.load, self.clock.now)),
             life.and_then(|l| l.applying.is_waited_for().then_some(self.clock.now)),

@@ -3,11 +3,13 @@
 
 use super::turn::OpenWal;
 use super::{DISK_FULL, Shard};
-use crate::model::transport::PeerShard;
+use crate::model::address_book::AddressBook;
+use crate::model::transport::{Expelled, PeerShard};
 use crate::model::view::News;
 use crate::replica::PartitionReplica;
 use crate::request::{Request, RequestError};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tidelog_consensus::Configuration;
 use tidelog_io::Io;
 use tidelog_types::{NodeId, PartitionId};
@@ -56,9 +58,41 @@ impl Shard {
         }
     }
 
+    /// The nodes of the cluster as this shard knows them: for checkers.
+    pub fn addresses(&self) -> &AddressBook {
+        &self.addresses
+    }
+
+    /// Applies the node's address book, if it has changed.
+    pub(crate) fn meet(&mut self, io: &mut dyn Io) {
+        if Arc::ptr_eq(&self.addresses, &self.node.book) {
+            return;
+        }
+        self.admission.follow_book(&self.addresses, &self.node.book);
+        self.addresses = Arc::clone(&self.node.book);
+        self.transport.follow(io, &self.addresses);
+    }
+
+    /// Begins to write the file `addresses`.
+    pub(crate) fn store_book(&mut self, io: &mut dyn Io, file: Vec<u8>) {
+        self.address_file.store(io, file);
+    }
+
+    /// Handles a peer's report that this node's data directory must be excluded.
+    pub(super) fn note_expelled(&mut self, by: NodeId, verdict: Expelled) {
+        let exclusion = match verdict {
+            Expelled::Replaced => {
+                let others = self.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
+                self.directories.judge_replaced(by, others)
+            }
+            Expelled::Older => self.wal().and_then(|wal| self.directories.judge_older(by, wal.epoch())),
+        };
+        exclusion.into_iter().for_each(|why| self.bar(why));
+    }
+
     /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
     pub(super) fn heed_trouble(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
-        news.extend(self.raises.take().map(News::Raise));
+        news.extend(self.level_raise.take_accepted().map(News::Raise));
         let Some(life) = self.state.open_mut() else { return };
         let accused = life.outbox.take_accusations();
         let barred = life.outbox.take_exclusion();

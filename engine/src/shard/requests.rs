@@ -6,12 +6,13 @@ use crate::mailbox::inbox::{Command, RETRY_AFTER};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::Transport;
 use crate::replica::schedule::AHEAD;
-use crate::request::{Level, Reply, Request, RequestError, UnavailableReason};
+use crate::request::{Level, Request, RequestError, UnavailableReason};
 use tidelog_io::Io;
 use tidelog_types::PartitionId;
 
 /// The maximum number of commands taken from the inbox in one turn.
 const COMMANDS_PER_TURN: usize = 4096;
+
 impl Shard {
     pub(super) fn take_commands(&mut self, io: &mut dyn Io) {
         if self.inbox.life_cycle.is_stopping() {
@@ -47,108 +48,20 @@ impl Shard {
         self.commands.pop_front()
     }
 
+    /// Passes an append or a read to its replica. All other requests are administration (`admin`).
     pub(super) fn take_request(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
-        if let Some(error) = self.refused_by_core(&origin, &request) {
-            return answer(&mut *self.transport, origin, Err(error));
-        }
-        if let Request::Routes { around } = request {
-            let routes = self.routes(around);
-            return answer(&mut *self.transport, origin, Ok(Reply::Routes(routes)));
-        }
-        let Some((origin, mut request)) = self.pass_on(origin, request) else { return };
-        if let Request::Status { first, partitions_max } = request {
-            let status = Box::new(self.status_of(first, partitions_max));
-            return answer(&mut *self.transport, origin, Ok(Reply::Status(status)));
-        }
-        if let Request::AcceptTime = request {
-            let step_ms = self.steady.accept();
-            return answer(&mut *self.transport, origin, Ok(Reply::TimeAccepted { step_ms }));
-        }
-        if let Request::Drain { drained } = request {
-            let leads = self.set_drained(drained);
-            return answer(&mut *self.transport, origin, Ok(Reply::Drained { leads }));
-        }
-        if let Request::Raise = request {
-            let raised = self.raise().map(|level| Reply::Raised { level });
-            return answer(&mut *self.transport, origin, raised);
-        }
-        let Some(partition) = request.partition() else { return };
-        if let Request::Command { command } = request {
-            let Some(append) = self.take_core_command(io, command) else { return };
-            request = append;
-        }
-        let refusal = if self.stop.refuses_work() {
-            Some(self.refused_for_stop(partition, &request))
-        } else {
-            match self.state.open() {
-                None if self.state.lacks_space().is_some() => match request {
-                    Request::Read { .. } => Some(RequestError::unavailable(
-                        UnavailableReason::Opening,
-                        "the log is not open: there is no space for its next segment",
-                    )),
-                    _ => Some(DISK_FULL),
-                },
-                None if self.node.formed.is_some() => Some(RequestError::unavailable(
-                    UnavailableReason::Opening,
-                    "the shard's log is being opened again",
-                )),
-                None => Some(RequestError::unavailable(
-                    UnavailableReason::NotFormed,
-                    "the cluster is not formed yet: all nodes in [cluster] nodes must run and be connected at the same time",
-                )),
-                Some(life) => match life.replicas.partitions.get(partition) {
-                    None => Some(match request {
-                        Request::Read { level: Level::Local | Level::Stale(_), .. }
-                        | Request::Snapshot { .. } => RequestError::NoSuchPartition(partition),
-                        _ => self.elsewhere(life, partition),
-                    }),
-                    // A follower may not have the entries yet that name the nodes.
-                    Some(p)
-                        if p.replica().is_leader()
-                            && let Some(refusal) = self.cannot_be_members(&request) =>
-                    {
-                        Some(refusal)
-                    }
-                    Some(p)
-                        if p.replica().is_leader()
-                            && let Some(away) = self.is_not_there(p.replica(), &request) =>
-                    {
-                        Some(away)
-                    }
-                    // A partition can be moved away from a full disk.
-                    Some(p)
-                        if life.replicas.full
-                            && !matches!(
-                                request,
-                                Request::Read { .. }
-                                    | Request::Query { .. }
-                                    | Request::Reconfigure { .. }
-                                    | Request::Admit { .. }
-                                    | Request::Transfer { .. }
-                                    | Request::Forget { .. }
-                                    | Request::PrepareRecovery { .. }
-                                    | Request::Recover { .. }
-                            ) =>
-                    {
-                        Some(self.refused_for_space(&request, p.replica().leader()))
-                    }
-                    Some(p) if self.reservations.keep_out(partition, &request, p.replica()) => {
-                        Some(RequestError::busy(RETRY_AFTER))
-                    }
-                    Some(_) => None,
-                },
+        let partition = match request {
+            Request::Append { partition, .. } | Request::OpenSession { partition, .. }
+                if partition != PartitionId::CORE =>
+            {
+                partition
             }
+            Request::Read { partition, .. } | Request::Query { partition, .. } => partition,
+            _ => return self.administer(io, origin, request),
         };
-        if let Some(error) = refusal {
+        let Some((origin, request)) = self.pass_on(origin, request) else { return };
+        if let Some(error) = self.refusal(partition, &request) {
             return answer(&mut *self.transport, origin, Err(error));
-        }
-        match request {
-            Request::Snapshot { .. } => return self.ask_snapshot(io, origin, partition),
-            Request::Admit { node, address, replace, .. } => {
-                let admitted = self.admit(io, (node, address), replace);
-                return answer(&mut *self.transport, origin, admitted);
-            }
-            _ => {}
         }
         if let Some((replicas, mut cx)) =
             split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
@@ -157,10 +70,50 @@ impl Shard {
         }
     }
 
-    fn ask_snapshot(&mut self, io: &mut dyn Io, origin: Origin, partition: PartitionId) {
-        let Some(life) = self.state.open_mut() else { return };
-        let (_, snapshots, mut cx) = life.split(io, &mut *self.transport, self.clock, &self.addresses);
-        snapshots.ask(&mut cx, partition, origin);
+    /// Returns the reason why the replica of a partition cannot take a request now.
+    #[inline]
+    pub(super) fn refusal(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
+        if self.stop.refuses_work() {
+            return Some(self.refused_for_stop(partition, request));
+        }
+        let Some(open) = self.state.open() else { return Some(self.refused_without_wal(request)) };
+        let Some(local) = open.replicas.partitions.get(partition) else {
+            return Some(match request {
+                Request::Read { level: Level::Local | Level::Stale(_), .. } | Request::Snapshot { .. } => {
+                    RequestError::NoSuchPartition(partition)
+                }
+                _ => self.elsewhere(open, partition),
+            });
+        };
+        // A full disk still allows reads, and the requests that move a partition away from it.
+        if open.replicas.full
+            && matches!(
+                request,
+                Request::Append { .. } | Request::OpenSession { .. } | Request::Snapshot { .. }
+            )
+        {
+            return Some(self.refused_for_space(request, local.replica().leader()));
+        }
+        self.reservations
+            .keep_out(partition, request, local.replica())
+            .then(|| RequestError::busy(RETRY_AFTER))
+    }
+
+    fn refused_without_wal(&self, request: &Request) -> RequestError {
+        let (reason, why) = match (self.state.lacks_space(), request) {
+            (Some(_), Request::Read { .. }) => {
+                (UnavailableReason::Opening, "the log is not open: there is no space for its next segment")
+            }
+            (Some(_), _) => return DISK_FULL,
+            (None, _) if self.node.formed.is_some() => {
+                (UnavailableReason::Opening, "the shard's log is being opened again")
+            }
+            (None, _) => (
+                UnavailableReason::NotFormed,
+                "the cluster is not formed yet: all nodes in [cluster] nodes must run and be connected at the same time",
+            ),
+        };
+        RequestError::unavailable(reason, why)
     }
 }
 

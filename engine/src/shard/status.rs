@@ -114,7 +114,7 @@ impl Shard {
             wall_ms: self.steady.wall().get(),
             time_step_ms: self.steady.step_ms(),
             stalled_ms: self.disk.stalled_ms(),
-            drained: self.spread.is_drained(),
+            drained: self.balancer.is_drained(),
             ranks_behind_ms: self.disk.behind_ms(),
             stalls: self.disk.stalls(),
             waiting_bytes: self.state.open().map_or(0, |life| life.replicas.arrivals.bytes() as u64),
@@ -158,7 +158,7 @@ impl Shard {
     /// The waits of this shard that may not end by themselves. `status` has the replicas that were asked for.
     fn waits(&self, status: &NodeStatus) -> Vec<WaitStatus> {
         let mut waits = Vec::from_iter(self.steady.wait());
-        waits.extend(self.waits_of_moves());
+        waits.extend(self.node.map.iter().flat_map(|map| self.controller.waits(self.clock.now, map)));
         let full = self.state.lacks_space_since().or(self.space.full_since());
         let full =
             full.map(|since| u64::try_from(self.clock.now.since(since).as_millis()).unwrap_or(u64::MAX));

@@ -435,10 +435,10 @@ impl Shard {
                         self.meter.leadership_changed(role);
                     }
                     led_otherwise = true;
-                    self.core.note(now, id);
+                    self.controller.note_change(now, id);
                 }
                 if p.has_other_members() {
-                    self.core.note(now, id);
+                    self.controller.note_change(now, id);
                 }
                 p.rely_on(cx.beats, now);
                 if p.tells_marks() {
@@ -469,7 +469,7 @@ impl Shard {
             }
             replicas.visited = touched;
             if led_otherwise {
-                self.spread.note_change(now, self.options.balance_after);
+                self.balancer.note_change(now);
                 replicas.turn_away(&mut cx);
                 self.inbox.life_cycle.leadership_changed();
             }

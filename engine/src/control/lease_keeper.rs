@@ -7,23 +7,19 @@
 //! timers. So it also appends a tick to the core's log for each second of its work. These ticks add up over all
 //! leaders, and can also expire a lease.
 
-use super::Shard;
-use crate::replica::PartitionReplica;
-use std::sync::Arc;
 use std::time::Duration;
-use tidelog_io::Io;
-use tidelog_metadata::{Command, Core, Granted, ITEMS_MAX};
-use tidelog_types::{Generation, Monotonic, PartitionId};
+use tidelog_metadata::{Command, Core, ITEMS_MAX};
+use tidelog_types::{Generation, Monotonic};
 
 /// A gap this long between two checks means that the leader was paused. Renewals may still be queued for it.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The minimum time between two ticks.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The renewal count of each lease, and the time at which that count was first seen.
+/// The timers of the leases, while this node leads the core.
 #[derive(Debug, Default)]
-pub(super) struct Times {
-    /// In the order of the leases' ids.
+pub(super) struct LeaseKeeper {
+    /// Each lease's id and renewal count, and the time at which that count was first seen, in the order of the ids.
     known: Vec<(u64, u64, Monotonic)>,
     looked: Monotonic,
     /// The time of the last tick, or at which the leader began to measure.
@@ -32,7 +28,26 @@ pub(super) struct Times {
     generation: Generation,
 }
 
-impl Times {
+impl LeaseKeeper {
+    /// Returns the commands that expire leases and assign tasks. The state may lack the last commands. So each decision
+    /// names the state that it saw, and changes nothing if that is outdated.
+    pub(super) fn check(&mut self, now: Monotonic, generation: Generation, state: &Core) -> Vec<Command> {
+        let mut over = self.look(now, generation, state.leases());
+        over.extend(state.overdue(generation).take(ITEMS_MAX));
+        over.sort_unstable();
+        over.dedup();
+        let mut commands = Vec::from_iter(self.ticks().then_some(Command::Tick));
+        if !over.is_empty() {
+            tracing::info!(leases = ?over, "leases end that were not kept");
+            commands.push(Command::Expire(over));
+        }
+        let decided = state.assignments();
+        if !decided.is_empty() {
+            commands.push(Command::Assign(decided));
+        }
+        commands
+    }
+
     /// Checks all leases. Returns the expired ones, each with its renewal count.
     fn look(
         &mut self,
@@ -71,64 +86,14 @@ impl Times {
     }
 }
 
-impl Shard {
-    /// The fencing tokens that the consistent core has granted.
-    pub(in crate::shard) fn granted(&self) -> Option<Arc<Granted>> {
-        Some(Arc::clone(&self.node.granted))
-    }
-
-    /// Passes the granted tokens from the node's view to the replicas.
-    pub(in crate::shard) fn note_granted(&mut self) {
-        let granted = self.granted();
-        self.state.open_mut().into_iter().for_each(|life| life.granted.clone_from(&granted));
-    }
-
-    /// Returns the generation and the state of the core, if this node leads it. The state may lack the last commands.
-    /// So each decision names the state that it saw, and changes nothing if that is outdated.
-    fn led_core(&self, core: PartitionId) -> Option<(Generation, &Core)> {
-        let replica: &PartitionReplica = self.state.open()?.replicas.partitions.get(core)?;
-        let leads = replica.replica().is_leader();
-        replica.core().filter(|_| leads).map(|state| (replica.replica().generation(), state))
-    }
-
-    /// Expires leases and assigns tasks, if this node leads the core.
-    pub(super) fn tend_leases(&mut self, io: &mut dyn Io, core: PartitionId) {
-        let mut times = std::mem::take(&mut self.core.leases);
-        let mut commands = Vec::new();
-        match self.led_core(core) {
-            Some((generation, state)) => {
-                let mut over = times.look(self.clock.now, generation, state.leases());
-                over.extend(state.overdue(generation).take(ITEMS_MAX));
-                over.sort_unstable();
-                over.dedup();
-                commands.extend(times.ticks().then_some(Command::Tick));
-                if !over.is_empty() {
-                    tracing::info!(leases = ?over, "leases end that were not kept");
-                    commands.push(Command::Expire(over));
-                }
-                let decided = state.assignments();
-                if !decided.is_empty() {
-                    commands.push(Command::Assign(decided));
-                }
-            }
-            None => times = Times::default(),
-        }
-        self.core.leases = times;
-        commands.iter().for_each(|command| self.command_core(io, command));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn at(ms: u64) -> Monotonic {
-        Monotonic(ms * 1_000_000)
-    }
+    use crate::control::fixtures::at;
 
     #[test]
     fn a_lease_ends_when_it_was_not_kept_for_its_whole_time() {
-        let mut times = Times::default();
+        let mut times = LeaseKeeper::default();
         let mut look =
             |ms, leases: &[(u64, u64, u32)]| times.look(at(ms), Generation(1), leases.iter().copied());
         assert_eq!(look(5000, &[(1, 0, 1000), (2, 7, 2000)]), []);
@@ -140,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_leader_ticks_after_a_second_of_its_own_while_there_are_leases() {
-        let mut times = Times::default();
+        let mut times = LeaseKeeper::default();
         let mut ticks = |ms, generation, leases: usize| {
             times.look(at(ms), Generation(generation), [(1, 0, 9000)].into_iter().take(leases));
             times.ticks()
@@ -156,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_leader_measures_anew_after_a_pause_or_an_election() {
-        let mut times = Times::default();
+        let mut times = LeaseKeeper::default();
         let mut look =
             |ms, generation| times.look(at(ms), Generation(generation), [(1, 0, 1500)].into_iter());
         assert_eq!((look(100, 1), look(900, 1)), (vec![], vec![]));

@@ -2,13 +2,14 @@
 //!
 //! [`Moves`] decides which steps are due, and remembers what the others wait for. It does no I/O.
 
-use super::{REPORT_EVERY, members};
+use super::view::{newcomer_in, tag_in};
+use super::{Nodes, REPEAT_AFTER, ReplicaSet, ReplicaView};
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_consensus::Replica;
+use tidelog_consensus::{Change, ChangeRefused, Newcomer};
 use tidelog_metadata::{Map, Members, Reason};
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, Position, filled};
+use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId, Position, filled};
 
 /// A log of more bytes is large, and so is one that needs a snapshot.
 const LARGE_BYTES: u64 = 1 << 20;
@@ -20,7 +21,7 @@ const LISTED_AFTER: Duration = Duration::from_secs(2);
 
 /// The reason why a step is not taken.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Obstacle {
+enum Obstacle {
     /// This node's copy of the map lacks the last report, or the core's consent.
     Core,
     /// The node is not connected with the data directory that the order names.
@@ -33,16 +34,39 @@ pub(super) enum Obstacle {
 
 /// A change of members that a leader is to propose.
 #[derive(Debug)]
-pub(super) struct Step {
-    pub(super) partition: PartitionId,
-    pub(super) now: Members,
-    pub(super) next: Members,
+pub(crate) struct MemberChange {
+    partition: PartitionId,
+    now: Members,
+    next: Members,
+    /// The joined nodes whose data directories enter the configuration.
+    newcomers: Vec<Newcomer>,
+}
+
+impl MemberChange {
+    pub(super) fn new(partition: PartitionId, now: Members, next: Members, newcomers: Vec<Newcomer>) -> Self {
+        MemberChange { partition, now, next, newcomers }
+    }
+
+    pub(crate) fn partition(&self) -> PartitionId {
+        self.partition
+    }
+
+    /// Whether a node votes before and after the change.
+    pub(super) fn keeps_vote(&self, node: NodeId) -> bool {
+        self.now.voters.contains(&node) && self.next.voters.contains(&node)
+    }
+
+    /// The change as the protocol takes it.
+    pub(crate) fn into_proposal(self) -> Change {
+        let Members { voters, learners, .. } = self.next;
+        Change { expect: self.now.at.index, voters, learners, newcomers: self.newcomers, renews: true }
+    }
 }
 
 /// The work that a check found to be due.
 #[derive(Debug, Default)]
 pub(super) struct Due {
-    pub(super) steps: Vec<Step>,
+    pub(super) changes: Vec<MemberChange>,
     /// Orders whose last step is ready, by their numbers.
     pub(super) to_confirm: Vec<(PartitionId, u64)>,
     /// Partitions whose members the map does not have.
@@ -59,7 +83,7 @@ struct Progress {
     ask_at: Monotonic,
     obstacle: Option<Obstacle>,
     /// The generation that has already tried to transfer the leadership before this step.
-    handed_over: Option<Generation>,
+    transfer_tried: Option<Generation>,
 }
 
 /// The progress of the orders for the partitions that this shard leads.
@@ -72,31 +96,32 @@ impl Moves {
         self.0.keys().any(|partition| *partition != PartitionId::CORE)
     }
 
-    /// Checks all orders. `led` returns a partition's replica if it leads here. `runs_on` returns the tag of a
-    /// connected node's data directory.
-    pub(super) fn look<'a>(
+    /// Checks the orders for all partitions that are led here.
+    pub(super) fn check(
         &mut self,
         clock: Clock,
         map: &Map,
-        led: impl Fn(PartitionId) -> Option<&'a Replica>,
-        runs_on: impl Fn(NodeId) -> Option<u32>,
+        replicas: &impl ReplicaSet,
+        nodes: Nodes<'_>,
     ) -> Due {
-        self.0.retain(|id, _| (*id == PartitionId::CORE || map.order(*id).is_some()) && led(*id).is_some());
+        self.0.retain(|id, _| {
+            (*id == PartitionId::CORE || map.order(*id).is_some()) && replicas.led(*id).is_some()
+        });
         let mut due = Due::default();
         let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
         let mut large = Vec::new();
         for (partition, order) in map.orders() {
-            let Some(replica) = led(partition) else { continue };
+            let Some(replica) = replicas.led(partition) else { continue };
             let progress = self.progress(clock.now, partition, (order.number, replica.configured_at()));
-            let (come, is_large) = (order.moved().0, is_large(replica));
+            let (come, is_large) =
+                (order.moved().0, replica.bytes_to_copy().is_none_or(|bytes| bytes > LARGE_BYTES));
             let in_force = replica.configuration();
             let is_behind = |node: &NodeId| !in_force.is_voter(*node) && !replica.has_caught_up(*node, clock);
-            let has_begun =
-                |node: &&NodeId| super::tag_in(in_force, **node) == Some(order.to.directory(**node));
+            let has_begun = |node: &&NodeId| tag_in(in_force, **node) == Some(order.to.directory(**node));
             for node in come.iter().filter(has_begun).filter(|node| is_large && is_behind(node)) {
                 *copies.entry(*node).or_default() += 1;
             }
-            let Some(now) = members(replica) else {
+            let Some(now) = replica.led_members() else {
                 progress.obstacle = Some(Obstacle::Refused("the change before is not committed".into()));
                 continue;
             };
@@ -106,7 +131,7 @@ impl Moves {
                 continue;
             };
             let is_away = |node: &&NodeId| {
-                runs_on(**node) != Some(order.to.directory(**node)) || map.is_lost(&order.to, **node)
+                nodes.runs_on(**node) != Some(order.to.directory(**node)) || map.is_lost(&order.to, **node)
             };
             let away = come.iter().filter(|node| !has_begun(node)).find(is_away);
             let behind = next.voters.iter().copied().find(is_behind);
@@ -117,19 +142,21 @@ impl Moves {
             if order.needs_consent(&now, &next) {
                 progress.obstacle = Some(Obstacle::Core);
                 if clock.now >= progress.ask_at {
-                    progress.ask_at = clock.now.after(REPORT_EVERY);
+                    progress.ask_at = clock.now.after(REPEAT_AFTER);
                     due.to_confirm.push((partition, order.number));
                 }
                 continue;
             }
             let begins = come.iter().find(|node| !has_begun(node) && next.voters == now.voters);
-            let step = Step { partition, now, next };
+            let is_new = |node: &NodeId| !now.has(*node) || now.directory(*node) != next.directory(*node);
+            let newcomers = next.all().filter(is_new).filter_map(|node| newcomer_in(map, node)).collect();
+            let step = MemberChange { partition, now, next, newcomers };
             match begins.filter(|_| is_large) {
                 Some(node) => {
                     let repairs = matches!(order.reason, Reason::Missing | Reason::Replaced(_));
                     large.push(((!repairs, step.now.voters.len(), order.number), *node, step));
                 }
-                None => due.steps.push(step),
+                None => due.changes.push(step),
             }
         }
         large.sort_by_key(|(rank, ..)| *rank);
@@ -137,14 +164,14 @@ impl Moves {
             let copies = copies.entry(node).or_default();
             if *copies < COPIES_PER_NODE {
                 *copies += 1;
-                due.steps.push(step);
+                due.changes.push(step);
             }
         }
         due
     }
 
     fn progress(&mut self, now: Monotonic, partition: PartitionId, step: (u64, Position)) -> &mut Progress {
-        let new = || Progress { step, since: now, ask_at: now, obstacle: None, handed_over: None };
+        let new = || Progress { step, since: now, ask_at: now, obstacle: None, transfer_tried: None };
         let progress = self.0.entry(partition).or_insert_with(new);
         if progress.step != step {
             *progress = new();
@@ -162,14 +189,18 @@ impl Moves {
     }
 
     /// Records that a replica has refused its step.
-    pub(super) fn note_refusal(&mut self, partition: PartitionId, obstacle: Obstacle) {
+    pub(super) fn note_refusal(&mut self, partition: PartitionId, refused: ChangeRefused) {
+        let obstacle = match refused {
+            ChangeRefused::Behind { node, .. } => Obstacle::Behind(node),
+            other => Obstacle::Refused(other.to_string()),
+        };
         self.0.entry(partition).and_modify(|progress| progress.obstacle = Some(obstacle));
     }
 
     /// Whether this leader should transfer its leadership before the step. Each generation tries that once.
-    pub(super) fn hands_over(&mut self, partition: PartitionId, generation: Generation) -> bool {
+    pub(super) fn tries_transfer(&mut self, partition: PartitionId, generation: Generation) -> bool {
         let progress = self.0.get_mut(&partition);
-        progress.is_some_and(|progress| progress.handed_over.replace(generation) != Some(generation))
+        progress.is_some_and(|progress| progress.transfer_tried.replace(generation) != Some(generation))
     }
 
     /// The steps that have waited for some time.
@@ -204,7 +235,47 @@ impl Moves {
     }
 }
 
-fn is_large(replica: &Replica) -> bool {
-    let first = replica.marks().low_water;
-    first > Index(1) && replica.snapshot() != Position::ZERO || replica.bytes_from(first) > LARGE_BYTES
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::fixtures::{Cluster, FakeReplica, P, at, clock, replicas};
+    use tidelog_metadata::Command;
+
+    /// Returns a cluster in which each of these partitions moves from node 3 to node 4.
+    fn moving(replicas: &BTreeMap<PartitionId, FakeReplica>) -> Cluster {
+        let mut cluster = Cluster::new(4, &vec![&[1, 2, 3][..]; replicas.len()]);
+        cluster.report(replicas);
+        cluster.apply(replicas.keys().map(|&partition| Command::Move {
+            partition,
+            from: NodeId(3),
+            to: NodeId(4),
+        }));
+        cluster
+    }
+
+    #[test]
+    fn only_two_large_logs_are_copied_to_a_node_at_once() {
+        for (bytes, begun) in [(LARGE_BYTES, 5), (LARGE_BYTES + 1, COPIES_PER_NODE)] {
+            let replicas = replicas(vec![FakeReplica { bytes, ..FakeReplica::leader(&[1, 2, 3]) }; 5]);
+            let cluster = moving(&replicas);
+            let due = Moves::default().check(clock(0), cluster.map(), &replicas, cluster.nodes());
+            assert_eq!(due.changes.len(), begun);
+        }
+    }
+
+    #[test]
+    fn a_voter_leaves_only_when_its_successor_has_caught_up_and_the_core_consents() {
+        let ready = FakeReplica::leader(&[1, 2, 3]).with_learner(4);
+        let (behind, ready) =
+            (replicas([FakeReplica { behind: vec![NodeId(4)], ..ready.clone() }]), replicas([ready]));
+        let (mut cluster, mut moves) = (moving(&ready), Moves::default());
+        let due = moves.check(clock(0), cluster.map(), &behind, cluster.nodes());
+        assert!(due.changes.is_empty() && due.to_confirm.is_empty());
+        let wait = moves.waits(at(2000), cluster.map()).next().unwrap();
+        assert_eq!(wait.waits_for, "node 4 to catch up with the log");
+        let due = moves.check(clock(2000), cluster.map(), &ready, cluster.nodes());
+        assert!(due.changes.is_empty() && due.to_confirm[0].0 == P);
+        cluster.apply([Command::Confirm(due.to_confirm)]);
+        assert_eq!(moves.check(clock(2050), cluster.map(), &ready, cluster.nodes()).changes.len(), 1);
+    }
 }

@@ -19,12 +19,9 @@
 //! **Failures.** A node that did not take a partition over is not asked again until all others were. Each check that
 //! finds a failure doubles the wait for the next one, because clients wait during a transfer that fails.
 
-use super::Shard;
-use super::turn::{OpenWal, split};
+use super::{NEVER, ReplicaSet, ReplicaView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_consensus::{Health, Replica};
-use tidelog_io::Io;
 use tidelog_metadata::Map;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId};
 
@@ -40,15 +37,27 @@ const FULL_FOR: Duration = Duration::from_secs(1);
 const ROOM_FOR: Duration = Duration::from_secs(5);
 /// The maximum number of doublings of the wait after failures.
 const DOUBLINGS_MAX: u32 = 6;
-/// The deadline when nothing is to be done until a leadership changes.
-const NEVER: Monotonic = Monotonic(u64::MAX);
 
 /// A partition, and the node that is to lead it.
 type Move = (PartitionId, NodeId);
 
+/// The inputs of one check.
+pub(crate) struct BalancerView<'a, S> {
+    pub(crate) replicas: &'a S,
+    pub(crate) map: Option<&'a Map>,
+    pub(crate) is_disk_steady: bool,
+    /// The preferred leader of a partition in the initial placement.
+    pub(crate) preferred: &'a dyn Fn(PartitionId) -> Option<NodeId>,
+    /// Partitions whose numbers differ by a multiple of this step share a shard on each of the given nodes.
+    pub(crate) step: &'a dyn Fn(&[NodeId]) -> u64,
+}
+
 /// The part of a shard that decides which leaderships move.
 #[derive(Debug, Default)]
-pub(super) struct Spread {
+pub(crate) struct LeaderBalancer {
+    own: NodeId,
+    /// The time without a change of leaders after which they are balanced. Zero means never.
+    balance_after: Duration,
     /// Whether the node is drained, so that it does not lead where others can.
     drained: bool,
     /// Whether the disk is full, and since when it has been in that state.
@@ -65,19 +74,39 @@ pub(super) struct Spread {
     failures: u32,
 }
 
-impl Spread {
+impl LeaderBalancer {
+    pub(crate) fn new(own: NodeId, balance_after: Duration) -> LeaderBalancer {
+        LeaderBalancer { own, balance_after, ..LeaderBalancer::default() }
+    }
+
+    /// Drains or undrains this node. A change forgets the earlier transfers.
+    pub(crate) fn set_drained(&mut self, now: Monotonic, drained: bool) {
+        if self.drained != drained {
+            tracing::info!(drained, "an operator decided whether this node may lead partitions");
+            let look_at = if drained { now } else { now.after(self.balance_after) };
+            let (space, is_full) = (self.space, self.is_full);
+            *self = LeaderBalancer {
+                drained,
+                space,
+                is_full,
+                look_at,
+                ..Self::new(self.own, self.balance_after)
+            };
+        }
+    }
+
     /// Whether the node is drained.
-    pub(super) const fn is_drained(&self) -> bool {
+    pub(crate) const fn is_drained(&self) -> bool {
         self.drained
     }
 
     /// Whether other nodes are to lead, where they can.
-    pub(super) const fn stands_back(&self) -> bool {
+    pub(crate) const fn stands_back(&self) -> bool {
         self.drained || self.is_full
     }
 
     /// Records whether the disk is full. While it stays full, other nodes lead.
-    pub(super) fn note_space(&mut self, now: Monotonic, is_full: bool) {
+    pub(crate) fn note_space(&mut self, now: Monotonic, is_full: bool) {
         self.space = self.space.filter(|(before, _)| *before == is_full).or(Some((is_full, now)));
         let full = self.lasting_space(now) == Some(true);
         if full != std::mem::replace(&mut self.is_full, full) && full {
@@ -86,28 +115,53 @@ impl Spread {
     }
 
     /// Whether the disk is full, or `None` if that has changed only recently.
-    pub(super) fn lasting_space(&self, now: Monotonic) -> Option<bool> {
+    pub(crate) fn lasting_space(&self, now: Monotonic) -> Option<bool> {
         let lasts =
             |(full, since): &(bool, Monotonic)| now.since(*since) >= if *full { FULL_FOR } else { ROOM_FOR };
         self.space.filter(lasts).map(|(full, _)| full)
     }
 
     /// Records that a partition's leader has changed.
-    pub(super) fn note_change(&mut self, now: Monotonic, balance_after: Duration) {
+    pub(crate) fn note_change(&mut self, now: Monotonic) {
         if !self.stands_back() {
-            self.look_at = now.after(self.wait(balance_after));
+            self.look_at = now.after(self.wait());
         } else if self.look_at == NEVER {
             self.look_at = now;
         }
     }
 
     /// The time of the next check, or `None` if the node neither yields nor balances its leaderships.
-    pub(super) fn deadline(&self, balance_after: Duration) -> Option<Monotonic> {
-        (self.stands_back() || !balance_after.is_zero()).then_some(self.look_at)
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        (self.stands_back() || !self.balance_after.is_zero()).then_some(self.look_at)
     }
 
-    fn wait(&self, balance_after: Duration) -> Duration {
-        let wait = if self.stands_back() { DRAIN_EVERY } else { balance_after };
+    /// Returns the transfers to begin, and schedules the next check.
+    pub(crate) fn check(&mut self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>) -> Vec<Move> {
+        self.judge(
+            |id| view.replicas.led(id).is_some(),
+            |id| view.replicas.find(id).is_some_and(ReplicaView::is_transferring),
+        );
+        let all_succeeded = self.in_vain.is_empty();
+        let moves = match self.stands_back() {
+            true => self.moves_of_drained(clock, view),
+            false if view.is_disk_steady => self.moves_to_level(clock, view),
+            false => Vec::new(), // leaderships go to other nodes for another reason
+        };
+        if moves.is_empty() && self.begun.is_empty() && all_succeeded {
+            self.failures = 0;
+        }
+        let rests = self.stands_back() && !view.replicas.all().any(|(_, replica)| replica.is_leader());
+        self.look_at = if rests { NEVER } else { clock.now.after(self.wait()) };
+        moves
+    }
+
+    /// Records that a transfer of the last check has begun. The next checks find out how it ends.
+    pub(crate) fn note_begun(&mut self, transfer: Move) {
+        self.begun.push(transfer);
+    }
+
+    fn wait(&self) -> Duration {
+        let wait = if self.stands_back() { DRAIN_EVERY } else { self.balance_after };
         wait.saturating_mul(1 << self.failures.min(DOUBLINGS_MAX))
     }
 
@@ -127,24 +181,25 @@ impl Spread {
     }
 
     /// Whether `to` could take a partition over now, keeps its replica, and has not failed a transfer of it.
-    fn is_open(&self, life: &OpenWal, clock: Clock, map: Option<&Map>, (id, to): Move) -> bool {
-        let replica = life.replicas.partitions.get(id).map(|p| p.replica());
+    fn is_open(&self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>, (id, to): Move) -> bool {
         !self.in_vain.contains(&(id, to))
-            && keeps_vote(map, (id, to))
-            && replica.is_some_and(|replica| replica.heir(clock, &|node| node == to).is_some())
+            && keeps_vote(view.map, (id, to))
+            && view
+                .replicas
+                .find(id)
+                .is_some_and(|replica| replica.successor(clock, &|node| node == to).is_some())
     }
 
     /// Returns the moves of a drained node: every partition that another voter can lead.
-    fn moves_of_drained(&mut self, life: &OpenWal, clock: Clock, map: Option<&Map>) -> Vec<Move> {
+    fn moves_of_drained(&mut self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>) -> Vec<Move> {
         let mut moves = Vec::new();
-        for (id, partition) in life.replicas.partitions.iter() {
-            let replica = partition.replica();
-            if moves.len() >= AT_ONCE || !replica.is_leader() || replica.transferring_to().is_some() {
+        for (id, replica) in view.replicas.all() {
+            if moves.len() >= AT_ONCE || !replica.is_leader() || replica.is_transferring() {
                 continue;
             }
             let open = |node: NodeId| !self.in_vain.contains(&(id, node));
-            let stays = replica.heir(clock, &|node| open(node) && keeps_vote(map, (id, node)));
-            match stays.or_else(|| replica.heir(clock, &open)) {
+            let stays = replica.successor(clock, &|node| open(node) && keeps_vote(view.map, (id, node)));
+            match stays.or_else(|| replica.successor(clock, &open)) {
                 Some(to) => moves.push((id, to)),
                 // All voters have failed, so the next check starts over.
                 None => self.in_vain.retain(|(failed, _)| *failed != id),
@@ -153,41 +208,31 @@ impl Spread {
         moves
     }
 
-    /// Returns the moves of this node's leaderships that balance the partitions of each set of voters. Partitions whose
-    /// numbers differ by a multiple of `step` share a shard on each of these nodes.
-    fn moves_to_level(
-        &mut self,
-        life: &OpenWal,
-        clock: Clock,
-        map: Option<&Map>,
-        own: NodeId,
-        step: impl Fn(&[NodeId]) -> u64,
-    ) -> Vec<Move> {
+    /// Returns the moves of this node's leaderships that balance the partitions of each set of voters.
+    fn moves_to_level(&mut self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>) -> Vec<Move> {
+        let (own, prefers) = (self.own, view.preferred);
         let mut groups: BTreeMap<(&[NodeId], u64), Group> = BTreeMap::new();
         let mut steps: BTreeMap<&[NodeId], u64> = BTreeMap::new();
-        for (id, partition) in life.replicas.partitions.iter().filter(|(id, _)| *id != PartitionId::CORE) {
-            let replica = partition.replica();
-            let voters = replica.voters();
-            let step = *steps.entry(voters).or_insert_with(|| step(voters));
+        for (id, replica) in view.replicas.all().filter(|(id, _)| *id != PartitionId::CORE) {
+            let voters = replica.configuration().voters();
+            let step = *steps.entry(voters).or_insert_with(|| (view.step)(voters));
             let group = groups.entry((voters, id.get() % step)).or_default();
             if let Some(leader) = replica.leader() {
                 *group.leads.entry(leader).or_default() += 1;
             }
-            if replica.is_leader() && replica.transferring_to().is_none() {
+            if replica.is_leader() && !replica.is_transferring() {
                 group.led.push(id);
             }
         }
-        let prefers = |id: PartitionId| life.founding.replicas(id)?.first().copied();
         let one_group = groups.len() == 1 && steps.values().all(|step| *step == 1);
         let mut moves = Vec::new();
         for ((voters, _), Group { mut leads, mut led }) in groups {
-            let able = |node: &NodeId| {
-                *node == own || led.iter().any(|id| self.is_open(life, clock, map, (*id, *node)))
-            };
+            let able =
+                |node: &NodeId| *node == own || led.iter().any(|id| self.is_open(clock, view, (*id, *node)));
             let able: Vec<NodeId> = voters.iter().copied().filter(able).collect();
             let own_moves = level(&mut leads, &able).into_iter().filter(|(from, _)| *from == own);
             for (_, to) in own_moves.take(AT_ONCE) {
-                let open = |id: &PartitionId| self.is_open(life, clock, map, (*id, to));
+                let open = |id: &PartitionId| self.is_open(clock, view, (*id, to));
                 let first = led.iter().position(|id| prefers(*id) == Some(to) && open(id));
                 if let Some(at) = first.or_else(|| led.iter().position(open)) {
                     moves.push((led.swap_remove(at), to));
@@ -204,7 +249,7 @@ impl Spread {
             moves.extend(led.iter().find_map(|id| {
                 let to = prefers(*id).filter(|to| *to != own && able.contains(to))?;
                 let has_fewer = leads.get(&to).copied().unwrap_or(0) < most;
-                (has_fewer && self.is_open(life, clock, map, (*id, to))).then_some((*id, to))
+                (has_fewer && self.is_open(clock, view, (*id, to))).then_some((*id, to))
             }));
         }
         if moves.is_empty() {
@@ -246,73 +291,10 @@ fn level(leads: &mut BTreeMap<NodeId, usize>, able: &[NodeId]) -> Vec<(NodeId, N
     }
 }
 
-impl Shard {
-    /// Drains or undrains this node. Returns how many partitions it leads now.
-    pub(super) fn set_drained(&mut self, drained: bool) -> u64 {
-        if self.spread.drained != drained {
-            tracing::info!(drained, "an operator decided whether this node may lead partitions");
-            let (space, is_full) = (self.spread.space, self.spread.is_full);
-            self.spread = Spread { drained, space, is_full, ..Spread::default() };
-            self.spread.look_at = match drained {
-                true => self.clock.now,
-                false => self.clock.now.after(self.options.balance_after),
-            };
-        }
-        let partitions = self.state.open().into_iter().flat_map(|life| life.replicas.partitions.iter());
-        partitions.filter(|(_, p)| p.replica().is_leader()).count() as u64
-    }
-
-    /// Transfers the leaderships that other nodes should have.
-    pub(super) fn spread(&mut self, io: &mut dyn Io) {
-        let (clock, spread) = (self.clock, &mut self.spread);
-        let due = spread.deadline(self.options.balance_after).is_some_and(|at| clock.now >= at);
-        if let Some(life) = self.state.open_mut().filter(|_| due) {
-            life.replicas.partitions.iter_mut().for_each(|p| p.hear_beats(&life.beats, clock));
-        }
-        let Some(life) = self.state.open().filter(|_| due && !self.stop.has_begun()) else {
-            return;
-        };
-        let replica = |id: PartitionId| life.replicas.partitions.get(id).map(|p| p.replica());
-        spread.judge(
-            |id| replica(id).is_some_and(Replica::is_leader),
-            |id| replica(id).is_some_and(|replica| replica.transferring_to().is_some()),
-        );
-        let all_succeeded = spread.in_vain.is_empty();
-        let map = self.node.map.as_deref();
-        let moves = match spread.stands_back() {
-            true => spread.moves_of_drained(life, clock, map),
-            false if life.disk.health == Health::Steady => {
-                let (own, book) = ((self.options.node, self.options.shards), &self.addresses);
-                spread.moves_to_level(life, clock, map, own.0, |voters| book.step(own, voters))
-            }
-            false => Vec::new(), // leaderships go to other nodes for another reason
-        };
-        if moves.is_empty() && spread.begun.is_empty() && all_succeeded {
-            spread.failures = 0;
-        }
-        let leads = life.replicas.partitions.iter().any(|(_, p)| p.replica().is_leader());
-        spread.look_at = match spread.stands_back() && !leads {
-            true => NEVER,
-            false => clock.now.after(spread.wait(self.options.balance_after)),
-        };
-        let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, clock, &self.addresses)
-        else {
-            return;
-        };
-        for (id, to) in moves {
-            let Some(partition) = replicas.partitions.get_mut(id) else { continue };
-            replicas.touched.insert(id);
-            if partition.begin_transfer(&mut cx, Some(to)).is_ok() {
-                self.spread.begun.push((id, to));
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::control::fixtures::{FakeReplica, P, at, clock, replicas};
     use proptest::prelude::*;
 
     fn nodes(leads: &[usize]) -> BTreeMap<NodeId, usize> {
@@ -335,17 +317,16 @@ mod tests {
 
     #[test]
     fn a_node_whose_disk_stays_full_stands_back_until_there_is_room() {
-        let at = |ms| Monotonic(0).after(Duration::from_millis(ms));
-        let mut spread = Spread { look_at: NEVER, ..Spread::default() };
-        spread.note_space(at(100), true);
-        spread.note_space(at(900), false);
-        spread.note_space(at(1000), true);
-        assert!(!spread.stands_back(), "there was room meanwhile");
-        spread.note_space(at(2000), true);
-        assert!(spread.stands_back() && spread.look_at == at(2000) && !spread.is_drained());
-        spread.note_space(at(2100), false);
-        assert!(!spread.stands_back());
-        assert_eq!((spread.lasting_space(at(7000)), spread.lasting_space(at(7100))), (None, Some(false)));
+        let mut balancer = LeaderBalancer { look_at: NEVER, ..LeaderBalancer::default() };
+        balancer.note_space(at(100), true);
+        balancer.note_space(at(900), false);
+        balancer.note_space(at(1000), true);
+        assert!(!balancer.stands_back(), "there was room meanwhile");
+        balancer.note_space(at(2000), true);
+        assert!(balancer.stands_back() && balancer.look_at == at(2000) && !balancer.is_drained());
+        balancer.note_space(at(2100), false);
+        assert!(!balancer.stands_back());
+        assert_eq!((balancer.lasting_space(at(7000)), balancer.lasting_space(at(7100))), (None, Some(false)));
     }
 
     /// A voter that refuses is not asked again at once, and clients do not wait for it every 100 ms.
@@ -353,19 +334,43 @@ mod tests {
     fn a_transfer_that_failed_is_not_repeated_at_once() {
         let (partition, refuses) = (PartitionId(3), NodeId(2));
         let begun = vec![(partition, refuses)];
-        let mut spread = Spread { drained: true, begun, ..Spread::default() };
-        spread.judge(|_| true, |_| true);
-        assert_eq!((spread.begun.len(), spread.failures), (1, 0), "it is under way");
-        spread.judge(|_| true, |_| false);
-        assert_eq!(spread.in_vain, [(partition, refuses)].into());
-        assert_eq!(spread.wait(Duration::ZERO), DRAIN_EVERY * 2);
-        spread.begun.push((partition, NodeId(3)));
-        spread.judge(|_| false, |_| false);
-        assert_eq!(
-            (spread.in_vain.len(), spread.wait(Duration::ZERO)),
-            (0, DRAIN_EVERY),
-            "node 3 has taken over"
-        );
+        let mut balancer = LeaderBalancer { drained: true, begun, ..LeaderBalancer::default() };
+        balancer.judge(|_| true, |_| true);
+        assert_eq!((balancer.begun.len(), balancer.failures), (1, 0), "it is under way");
+        balancer.judge(|_| true, |_| false);
+        assert_eq!(balancer.in_vain, [(partition, refuses)].into());
+        assert_eq!(balancer.wait(), DRAIN_EVERY * 2);
+        balancer.begun.push((partition, NodeId(3)));
+        balancer.judge(|_| false, |_| false);
+        assert_eq!((balancer.in_vain.len(), balancer.wait()), (0, DRAIN_EVERY), "node 3 has taken over");
+    }
+
+    fn check(balancer: &mut LeaderBalancer, ms: u64, replicas: &impl ReplicaSet) -> Vec<Move> {
+        let view =
+            BalancerView { replicas, map: None, is_disk_steady: true, preferred: &|_| None, step: &|_| 1 };
+        let moves = balancer.check(clock(ms), &view);
+        moves.iter().for_each(|transfer| balancer.note_begun(*transfer));
+        moves
+    }
+
+    #[test]
+    fn a_drained_node_tries_each_voter_in_turn_and_rests_when_it_leads_nothing() {
+        let mut balancer = LeaderBalancer::new(NodeId(1), Duration::ZERO);
+        assert_eq!(balancer.deadline(), None);
+        balancer.set_drained(at(0), true);
+        let led = replicas([FakeReplica::leader(&[1, 2, 3])]);
+        assert_eq!(check(&mut balancer, 0, &led), [(P, NodeId(2))]);
+        assert_eq!(check(&mut balancer, 100, &led), [(P, NodeId(3))]);
+        let taken_over = replicas([FakeReplica { leader: NodeId(3), ..FakeReplica::leader(&[1, 2, 3]) }]);
+        assert_eq!((check(&mut balancer, 300, &taken_over), balancer.deadline()), (vec![], Some(NEVER)));
+    }
+
+    #[test]
+    fn leaderships_go_only_to_voters_that_can_take_them() {
+        let led =
+            replicas(vec![FakeReplica { behind: vec![NodeId(2)], ..FakeReplica::leader(&[1, 2, 3]) }; 6]);
+        let moves = check(&mut LeaderBalancer::new(NodeId(1), Duration::from_secs(1)), 0, &led);
+        assert_eq!(moves.iter().map(|(_, to)| to.0).collect::<Vec<_>>(), [3, 3, 3]);
     }
 
     proptest! {

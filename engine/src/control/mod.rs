@@ -1,0 +1,57 @@
+//! The control plane: the decisions about the members and the leaders of partitions, and about the nodes of the cluster.
+//!
+//! | Part | Decides |
+//! |---|---|
+//! | [`Controller`] | the work for the consistent core: its plans and leases, the steps of its orders, and the reports to it |
+//! | [`LeaderBalancer`] | the leaderships that move to other nodes |
+//! | [`Admission`] | the admission of a node to the cluster |
+//! | [`PeerDirectories`] | whether the reports of peers exclude this node |
+//! | [`LevelRaise`] | whether the feature level may be raised |
+//! | [`RouteCache`] | the routes that clients are told |
+//!
+//! Each part owns its state. It takes the time and a read-only view (`view`), and returns its decisions as data. No
+//! part does I/O, changes a replica or knows the shard. `shard/control.rs` and `shard/admin.rs` carry the decisions out.
+
+mod admission;
+mod balancer;
+mod controller;
+mod directories;
+#[cfg(test)]
+mod fixtures;
+mod lease_keeper;
+mod level_raise;
+mod moves;
+mod planner;
+mod reports;
+mod routes;
+mod stalls;
+mod view;
+
+pub(crate) use admission::{Admission, AdmissionAction, SINGLE_VOTERS, check_members};
+pub(crate) use balancer::{BalancerView, LeaderBalancer};
+pub(crate) use controller::Controller;
+pub(crate) use directories::PeerDirectories;
+pub(crate) use level_raise::LevelRaise;
+pub(crate) use moves::MemberChange;
+pub(crate) use planner::CoreView;
+pub(crate) use routes::{RouteCache, RouteTarget};
+pub(crate) use view::{Nodes, ReplicaSet, ReplicaView};
+
+use std::time::Duration;
+use tidelog_metadata::Command;
+use tidelog_types::Monotonic;
+
+/// The deadline when nothing needs a check until something changes.
+const NEVER: Monotonic = Monotonic(u64::MAX);
+/// The interval between two checks of the orders in progress.
+const ORDERS_EVERY: Duration = Duration::from_millis(50);
+/// Time after which a command that did not reach the core is sent again.
+const REPEAT_AFTER: Duration = Duration::from_millis(500);
+
+/// The decisions of one check. The shard proposes the changes first, and then sends the commands.
+#[derive(Debug, Default)]
+pub(crate) struct Actions {
+    pub(crate) changes: Vec<MemberChange>,
+    /// Commands for the core's log. Each may be lost.
+    pub(crate) commands: Vec<Command>,
+}

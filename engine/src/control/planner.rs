@@ -1,0 +1,225 @@
+//! The decisions of the core's leader about the cluster: the members of the core itself, the records of nodes, and the
+//! next orders. `tidelog-metadata` has the rules of placement; this module supplies them with the nodes that are up.
+
+use super::stalls::Stalls;
+use super::view::newcomer_in;
+use super::{Actions, MemberChange, NEVER, Nodes, REPEAT_AFTER, ReplicaView};
+use crate::request::WaitStatus;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tidelog_consensus::GENERATIONS_LEFT_OUT;
+use tidelog_metadata::{Command, Map, Members, Presence, Seats, Site, Stated, Strays, plan, seats};
+use tidelog_types::{Monotonic, NodeId, PartitionId};
+
+/// A node that was away for this long gets no new replicas.
+const AWAY_AFTER: Duration = Duration::from_secs(10);
+/// A voter of the core that was away for this long is replaced by another node.
+const SILENT_AFTER: Duration = Duration::from_secs(300);
+
+/// The cluster as the core's leader sees it.
+pub(crate) struct CoreView<'a, R> {
+    /// The leading replica of the core.
+    pub(crate) replica: &'a R,
+    /// Whether the core's state includes everything that was committed before this leadership.
+    pub(crate) is_current: bool,
+    pub(crate) nodes: Nodes<'a>,
+    pub(crate) initial_members: &'a [NodeId],
+    /// The age of the oldest pending write on a node's disk.
+    pub(crate) disk_delay: &'a dyn Fn(NodeId) -> Duration,
+}
+
+/// The state of the core's leader between two checks.
+#[derive(Debug, Default)]
+pub(super) struct Planner {
+    /// The time at which each node was last connected, since this node leads the core.
+    last_seen: BTreeMap<NodeId, Monotonic>,
+    /// The inputs of the last plan (map version and nodes that are up), and the time at which it is made again.
+    planned: Option<(u64, Vec<NodeId>, Monotonic)>,
+    stalls: Stalls,
+    /// Learners that moves may have left behind. Every node looks for them, because it may lead the core next.
+    strays: Strays,
+}
+
+impl Planner {
+    /// Records a new version of the map, whether or not this node leads the core.
+    pub(super) fn note_map(&mut self, map: &Map) {
+        self.strays.note(map);
+    }
+
+    /// Forgets the observations of a leadership that has ended.
+    pub(super) fn resign(&mut self) {
+        *self = Planner { strays: std::mem::take(&mut self.strays), ..Planner::default() };
+    }
+
+    /// The stalled changes and idle orders, as lines of the status.
+    pub(super) fn waits(&self, now: Monotonic, map: &Map) -> Vec<WaitStatus> {
+        self.stalls.waits(now, map)
+    }
+
+    /// Returns the next change of the core's `members`, and the commands that bring the map up to date. Orders are
+    /// planned only if partitions `may_move`.
+    pub(super) fn check(
+        &mut self,
+        now: Monotonic,
+        map: &Map,
+        members: &Members,
+        core: &CoreView<'_, impl ReplicaView>,
+        may_move: bool,
+    ) -> Actions {
+        let presence = self.observe(now, map, members, core);
+        let changes = Vec::from_iter(next_members(map, members, core, &presence));
+        let mut commands = Vec::from_iter(record_statements(map, members, core.nodes));
+        if let Some(command) = finish_membership(map, members, core.initial_members) {
+            commands.push(command);
+        } else if may_move {
+            let site = |(node, (how, away)): (NodeId, (Presence, Duration))| {
+                // A node gets no replicas before its zone is known.
+                let has_stated = map.register().get(node).is_some();
+                (node, Site { is_up: has_stated && how != Presence::Lost && away < AWAY_AFTER })
+            };
+            let sites = presence.into_iter().filter(|(node, _)| members.has(*node)).map(site).collect();
+            commands.extend(self.plan_moves(now, map, &sites));
+        }
+        Actions { changes, commands }
+    }
+
+    /// Returns the presence of each present or initial member, and the time for which it has been unfit for a replica.
+    fn observe(
+        &mut self,
+        now: Monotonic,
+        map: &Map,
+        members: &Members,
+        core: &CoreView<'_, impl ReplicaView>,
+    ) -> BTreeMap<NodeId, (Presence, Duration)> {
+        let nodes: BTreeSet<NodeId> = members.all().chain(core.initial_members.iter().copied()).collect();
+        self.last_seen.retain(|node, _| nodes.contains(node));
+        let mut presence = BTreeMap::new();
+        for node in nodes {
+            let (runs_on, is_lost) = (core.nodes.runs_on(node), map.is_lost(members, node));
+            let is_here = !is_lost && (node == core.nodes.own || runs_on == Some(members.directory(node)));
+            // A node's time-out restarts after an election, and for a new data directory.
+            let last_seen = self.last_seen.entry(node).or_insert(now);
+            if is_here || is_lost {
+                *last_seen = now;
+            }
+            let away = now.since(*last_seen);
+            let how = match is_here {
+                true => Presence::Here,
+                false if is_lost => Presence::Lost,
+                false if away >= SILENT_AFTER => Presence::Silent,
+                false => Presence::Away,
+            };
+            // A node whose disk hangs is as unfit for a replica as one that is away.
+            presence.insert(node, (how, away.max((core.disk_delay)(node))));
+        }
+        presence
+    }
+
+    /// Plans the next orders. The same plan is not made twice, unless its command may be lost.
+    fn plan_moves(&mut self, now: Monotonic, map: &Map, sites: &BTreeMap<NodeId, Site>) -> Option<Command> {
+        let up: Vec<NodeId> = sites.iter().filter(|(_, site)| site.is_up).map(|(node, _)| *node).collect();
+        if let Some((version, then, until)) = &self.planned
+            && (*version == map.version() && *then == up && now < *until)
+        {
+            return None;
+        }
+        self.stalls.note(now, map, sites);
+        // The map takes the first plan for a partition.
+        let planned = [self.strays.plan(map), plan(map, sites)].concat();
+        let again = if planned.is_empty() { NEVER } else { now.after(REPEAT_AFTER) };
+        self.planned = Some((map.version(), up, again));
+        for planned in &planned {
+            tracing::info!(partition = %planned.partition, voters = ?planned.voters, reason = %planned.reason, "the partition is to move");
+        }
+        (!planned.is_empty()).then_some(Command::Plan(planned))
+    }
+}
+
+/// Returns the next change of the core's own members, or `None` if they are right.
+fn next_members(
+    map: &Map,
+    now: &Members,
+    core: &CoreView<'_, impl ReplicaView>,
+    presence: &BTreeMap<NodeId, (Presence, Duration)>,
+) -> Option<MemberChange> {
+    let seen: BTreeMap<NodeId, Presence> = presence.iter().map(|(node, (how, _))| (*node, *how)).collect();
+    // After the core has lost its quorum, initial members may run on directories that an operator has given up.
+    let recovered = now.at.generation.0 > GENERATIONS_LEFT_OUT;
+    let come = if recovered { &[][..] } else { core.initial_members };
+    // An admitted data directory begins as a learner. A lost one must first give up its vote.
+    let named = core.replica.configuration();
+    let is_due = |node: &NodeId| {
+        newcomer_in(map, *node).is_some_and(|newcomer| named.newcomer(*node) != Some(newcomer))
+            && !(map.is_lost(now, *node) && now.voters.contains(node))
+    };
+    let admitted = map.joining().find(|node| !now.has(*node)).or_else(|| now.all().find(is_due));
+    let mut seated = Seats { voters: now.voters.clone(), learners: now.learners.clone() };
+    seated.learners.extend(admitted.filter(|node| !now.has(*node)));
+    let Seats { voters, learners } =
+        if admitted.is_some() { seated } else { seats(map, &seated, come, &seen)? };
+    let newcomers = Vec::from_iter(admitted.and_then(|node| newcomer_in(map, node)));
+    Some(MemberChange::new(PartitionId::CORE, now.clone(), Members::new(voters, learners, |_| 0), newcomers))
+}
+
+/// Returns the command that records the statements which this node has adopted from members that are connected now.
+fn record_statements(map: &Map, members: &Members, nodes: Nodes<'_>) -> Option<Command> {
+    let is_present =
+        |it: &&Stated| it.node == nodes.own || nodes.connected.directory(it.node) == Some(it.incarnation);
+    let stated = members.all().filter_map(|node| nodes.book.stated(node)).filter(is_present);
+    let news: Vec<Stated> = stated.filter(|it| map.news(it).is_some()).cloned().collect();
+    // A single node needs no recorded address.
+    (!news.is_empty() && members.all().count() > 1).then_some(Command::Record(news))
+}
+
+/// Returns the command that completes the removal or the admission of a node.
+fn finish_membership(map: &Map, members: &Members, initial_members: &[NodeId]) -> Option<Command> {
+    let left = map.marked().find(|(node, marks)| marks.leaves && !members.has(*node) && !map.holds(*node));
+    let joined = map.joining().find(|node| members.has(*node));
+    // The map remembers the nodes that have left. An id that no node ever had is only forgotten.
+    let end = |node| match initial_members.contains(&node) || map.directory(node).is_some() {
+        true => Command::Left(node),
+        false => Command::Drain { node, drained: false },
+    };
+    left.map(|(node, _)| end(node)).or(joined.map(Command::Joined))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::fixtures::{Cluster, FakeReplica, at, ids, replicas, stated};
+
+    fn check(planner: &mut Planner, ms: u64, cluster: &Cluster, replica: &FakeReplica) -> Actions {
+        let core = CoreView {
+            replica,
+            is_current: true,
+            nodes: cluster.nodes(),
+            initial_members: &replica.configuration.members(),
+            disk_delay: &|_| Duration::ZERO,
+        };
+        planner.check(at(ms), cluster.map(), &replica.led_members().unwrap(), &core, true)
+    }
+
+    #[test]
+    fn a_silent_voter_is_replaced_and_its_time_restarts_with_each_leadership() {
+        let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
+        cluster.connected.disconnected(NodeId(3));
+        let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]).with_learner(4));
+        assert!(check(&mut planner, 0, &cluster, &core).changes.is_empty());
+        planner.resign();
+        assert!(check(&mut planner, 200_000, &cluster, &core).changes.is_empty());
+        assert!(check(&mut planner, 499_999, &cluster, &core).changes.is_empty());
+        let change = check(&mut planner, 500_000, &cluster, &core).changes.remove(0).into_proposal();
+        assert_eq!((change.voters, change.learners), (ids(&[1, 2, 4]), ids(&[3])));
+    }
+
+    #[test]
+    fn a_plan_is_repeated_only_when_its_command_may_be_lost() {
+        let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
+        cluster.report(&replicas([FakeReplica::leader(&[1, 2, 3])]));
+        cluster.apply([Command::Record((1..=4).map(stated).collect())]);
+        cluster.apply([Command::Drain { node: NodeId(3), drained: true }]);
+        let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 4]).with_learner(3));
+        let plans = |ms| matches!(check(&mut planner, ms, &cluster, &core).commands[..], [Command::Plan(_)]);
+        assert_eq!([0, 250, 500].map(plans), [true, false, true]);
+    }
+}

@@ -1,0 +1,122 @@
+//! The reports of a shard to the consistent core. A report may be lost, so it is repeated until the map shows it.
+
+use super::{ORDERS_EVERY, REPEAT_AFTER, ReplicaSet, ReplicaView};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidelog_metadata::{Command, Map};
+use tidelog_types::{Monotonic, PartitionId, Position};
+
+/// The maximum number of partitions in one report.
+const REPORTED_MAX: usize = 256;
+/// The maximum number of doublings of the time between two reports of the disk.
+const DOUBLINGS_MAX: u32 = 7;
+
+/// Reports the members of the partitions that this shard leads.
+#[derive(Debug, Default)]
+pub(super) struct MemberReporter {
+    /// Partitions that this shard may lead, and whose members the map may not have. Each has the configuration that
+    /// was reported last, and the time at which that report is repeated.
+    unreported: BTreeMap<PartitionId, (Position, Monotonic)>,
+}
+
+impl MemberReporter {
+    /// Includes a partition in the checks, until the map has its members or another node leads it.
+    pub(super) fn watch(&mut self, partition: PartitionId) {
+        self.unreported.entry(partition).or_default();
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.unreported.is_empty()
+    }
+
+    /// Returns the report that is due, and the time until the next check.
+    pub(super) fn check(
+        &mut self,
+        now: Monotonic,
+        map: &Map,
+        replicas: &impl ReplicaSet,
+    ) -> (Option<Command>, Duration) {
+        let (mut reports, mut again) = (Vec::new(), REPEAT_AFTER);
+        self.unreported.retain(|partition, (sent, repeat_at)| {
+            let (Some(replica), Some(held)) = (replicas.led(*partition), map.held(*partition)) else {
+                return false;
+            };
+            match replica.led_members() {
+                Some(members) if held.reported && held.members.at >= members.at => return false,
+                Some(members) if members.at == *sent && now < *repeat_at => {}
+                Some(members) if reports.len() < REPORTED_MAX => {
+                    (*sent, *repeat_at) = (members.at, now.after(REPEAT_AFTER));
+                    reports.push((*partition, members));
+                }
+                // The next step of its order waits for this report.
+                _ => again = ORDERS_EVERY,
+            }
+            true
+        });
+        ((!reports.is_empty()).then_some(Command::Report(reports)), again)
+    }
+}
+
+/// Reports whether the disk is full: each shard to its node, and shard 0 for the whole node to the core.
+#[derive(Debug, Default)]
+pub(super) struct DiskReporter {
+    /// The last report to the node.
+    told: Option<bool>,
+    /// The back-off of reports to the core. On a full disk this node's copy of the map may stay old even though the
+    /// core has the report.
+    doublings: u32,
+    repeat_at: Monotonic,
+}
+
+impl DiskReporter {
+    /// Returns the state of this shard's disk, if the node does not know it yet.
+    pub(super) fn for_node(&mut self, full: Option<bool>) -> Option<bool> {
+        let full = full.filter(|full| self.told != Some(*full))?;
+        self.told = Some(full);
+        Some(full)
+    }
+
+    /// Returns the state of the node's disk, if it differs from that in the map and a report is due.
+    pub(super) fn for_core(&mut self, now: Monotonic, full: Option<bool>, in_map: bool) -> Option<bool> {
+        if full.is_none_or(|full| full == in_map) {
+            (self.doublings, self.repeat_at) = (0, Monotonic(0));
+            return None;
+        }
+        if now < self.repeat_at {
+            return None;
+        }
+        self.repeat_at = now.after(REPEAT_AFTER * (1 << self.doublings));
+        self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX);
+        full
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::fixtures::{Cluster, FakeReplica, P, at, replicas};
+
+    #[test]
+    fn members_are_reported_once_they_are_stable_and_again_until_the_map_has_them() {
+        let cluster = Cluster::new(3, &[&[1, 2, 3]]);
+        let mut reporter = MemberReporter::default();
+        reporter.watch(P);
+        let mut check = |ms, is_stable| {
+            let replicas = replicas([FakeReplica { is_stable, ..FakeReplica::leader(&[1, 2, 3]) }]);
+            let (report, again) = reporter.check(at(ms), cluster.map(), &replicas);
+            (report.is_some(), again)
+        };
+        assert_eq!(check(0, false), (false, ORDERS_EVERY));
+        assert_eq!([50, 549, 550].map(|ms| check(ms, true).0), [true, false, true]);
+    }
+
+    /// Regression: a node with a full disk reported that twice a second, because its copy of the map could not follow.
+    #[test]
+    fn a_report_that_the_map_does_not_show_is_repeated_less_and_less() {
+        let mut disk = DiskReporter::default();
+        let mut sent = |from, to| {
+            (from..to).filter_map(|second: u64| disk.for_core(at(second * 1000), Some(true), false)).count()
+        };
+        assert_eq!((sent(0, 60), sent(60, 600)), (7, 9));
+    }
+}

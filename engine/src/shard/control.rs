@@ -1,0 +1,240 @@
+//! The shard as the host of the control plane (`crate::control`): it shows its replicas to the controller and to the
+//! balancer, and carries out their decisions.
+
+use super::Shard;
+use super::turn::split;
+use crate::control::{Actions, BalancerView, CoreView, MemberChange, Nodes, ReplicaSet, ReplicaView};
+use crate::mailbox::origin::Origin;
+use crate::model::view::{News, NodeView};
+use crate::replica::PartitionReplica;
+use crate::replica::schedule::Partitions;
+use crate::request::Request;
+use std::sync::Arc;
+use std::time::Duration;
+use tidelog_consensus::{Configuration, Health};
+use tidelog_io::Io;
+use tidelog_metadata::{Command, Core, Map};
+use tidelog_types::{Clock, Generation, Index, NodeId, PartitionId, Position};
+
+const CORE: PartitionId = PartitionId::CORE;
+
+impl Shard {
+    /// The partition map, if the replica of the core is in this shard: for checkers.
+    pub fn partition_map(&self) -> Option<&Map> {
+        self.core_replica()?.core().map(Core::map)
+    }
+
+    /// The reason why the core's state machine has stalled, if it has and is in this shard. For checkers.
+    pub fn core_failure(&self) -> Option<&str> {
+        Some(&self.core_replica()?.stall()?.why)
+    }
+
+    pub(super) fn core_replica(&self) -> Option<&PartitionReplica> {
+        self.state.open()?.replicas.partitions.get(CORE)
+    }
+
+    /// Reacts to the granted tokens and the partition map in a new view of the node.
+    pub(super) fn follow_core(&mut self, before: &NodeView) {
+        if let Some(open) = self.state.open_mut() {
+            open.granted = Some(Arc::clone(&self.node.granted));
+        }
+        let version = |view: &NodeView| view.map.as_ref().map(|map| map.version());
+        if version(before) == version(&self.node) {
+            return;
+        }
+        self.controller.hasten(self.clock.now);
+        let own = self.options.node;
+        let drained = |view: &NodeView| view.map.as_ref().is_some_and(|map| map.is_drained(own));
+        if drained(before) != drained(&self.node) {
+            self.balancer.set_drained(self.clock.now, drained(&self.node));
+        }
+    }
+
+    /// Transfers the leaderships that other nodes should have.
+    pub(super) fn balance_leaders(&mut self, io: &mut dyn Io) {
+        let clock = self.clock;
+        let is_due = self.balancer.deadline().is_some_and(|at| clock.now >= at);
+        let Some(open) = self.state.open_mut().filter(|_| is_due) else { return };
+        open.replicas.partitions.iter_mut().for_each(|p| p.hear_beats(&open.beats, clock));
+        if self.stop.has_begun() {
+            return;
+        }
+        let own = (self.options.node, self.options.shards);
+        let view = BalancerView {
+            replicas: &open.replicas.partitions,
+            map: self.node.map.as_deref(),
+            is_disk_steady: open.disk.health == Health::Steady,
+            preferred: &|id| open.founding.replicas(id)?.first().copied(),
+            step: &|voters| self.addresses.step(own, voters),
+        };
+        let transfers = self.balancer.check(clock, &view);
+        let (replicas, _, mut cx) = open.split(io, &mut *self.transport, clock, &self.addresses);
+        for (id, to) in transfers {
+            let Some(partition) = replicas.partitions.get_mut(id) else { continue };
+            replicas.touched.insert(id);
+            if partition.begin_transfer(&mut cx, Some(to)).is_ok() {
+                self.balancer.note_begun((id, to));
+            }
+        }
+    }
+
+    /// Runs the controller's checks that are due. Each check sees the effects of the one before.
+    pub(super) fn tend_core(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
+        if self.stop.refuses_work() {
+            return self.controller.suspend();
+        }
+        let now = self.clock.now;
+        if self.options.is_here(CORE)
+            && let Some(state) = self.state.open().and_then(|open| open.replicas.partitions.get(CORE)?.core())
+        {
+            self.controller.publish(state, news);
+        }
+        if self.controller.lead_is_due(now) {
+            self.lead_core(io);
+        }
+        let Some(map) = self.controller.working_map(now, self.node.map.as_ref()) else { return };
+        if self.controller.orders_are_due(now) {
+            self.carry_out_orders(io, &map);
+        }
+        if let Some(open) = self.state.open()
+            && let Some(report) = self.controller.report_members(now, &map, &open.replicas.partitions)
+        {
+            self.command_core(io, &report);
+        }
+        let disks = (self.balancer.lasting_space(now), self.node.full);
+        if let Some(report) = self.controller.report_disk(now, &map, disks, news) {
+            self.command_core(io, &report);
+        }
+    }
+
+    /// Does the work of the core's leader, or ends it if another node leads.
+    fn lead_core(&mut self, io: &mut dyn Io) {
+        let (clock, open) = (self.clock, self.state.open());
+        let disk_delay = |node: NodeId| {
+            let beat = open.and_then(|open| open.beats.answered(node, CORE));
+            Duration::from_millis(beat.map_or(0, |beat| beat.disk.oldest_ms))
+        };
+        let view = open.and_then(|open| {
+            let replica = open.replicas.partitions.led(CORE)?;
+            let marks = replica.marks();
+            let is_fresh = replica.replica().fresh_since(clock).is_some();
+            Some(CoreView {
+                replica,
+                is_current: is_fresh && marks.applied == marks.high_water && replica.core().is_some(),
+                nodes: Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories),
+                initial_members: open.founding.founders(),
+                disk_delay: &disk_delay,
+            })
+        });
+        let actions = self.controller.lead(clock.now, view);
+        self.perform(io, actions);
+
+        let led = self.state.open().and_then(|open| open.replicas.partitions.led(CORE));
+        let led = led.and_then(|core| Some((core.replica().generation(), core.core()?)));
+        for command in self.controller.check_leases(clock.now, led) {
+            self.command_core(io, &command);
+        }
+    }
+
+    /// Takes the next step of each order for a partition that this shard leads.
+    fn carry_out_orders(&mut self, io: &mut dyn Io, map: &Map) {
+        let (clock, Some(open)) = (self.clock, self.state.open_mut()) else { return };
+        for (partition, _) in map.orders() {
+            // The peers of a quiesced partition are heard only through shard heartbeats.
+            let led = open.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
+            led.into_iter().for_each(|local| local.hear_beats(&open.beats, clock));
+        }
+        let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
+        let actions = self.controller.check_orders(clock, map, &open.replicas.partitions, nodes);
+        self.perform(io, actions);
+    }
+
+    fn perform(&mut self, io: &mut dyn Io, Actions { changes, commands }: Actions) {
+        changes.into_iter().for_each(|change| self.propose_members(io, change));
+        commands.iter().for_each(|command| self.command_core(io, command));
+    }
+
+    /// Proposes new members for a partition that this shard leads, or transfers its leadership first.
+    fn propose_members(&mut self, io: &mut dyn Io, change: MemberChange) {
+        let Some((replicas, mut cx)) =
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
+        else {
+            return;
+        };
+        let partition = change.partition();
+        let Some(replica) = replicas.partitions.get_mut(partition) else { return };
+        replicas.touched.insert(partition);
+        replica.hear_beats(cx.beats, cx.clock);
+        if let Some(to) = self.controller.transfer_before(cx.clock, &change, &*replica)
+            && replica.begin_transfer(&mut cx, Some(to)).is_ok()
+        {
+            return;
+        }
+        if let Err(refused) = replica.change_members(&mut cx, Origin::Node, &change.into_proposal()) {
+            self.controller.note_refusal(partition, refused);
+        }
+    }
+
+    /// Appends a command of this node to the core's log, or has its leader do so. It may be lost.
+    pub(super) fn command_core(&mut self, io: &mut dyn Io, command: &Command) {
+        self.administer(io, Origin::Node, Request::Command { command: command.encode().into() });
+    }
+}
+
+impl ReplicaSet for Partitions {
+    type Replica = PartitionReplica;
+
+    fn find(&self, partition: PartitionId) -> Option<&PartitionReplica> {
+        self.get(partition)
+    }
+
+    fn all(&self) -> impl Iterator<Item = (PartitionId, &PartitionReplica)> {
+        self.iter()
+    }
+}
+
+impl ReplicaView for PartitionReplica {
+    fn is_leader(&self) -> bool {
+        self.replica().is_leader()
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        self.replica().leader()
+    }
+
+    fn generation(&self) -> Generation {
+        self.replica().generation()
+    }
+
+    fn is_transferring(&self) -> bool {
+        self.replica().transferring_to().is_some()
+    }
+
+    fn successor(&self, clock: Clock, wanted: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        self.replica().heir(clock, wanted)
+    }
+
+    fn configuration(&self) -> &Configuration {
+        self.replica().configuration()
+    }
+
+    fn configured_at(&self) -> Position {
+        self.replica().configured_at()
+    }
+
+    fn has_stable_members(&self) -> bool {
+        let replica = self.replica();
+        !replica.configuration().is_joint() && replica.configured_at().index <= replica.marks().high_water
+    }
+
+    fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool {
+        self.replica().has_caught_up(node, clock)
+    }
+
+    fn bytes_to_copy(&self) -> Option<u64> {
+        let replica = self.replica();
+        let first = replica.marks().low_water;
+        let needs_snapshot = first > Index(1) && replica.snapshot() != Position::ZERO;
+        (!needs_snapshot).then(|| replica.bytes_from(first))
+    }
+}
