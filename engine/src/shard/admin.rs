@@ -1,7 +1,7 @@
 //! Administrative requests: the status and the routes, commands of the consistent core, and an operator's orders to
 //! the node or to a replica. Appends and reads do not pass here (`requests`).
 
-use super::turn::split;
+use super::open_wal::split;
 use super::{Shard, answer};
 use crate::control::{AdmissionAction, Nodes, ReplicaSet, RouteTarget, SINGLE_VOTERS, check_members};
 use crate::mailbox::origin::Origin;

@@ -2,7 +2,7 @@
 //! balancer, and carries out their decisions.
 
 use super::Shard;
-use super::turn::split;
+use super::open_wal::split;
 use crate::control::{Actions, BalancerView, CoreView, MemberChange, Nodes, ReplicaSet, ReplicaView};
 use crate::mailbox::origin::Origin;
 use crate::model::view::{News, NodeView};

@@ -1,20 +1,13 @@
 //! The life cycle of a shard's WAL: opening it, starting the replicas, draining it after a failure, and closing it.
 
-use super::arrivals::Arrivals;
-use super::kept_logs::KeptLogs;
-use super::members::{Former, FormerReplicas};
+use super::open_wal::OpenWal;
+use super::replicas::Replicas;
 use super::state::{Draining, State};
-use super::turn::{OpenWal, Replicas, split};
-use super::{CLOSE_MAX, MachineFactory, Shard};
+use super::{CLOSE_MAX, Shard};
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
-use crate::model::options::Options;
-use crate::model::state_machine::StateMachine;
-use crate::replica::core_machine::CoreMachine;
-use crate::replica::schedule::Partitions;
-use crate::replica::{Applying, Machine, Outbox, PartitionReplica, Scratch, Start, refuse_ahead};
+use crate::replica::{Machine, PartitionReplica, Start, refuse_ahead};
 use crate::request::{RequestError, UnavailableReason};
-use crate::services::{BatchDelay, Leases, Liveness, LogLoad, ReadScheduler};
 use crate::shard::recovery::{Founding, Recovering};
 use crate::snapshot::format::Header;
 use crate::snapshot::{Snapshots, files};
@@ -73,22 +66,6 @@ fn is_of_space(error: &OpenError) -> bool {
         OpenError::Io(error) => error.kind == IoErrorKind::NoSpace,
         _ => false,
     }
-}
-
-/// Makes the state machine of a partition, if it has one.
-pub(super) fn machine_of(
-    factory: &mut MachineFactory,
-    options: &Options,
-    founding: &Founding,
-    id: PartitionId,
-) -> Option<Machine> {
-    let core =
-        || Box::new(CoreMachine::new(founding.metadata(), options.core_fault)) as Box<dyn StateMachine>;
-    let machine = match id == PartitionId::CORE {
-        true => Some(core()),
-        false => factory(id),
-    };
-    machine.map(Machine::new)
 }
 
 /// An open WAL whose replicas have not started yet.
@@ -195,8 +172,7 @@ impl Shard {
         if let Some(until) = self.space.backs_off_until(clock.now) {
             wal.doubt_space(until);
         }
-        let mut partitions = Partitions::default();
-        let (mut former, mut kept_logs) = (FormerReplicas::default(), KeptLogs::default());
+        let mut replicas = Replicas::new(directory, self.options.peer_bytes_max);
         for id in recovering.partitions() {
             let Some(voters) = founding.voters(id) else { continue };
             let founder = directory == Incarnation(0) && voters.contains(&self.options.node);
@@ -210,10 +186,8 @@ impl Shard {
                 Error::recovery(RecoveryReason::Damaged, why)
             })?;
             if restored.is_removed() {
-                former.insert(id, Former::of(&restored));
-                if wal.last(id) != Position::ZERO {
-                    kept_logs.keep(id, restored.added(), clock.now.after(self.options.keep.removed_age));
-                }
+                let kept_until = clock.now.after(self.options.keep.removed_age);
+                replicas.insert_former(id, &restored, (wal.last(id) != Position::ZERO).then_some(kept_until));
                 continue;
             }
             if !founder && restored.added() == Position::ZERO {
@@ -226,9 +200,7 @@ impl Shard {
             let header = Header { partition: id, covered: restored.snapshot(), cluster };
             let mut replica = Replica::new(config, restored, clock);
             replica.keep_earlier_pledges(clock.now);
-            let kept = self.machines_kept.remove(&id);
-            let mut machine =
-                kept.unwrap_or_else(|| machine_of(&mut self.machines, &self.options, &founding, id));
+            let mut machine = self.machines.take_or_make(&self.options, &founding, id);
             let mut fg = Foreground::new(io);
             open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica, machine.as_mut())?;
             others.extend(fg.finish());
@@ -243,42 +215,14 @@ impl Shard {
             if barred {
                 partition.bar();
             }
-            partitions.insert(id, partition);
+            replicas.partitions.insert(id, partition);
         }
-        let (mut beats, mut outbox) = (
-            Liveness::new(self.options.heartbeat, self.options.election_timeout, Leases::of(&self.options)),
-            Outbox::default(),
-        );
-        partitions.iter().filter(|(_, p)| p.is_damaged()).for_each(|(id, _)| outbox.damaged(id));
-        let arrivals = Arrivals::new(self.options.peer_bytes_max);
-        let mut replicas =
-            Replicas { partitions, arrivals, former, kept_logs, directory, ..Replicas::default() };
-        for peer in &self.connected {
-            beats.connected(*peer);
-            replicas.shared_with(*peer).for_each(|p| p.peer_up(clock, peer.node));
-        }
-        replicas.touch_all();
-        let snapshots = Snapshots::new(self.options.data_dir.clone());
+        let mut open = OpenWal::new(&self.options, cluster, founding, wal, replicas, self.disk.disk());
+        open.granted = Some(Arc::clone(&self.node.granted));
+        open.connect(&self.connected, clock);
         let (is_first, lacked_space) =
             (matches!(self.state, State::Unopened), self.state.lacks_space_since());
-        self.state = State::Open(OpenWal {
-            cluster,
-            founding,
-            wal,
-            reads: ReadScheduler::new(self.options.catch_up_rate),
-            returning: BatchDelay::default(),
-            beats,
-            load: LogLoad::default(),
-            applying: Applying::default(),
-            granted: Some(Arc::clone(&self.node.granted)),
-            outbox,
-            scratch: Scratch::default(),
-            replicas,
-            snapshots,
-            disk: self.disk.disk(),
-            blocked_since: None,
-            failure: None,
-        });
+        self.state = State::Open(open);
         self.hand_out(io, others);
         if let Some(since) = lacked_space {
             let waited = self.clock.now.since(since);
@@ -288,6 +232,42 @@ impl Shard {
             self.inbox.life_cycle.events.publish(crate::Event::Reopened);
         }
         Ok(())
+    }
+
+    /// Ends the replicas that have left their partitions, and begins those that leaders send to.
+    pub(super) fn follow_members(&mut self, io: &mut dyn Io) {
+        let Some(open) = self.state.open_mut() else { return };
+        open.replicas.release_logs(&mut open.wal, self.clock.now);
+        let (removed, mut joining) = (open.outbox.take_removed(), open.outbox.take_added());
+        for id in removed {
+            let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+            replicas.end_replica(&mut cx, id, self.options.keep.removed_age);
+        }
+        joining.sort_unstable();
+        joining.dedup();
+        for (id, added) in joining {
+            self.begin_replica(io, id, added);
+        }
+    }
+
+    fn begin_replica(&mut self, io: &mut dyn Io, id: PartitionId, added: Position) {
+        let Some(open) = self.state.open_mut().filter(|open| open.founding.replicas(id).is_some()) else {
+            return;
+        };
+        let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+        let Some(restored) = replicas.begin_replica(&mut cx, id, added) else { return };
+        let Some(voters) = open.founding.voters(id) else { return };
+        let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
+        let mut replica = Replica::new(config, restored, self.clock);
+        replica.keep_earlier_pledges(self.clock.now);
+        let machine = self.machines.make(&self.options, &open.founding, id);
+        let marks = self.marks.get(&id).cloned().unwrap_or_default();
+        marks.note_cluster(open.cluster);
+        let mut partition = PartitionReplica::new(id, replica, machine, marks, self.options.keep, self.clock);
+        for peer in self.connected.iter().filter(|peer| peer.holds(id)) {
+            partition.peer_up(self.clock, peer.node);
+        }
+        open.replicas.insert(id, partition);
     }
 
     /// Handles the completions that arrived while the node waited for an operation of its own.
@@ -356,18 +336,8 @@ impl Shard {
 
     /// Answers all requests that wait for the open WAL.
     fn abandon(&mut self, io: &mut dyn Io, reason: UnavailableReason, why: &str) {
-        if let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
-        {
-            for wanted in cx.reads.abandon() {
-                cx.respond_reader(wanted, Err(RequestError::unavailable(reason, why)));
-            }
-            for (origin, _, _) in replicas.requests.drain(..) {
-                cx.respond(origin, Err(RequestError::unavailable(reason, why)));
-            }
-            replicas.partitions.iter_mut().for_each(|p| p.abandon(&mut cx, reason, why));
-        }
-        let askers = self.state.open_mut().map(|life| life.snapshots.abandon()).unwrap_or_default();
+        self.with_replicas(io, |replicas, cx| replicas.abandon(cx, reason, why));
+        let askers = self.state.open_mut().map(|open| open.snapshots.abandon()).unwrap_or_default();
         for origin in askers {
             super::answer(&mut *self.transport, origin, Err(RequestError::unavailable(reason, why)));
         }
@@ -376,22 +346,15 @@ impl Shard {
 
     /// Drops the replicas, and returns the WAL and its snapshots. The state machines are kept for the next opening.
     fn drop_replicas(&mut self) -> Option<(Wal, Snapshots)> {
-        let life = self.state.take_open()?;
-        self.meter.wal_closes(&life);
-        let OpenWal { replicas, wal, snapshots, .. } = life;
-        self.machines_kept = replicas.partitions.into_iter().map(|(id, p)| (id, p.into_machine())).collect();
+        let open = self.state.take_open()?;
+        self.meter.wal_closes(&open);
+        let OpenWal { replicas, wal, snapshots, .. } = open;
+        self.machines.keep(replicas.partitions.into_iter().map(|(id, p)| (id, p.into_machine())).collect());
         Some((wal, snapshots))
     }
 
     pub(super) fn drained(&self) -> bool {
-        !matches!(self.state, State::Draining(_))
-            && self.state.open().is_none_or(|l| {
-                let r = &l.replicas;
-                r.requests.is_empty()
-                    && r.arrivals.is_empty()
-                    && l.reads.waiting() == 0
-                    && r.partitions.iter().all(|(_, p)| p.waiting() == 0)
-            })
+        !matches!(self.state, State::Draining(_)) && self.state.open().is_none_or(OpenWal::is_idle)
     }
 
     /// Answers all requests, and seals and closes the WAL.
@@ -411,8 +374,8 @@ impl Shard {
         }
         let until = io.clock().now.after(CLOSE_MAX);
         let mut unfinished = 0;
-        if let Some(life) = self.state.open_mut() {
-            let closed = life.wal.close_until(io, Some(until));
+        if let Some(open) = self.state.open_mut() {
+            let closed = open.wal.close_until(io, Some(until));
             unfinished += closed.unfinished;
             if !late {
                 // A WAL that failed on its last step is not opened again just to be closed.

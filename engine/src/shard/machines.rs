@@ -1,121 +1,159 @@
-//! State machines that the program attaches to partitions, and detaches, while the node runs.
+//! The state machines of a shard that no replica holds, and the program's orders to attach and detach them.
 //!
 //! Orders wait until the WAL is open, and until the partition is between two steps that concern its state machine: a
 //! snapshot, the removal of entries, a restore. They are checked again in each turn.
 
-use super::Shard;
-use super::turn::split;
+use super::MachineFactory;
+use super::open_wal::Parts;
+use super::recovery::Founding;
+use crate::mailbox::inbox::Commands;
 use crate::mailbox::machine::{MachineError, MachineOrder, MachineRefusal, Moved, ORDERS_MAX};
 use crate::model::error::{Error, RecoveryReason};
-use crate::replica::Machine;
+use crate::model::options::Options;
+use crate::model::state_machine::StateMachine;
+use crate::replica::core_machine::CoreMachine;
+use crate::replica::{Machine, Restore};
 use crate::request::{RequestError, UnavailableReason};
 use crate::snapshot::{Restored, Restores};
 use futures_channel::oneshot;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_cluster::{Placement, Ring};
-use tidelog_io::Io;
+use tidelog_io::{Completion, Io};
 use tidelog_types::{Index, PartitionId};
 
-/// The pending orders to attach and detach state machines.
-pub(super) struct Orders {
+/// The source of a shard's state machines, and the pending orders to attach and detach them.
+pub(super) struct Machines {
+    factory: MachineFactory,
+    /// The state machines, kept while the WAL is closed.
+    kept: BTreeMap<PartitionId, Option<Machine>>,
     waiting: VecDeque<MachineOrder>,
     restores: Restores,
     /// The callers that wait for a state machine to be restored.
     restoring: BTreeMap<PartitionId, oneshot::Sender<Moved<()>>>,
     /// Set if a state machine could not be restored from a peer's snapshot. The node must end with this error.
-    pub(super) failed: Option<Error>,
+    failed: Option<Error>,
 }
 
-impl Orders {
-    pub(super) fn new(restores: Restores) -> Orders {
-        Orders { waiting: VecDeque::new(), restores, restoring: BTreeMap::new(), failed: None }
+impl Machines {
+    pub(super) fn new(factory: MachineFactory, restores: Restores) -> Machines {
+        Machines {
+            factory,
+            kept: BTreeMap::new(),
+            waiting: VecDeque::new(),
+            restores,
+            restoring: BTreeMap::new(),
+            failed: None,
+        }
     }
-}
 
-impl Shard {
+    /// Makes the state machine of a partition, if it has one.
+    pub(super) fn make(
+        &mut self,
+        options: &Options,
+        founding: &Founding,
+        id: PartitionId,
+    ) -> Option<Machine> {
+        let core =
+            || Box::new(CoreMachine::new(founding.metadata(), options.core_fault)) as Box<dyn StateMachine>;
+        let machine = match id == PartitionId::CORE {
+            true => Some(core()),
+            false => (self.factory)(id),
+        };
+        machine.map(Machine::new)
+    }
+
     /// Makes the state machines of an initial member before the bootstrap. Its logs will be empty, so a state machine
     /// with entries is refused now, while the program's call to open the node can still fail.
-    pub(crate) fn make_first_machines(&mut self) -> Result<(), Error> {
-        let options = &self.options;
+    pub(super) fn make_first(&mut self, options: &Options) -> Result<(), Error> {
         let founders = Ring::new(options.nodes.iter().map(|(node, _)| *node));
         let placement = Placement::initial(&founders, options.partitions, options.replication);
         let Some(placement) = placement.ok().filter(|_| !options.joins) else { return Ok(()) };
         for partition in placement.held_by(options.node).filter(|id| options.is_here(*id)) {
-            let machine = (self.machines)(partition).map(Machine::new);
+            let machine = (self.factory)(partition).map(Machine::new);
             if let Some(applied) = machine.as_ref().map(Machine::applied).filter(|at| *at > Index::ZERO) {
                 let ahead = MachineRefusal::Ahead { partition, applied, last: Index::ZERO };
                 return Err(Error::recovery(RecoveryReason::StateMachine, ahead.to_string()));
             }
-            self.machines_kept.insert(partition, machine);
+            self.kept.insert(partition, machine);
         }
         Ok(())
     }
 
-    /// Carries out the orders that can be carried out now.
-    pub(super) fn take_orders(&mut self, io: &mut dyn Io) {
-        self.restore_installed(io);
-        while let Some(restored) = self.orders.restores.next() {
-            self.restored(io, restored);
-        }
-        while self.orders.waiting.len() < ORDERS_MAX
-            && let Some(order) = self.inbox.next_order()
+    /// Keeps the state machines of a WAL that is closed, for the next opening.
+    pub(super) fn keep(&mut self, machines: BTreeMap<PartitionId, Option<Machine>>) {
+        self.kept = machines;
+    }
+
+    /// Returns the state machine that was kept for a partition, or makes one.
+    pub(super) fn take_or_make(
+        &mut self,
+        options: &Options,
+        founding: &Founding,
+        id: PartitionId,
+    ) -> Option<Machine> {
+        self.kept.remove(&id).unwrap_or_else(|| self.make(options, founding, id))
+    }
+
+    /// Takes the error with which the node must end, if a restore has failed.
+    pub(super) fn take_failure(&mut self) -> Option<Error> {
+        self.failed.take()
+    }
+
+    /// Begins a restore. Returns the completions of other operations that arrived if it ran on this thread.
+    pub(super) fn begin_restore(&mut self, io: &mut dyn Io, restore: Restore) -> Vec<Completion> {
+        self.restores.begin(io, restore)
+    }
+
+    /// Takes a restore that has ended, for [`Self::restored`].
+    pub(super) fn next_restored(&mut self) -> Option<Restored> {
+        self.restores.next()
+    }
+
+    /// Takes new orders from the inbox. Returns the number of those that wait.
+    pub(super) fn receive(&mut self, inbox: &Commands) -> usize {
+        while self.waiting.len() < ORDERS_MAX
+            && let Some(order) = inbox.next_order()
         {
-            self.orders.waiting.push_back(order);
+            self.waiting.push_back(order);
         }
-        for _ in 0..self.orders.waiting.len() {
-            if let Some(order) = self.orders.waiting.pop_front()
-                && let Some(later) = self.carry_out(io, order)
-            {
-                self.orders.waiting.push_back(later);
-            }
-        }
+        self.waiting.len()
     }
 
-    /// Starts to restore state machines from the peers' snapshots that have taken effect.
-    fn restore_installed(&mut self, io: &mut dyn Io) {
-        let Some(life) = self.state.open_mut() else { return };
-        let replicas = &mut life.replicas.partitions;
-        let installed = life.outbox.take_installed();
-        let restores: Vec<_> =
-            installed.iter().filter_map(|id| replicas.get_mut(*id)?.take_restore()).collect();
-        for restore in restores {
-            let others = self.orders.restores.begin(io, restore);
-            self.take_back(io, others);
-        }
+    /// Queues an order for the next turn.
+    fn postpone(&mut self, order: MachineOrder) -> Option<Restore> {
+        self.waiting.push_back(order);
+        None
     }
 
-    /// Carries out an order, or returns it if it must wait.
-    fn carry_out(&mut self, io: &mut dyn Io, order: MachineOrder) -> Option<MachineOrder> {
-        if self.stop.refuses_work() {
+    /// Carries out the first order, or queues it again if it must wait. Returns the restore that it needs, if any.
+    pub(super) fn carry_out(&mut self, open: Option<Parts<'_>>, is_stopping: bool) -> Option<Restore> {
+        let order = self.waiting.pop_front()?;
+        if is_stopping {
             order.refuse(RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping"));
             return None;
         }
         let id = order.partition();
-        let takes_snapshot = self.state.open().is_some_and(|life| life.snapshots.is_taking(id));
-        let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
-        else {
-            return Some(order);
-        };
+        let Some((replicas, snapshots, mut cx)) = open else { return self.postpone(order) };
         let Some(partition) = replicas.partitions.get_mut(id) else {
             order.refuse(RequestError::NoSuchPartition(id));
             return None;
         };
         if partition.is_restoring() {
-            return Some(order);
+            return self.postpone(order);
         }
         replicas.touched.insert(id);
         match order {
             // An attachment depends on the snapshot and the low-water mark, which must not change afterwards.
-            MachineOrder::Attach { .. } if takes_snapshot || partition.replica().is_raising() => Some(order),
+            MachineOrder::Attach { .. } if snapshots.is_taking(id) || partition.replica().is_raising() => {
+                self.postpone(order)
+            }
             MachineOrder::Attach { machine, answer, .. } => {
                 match partition.attach(&mut cx, machine) {
                     Ok(None) => drop(answer.send(Ok(()))),
                     Err(refused) => drop(answer.send(Err(refused))),
                     Ok(Some(restore)) => {
-                        self.orders.restoring.insert(id, answer);
-                        let others = self.orders.restores.begin(io, restore);
-                        self.take_back(io, others);
+                        self.restoring.insert(id, answer);
+                        return Some(restore);
                     }
                 }
                 None
@@ -134,13 +172,13 @@ impl Shard {
     }
 
     /// Handles the end of a state machine's restore. The WAL may have been closed meanwhile.
-    fn restored(&mut self, io: &mut dyn Io, restored: Restored) {
+    pub(super) fn restored(&mut self, open: Option<Parts<'_>>, restored: Restored) {
         let Restored { partition, covered, machine, outcome } = restored;
         let (machine, refused) = match outcome {
             Ok(()) => (machine, None),
             // The log begins after this snapshot, so the state machine has no other way to catch up.
-            Err(why) if !self.orders.restoring.contains_key(&partition) => {
-                self.orders.failed = Some(Error::StateMachine { partition, index: covered, why });
+            Err(why) if !self.restoring.contains_key(&partition) => {
+                self.failed = Some(Error::StateMachine { partition, index: covered, why });
                 return;
             }
             Err(why) => {
@@ -149,20 +187,18 @@ impl Shard {
                 (None, Some(MachineError::new(reason, machine.map(Into::into))))
             }
         };
-        if let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
-        {
+        if let Some((replicas, _, mut cx)) = open {
             if let Some(replica) = replicas.partitions.get_mut(partition) {
                 replicas.touched.insert(partition);
                 replica.restored(&mut cx, machine);
             }
-        } else if let Some(place) = self.machines_kept.get_mut(&partition) {
+        } else if let Some(place) = self.kept.get_mut(&partition) {
             match (machine, &mut *place) {
                 (Some(machine), Some(away)) => away.come_back(machine),
                 _ => *place = None::<Machine>,
             }
         }
-        if let Some(answer) = self.orders.restoring.remove(&partition) {
+        if let Some(answer) = self.restoring.remove(&partition) {
             drop(answer.send(refused.map_or(Ok(()), Err)));
         }
     }

@@ -1,7 +1,6 @@
 //! The shard's counters, published for programs at the end of each turn.
 
-use super::Shard;
-use super::turn::OpenWal;
+use super::open_wal::OpenWal;
 use crate::mailbox::metrics::Metrics;
 use tidelog_consensus::Role;
 
@@ -27,23 +26,23 @@ impl Meter {
     }
 
     /// Records the duration of a durable write, if the WAL's last completion ended one.
-    pub(super) fn log_completed(&mut self, life: &OpenWal) {
-        let writes = life.wal.writes();
+    pub(super) fn log_completed(&mut self, open: &OpenWal) {
+        let writes = open.wal.writes();
         if writes != self.writes_seen {
             self.writes_seen = writes;
-            self.counted.durable_writes.add(life.wal.last_write());
+            self.counted.durable_writes.add(open.wal.last_write());
         }
     }
 
     /// Keeps the counters of a WAL that is being closed.
-    pub(super) fn wal_closes(&mut self, life: &OpenWal) {
-        self.counted = self.with(life);
+    pub(super) fn wal_closes(&mut self, open: &OpenWal) {
+        self.counted = self.with(open);
         self.writes_seen = 0;
     }
 
     /// Returns all counters, including those of the open WAL.
-    fn with(&self, life: &OpenWal) -> Metrics {
-        let (stats, scrubbed, mut all) = (life.wal.stats(), life.wal.scrubbed(), self.counted);
+    fn with(&self, open: &OpenWal) -> Metrics {
+        let (stats, scrubbed, mut all) = (open.wal.stats(), open.wal.scrubbed(), self.counted);
         all.records += stats.records;
         all.payload_bytes += stats.payload_bytes;
         all.log_bytes += stats.bytes;
@@ -52,24 +51,25 @@ impl Meter {
         all.repaired += scrubbed.lost + scrubbed.moved;
         all
     }
-}
 
-impl Shard {
-    /// Publishes the counters and the current gauges.
-    pub(super) fn publish_metrics(&self) {
-        let mut now = self.meter.counted;
-        if let Some(life) = self.state.open() {
-            now = self.meter.with(life);
-            now.batches_in_flight = life.wal.stats().in_flight as u64;
-            now.reads_waiting = (life.reads.waiting() + life.wal.stats().reads) as u64;
-            now.peer_bytes_waiting = life.replicas.arrivals.bytes() as u64;
-            now.disk_bytes = life.wal.disk_bytes();
-        }
-        let free = self.state.open().and_then(|life| life.wal.free_bytes());
-        now.free_bytes = free.or(self.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
-        now.requests_waiting = (self.inbox.len() + self.commands.len()) as u64;
-        now.reservations_waiting = self.reservations.waiting() as u64;
-        (now.stalls, now.stalled_ms, now.pauses) = (self.disk.stalls(), self.disk.stalled_ms(), self.pauses);
-        self.inbox.metrics.publish(&now);
+    /// Counts a pause of the process.
+    pub(super) fn paused(&mut self) {
+        self.counted.pauses += 1;
+    }
+
+    pub(super) fn pauses(&self) -> u64 {
+        self.counted.pauses
+    }
+
+    /// Returns all counters, and the gauges of the open WAL.
+    #[inline]
+    pub(super) fn read(&self, open: Option<&OpenWal>) -> Metrics {
+        let Some(open) = open else { return self.counted };
+        let mut now = self.with(open);
+        now.batches_in_flight = open.wal.stats().in_flight as u64;
+        now.reads_waiting = (open.reads.waiting() + open.wal.stats().reads) as u64;
+        now.peer_bytes_waiting = open.replicas.waiting_bytes() as u64;
+        now.disk_bytes = open.wal.disk_bytes();
+        now
     }
 }

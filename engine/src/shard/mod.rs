@@ -6,40 +6,43 @@
 //!
 //! | File | Content |
 //! |---|---|
-//! | `turn` | the parts of a turn that deal with replicas, and its end: write, send, publish |
-//! | `state`, `lifecycle`, `recovery` | the state of the WAL; opening the WAL and starting the replicas; failure, draining, closing |
-//! | `beats` | shard heartbeats, which replace the heartbeats of each partition |
-//! | `stop` | leadership transfers before a stop |
-//! | `wal_events` | reports of the WAL, passed to the replicas |
-//! | `schedule` | the replicas, and the time at which each wants its tick |
-//! | `requests`, `reservations` | requests of clients and programs, and the room that is reserved for them |
+//! | `lifecycle`, `recovery` | opening the WAL and starting replicas; failure, draining, closing |
+//! | `requests`, `admin` | the routing of appends and reads; administrative requests |
+//! | `control` | the execution of the control plane's decisions |
+//! | `status` | reports for operators |
+//!
+//! These files connect the parts of a shard, which own their state. Further parts are in [`crate::services`] and
+//! [`crate::control`].
+//!
+//! | Part | Content |
+//! |---|---|
+//! | `state`, `open_wal` | the state of the WAL; an open WAL and everything that depends on it |
+//! | `stop` | the steps of a clean stop |
+//! | `replicas`, `arrivals` | the replicas and their pending work; records that wait for room |
+//! | `members`, `kept_logs` | replicas that have left their partitions, and their logs |
+//! | `machines` | state machines that are made, attached and detached |
+//! | `reservations` | room that is reserved for appends |
 //! | `siblings` | requests that other shards of the node answer |
-//! | `arrivals`, `reads`, `batch_delay` | queues: records that wait for room, reads from disk, batches that wait for writers |
-//! | `space`, `disk_watch` | disks that are full, disks that hang |
-//! | `steady_clock`, `small_file` | the time of day that replicas see; the writer of the files beside the WAL |
-//! | `machines` | state machines that are attached and detached while the node runs |
-//! | `members` | replicas that begin and end because the members of their partitions change |
-//! | `kept_logs` | the logs of removed replicas, which stay for a while |
-//! | `control`, `admin` | the execution of the control plane's decisions; administrative requests |
-//! | `peers`, `peer_memory`, `status` | other nodes; what is remembered of them; reports for operators |
+//! | `steady_clock` | the time of day that replicas see |
+//! | `small_file`, `peer_memory` | the files beside the WAL |
+//! | `meter` | counters |
 //!
 //! After a failed write or sync the shard has *failed*. Waiting writers get `Unknown`, the replicas are dropped, and
 //! the node opens the WAL again from disk; its replicas begin as followers (R12). The third failure within ten minutes
-//! stops the node. A lack of space does not count as a failure (see `space`).
+//! stops the node. A lack of space does not count as a failure.
 
 mod admin;
 mod arrivals;
 mod control;
-mod heartbeats;
 mod kept_logs;
 mod lifecycle;
 mod machines;
 mod members;
 mod meter;
+mod open_wal;
 pub(crate) mod peer_memory;
-mod peers;
-mod queues;
 pub(crate) mod recovery;
+mod replicas;
 mod requests;
 mod reservations;
 mod siblings;
@@ -50,17 +53,18 @@ mod steady_clock;
 mod stop;
 #[cfg(test)]
 mod tests;
-mod turn;
-mod wal_events;
 
+use machines::Machines;
+use open_wal::{OpenWal, split};
+use replicas::{Change, Replicas};
 use requests::answer;
+use siblings::{Gathering, Siblings};
 use state::State;
 use stop::Stop;
-use turn::OpenWal;
 
 use crate::control::{Admission, Controller, LeaderBalancer, LevelRaise, PeerDirectories, RouteCache};
 use crate::mailbox::inbox::{Command, Commands};
-use crate::mailbox::marks::SharedMarks;
+use crate::mailbox::marks::{Leadership, SharedMarks};
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::error::Error;
@@ -70,10 +74,9 @@ use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
 use crate::model::space::Need;
 use crate::model::state_machine::StateMachine;
-use crate::model::transport::{Beat, Event, PeerShard, Transport};
+use crate::model::transport::{Event, Expelled, PeerShard, Transport};
 use crate::model::view::{News, NodeView};
-use crate::replica::schedule::Visits;
-use crate::replica::{Machine, PartitionReplica};
+use crate::replica::{Context, PartitionReplica, Restore};
 use crate::request::{BusyReason, RequestError};
 use crate::services::{DiskChange, DiskMonitor, SpaceMonitor};
 use crate::snapshot::Restores;
@@ -85,18 +88,15 @@ use std::time::Duration;
 use steady_clock::SteadyClock;
 use tidelog_consensus::{Health, Replica};
 use tidelog_io::{Completion, Io, Op, Output, Token, TokenClass, Wait};
+use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ReplicatedMs, ShardId};
 use tidelog_wal::{RecoveryReport, Wal, WalEvent};
 
-/// The time per partition over which the elections are spread after a peer's process has ended.
-const CAMPAIGN_SPREAD: Duration = Duration::from_micros(20);
 /// The answer to a writer when the disk is full.
 const DISK_FULL: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(500), reason: BusyReason::DiskFull };
 /// The number of the query for free space among the engine's own I/O operations.
 const SPACE_QUERY: u64 = 1 << 55;
-/// How long a stopping shard waits for what is in flight.
-const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// How long a stopping shard then waits for the disk to finish its writes. All requests are answered by then.
 const CLOSE_MAX: Duration = Duration::from_secs(30);
 
@@ -113,8 +113,8 @@ pub enum Turn {
 }
 
 /// The newest timestamp in the logs of a shard's replicas.
-fn newest_timestamp(life: Option<&OpenWal>) -> ReplicatedMs {
-    let replicas = life.into_iter().flat_map(|life| life.replicas.partitions.iter());
+fn newest_timestamp(open: Option<&OpenWal>) -> ReplicatedMs {
+    let replicas = open.into_iter().flat_map(|open| open.replicas.partitions.iter());
     replicas.map(|(_, p)| p.replica().newest_timestamp()).max().unwrap_or_default()
 }
 
@@ -123,7 +123,7 @@ pub struct Shard {
     options: Options,
     transport: Box<dyn Transport>,
     inbox: Commands,
-    machines: MachineFactory,
+    machines: Machines,
     /// The latest view published by the node.
     node: Arc<NodeView>,
     /// The address book that was last passed to the transport.
@@ -131,14 +131,11 @@ pub struct Shard {
     started: Monotonic,
     state: State,
     stop: Stop,
-    /// The state machines, kept while the WAL is closed.
-    machines_kept: BTreeMap<PartitionId, Option<Machine>>,
     connected: BTreeSet<PeerShard>,
     marks: Arc<BTreeMap<PartitionId, Arc<SharedMarks>>>,
     space: SpaceMonitor,
     /// The health of the disk, kept across openings of the WAL.
     disk: DiskMonitor,
-    pauses: u64,
     meter: meter::Meter,
     controller: Controller,
     balancer: LeaderBalancer,
@@ -153,22 +150,17 @@ pub struct Shard {
     report: Option<RecoveryReport>,
     completions: Vec<Completion>,
     wal_events: Vec<WalEvent>,
-    /// Prefetches the replicas that the current events concern.
-    visits: Visits,
     /// Commands that were taken from the inbox and are handled next.
     commands: VecDeque<Command>,
     /// Whether the limit of a turn left commands in the inbox.
     commands_left: bool,
     reservations: reservations::Reservations,
-    orders: machines::Orders,
     events: Vec<Event>,
-    /// Shard heartbeats that arrived in this turn.
-    beats: Vec<(PeerShard, Beat)>,
     peer_memory: SmallFile,
     /// The file `addresses`. Only shard 0 writes it.
     address_file: SmallFile,
     /// `None` if the node has only one shard.
-    siblings: Option<siblings::Siblings>,
+    siblings: Option<Siblings>,
 }
 
 impl Shard {
@@ -186,7 +178,7 @@ impl Shard {
         let marks = here.map(|id| (id, Arc::default())).collect();
         let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, Token::addresses());
         let peer_memory = SmallFile::new(&options, peer_memory::FILE, Token::peers());
-        let siblings = inbox.board.clone().map(|board| siblings::Siblings::new(board, io.waker()));
+        let siblings = inbox.board.clone().map(|board| Siblings::new(board, io.waker()));
         Shard {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
             controller: Controller::new(
@@ -204,30 +196,24 @@ impl Shard {
             options,
             transport,
             inbox,
-            machines,
+            machines: Machines::new(machines, restores),
             node: Arc::default(),
             started: clock.now,
             state: State::Unopened,
             stop: Stop::NotAsked,
-            machines_kept: BTreeMap::new(),
             connected: BTreeSet::new(),
             marks: Arc::new(marks),
             space: SpaceMonitor::default(),
-            pauses: 0,
             meter: meter::Meter::default(),
-
             wanted: clock.now,
             clock,
             report: None,
             completions: Vec::new(),
             wal_events: Vec::new(),
-            visits: Visits::default(),
             commands: VecDeque::new(),
             commands_left: false,
             reservations: reservations::Reservations::default(),
-            orders: machines::Orders::new(restores),
             events: Vec::new(),
-            beats: Vec::new(),
             peer_memory,
             address_file,
             siblings,
@@ -240,6 +226,14 @@ impl Shard {
     /// If the directory cannot be used.
     pub(crate) fn load_time(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         self.steady.load(io, &self.options)
+    }
+
+    /// Makes the state machines of an initial member before the bootstrap.
+    ///
+    /// # Errors
+    /// If one of them has entries.
+    pub(crate) fn make_first_machines(&mut self) -> Result<(), Error> {
+        self.machines.make_first(&self.options)
     }
 
     /// Begins to listen and to dial. Returns where it listens.
@@ -272,10 +266,30 @@ impl Shard {
         self.follow_core(&before);
     }
 
+    /// The nodes of the cluster as this shard knows them: for checkers.
+    pub fn addresses(&self) -> &AddressBook {
+        &self.addresses
+    }
+
+    /// Applies the node's address book, if it has changed.
+    pub(crate) fn meet(&mut self, io: &mut dyn Io) {
+        if Arc::ptr_eq(&self.addresses, &self.node.book) {
+            return;
+        }
+        self.admission.follow_book(&self.addresses, &self.node.book);
+        self.addresses = Arc::clone(&self.node.book);
+        self.transport.follow(io, &self.addresses);
+    }
+
+    /// Begins to write the file `addresses`.
+    pub(crate) fn store_book(&mut self, io: &mut dyn Io, file: Vec<u8>) {
+        self.address_file.store(io, file);
+    }
+
     /// Marks the node as excluded. The next turn closes the shard's channels.
     pub(crate) fn bar(&mut self, why: Barred) {
-        if let Some(life) = self.state.open_mut() {
-            life.outbox.exclude(why);
+        if let Some(open) = self.state.open_mut() {
+            open.outbox.exclude(why);
         }
     }
 
@@ -312,7 +326,7 @@ impl Shard {
 
     /// How often this process was found to have been paused.
     pub fn pauses(&self) -> u64 {
-        self.pauses
+        self.meter.pauses()
     }
 
     /// The number of WAL failures within the window in which they are counted.
@@ -325,9 +339,9 @@ impl Shard {
     /// visits every replica, so a serving node must not call it in each turn.
     pub fn is_settled(&self) -> bool {
         self.state.lacks_space().is_some()
-            || self.state.open().is_some_and(|life| {
-                life.replicas.full
-                    || life.replicas.partitions.iter().all(|(_, p)| {
+            || self.state.open().is_some_and(|open| {
+                open.replicas.full
+                    || open.replicas.partitions.iter().all(|(_, p)| {
                         let (replica, marks) = (p.replica(), p.marks());
                         // Damage keeps the only voter from leading, and waiting does not repair it.
                         replica.damaged_entries() > 0
@@ -352,52 +366,42 @@ impl Shard {
         Arc::clone(&self.marks)
     }
 
+    /// Begins a clean stop: leaderships are transferred, new work is refused, work in flight drains, and the WAL is
+    /// sealed.
+    pub fn stop(&mut self) {
+        self.stop.begin(self.clock.now, self.options.election_timeout);
+    }
+
+    /// Whether the node was asked to stop.
+    pub(crate) fn is_to_stop(&self) -> bool {
+        self.stop.has_begun() || self.inbox.life_cycle.is_stopping()
+    }
+
+    /// The number of requests and answers that wait for this shard. A caller that drives the shard without a thread
+    /// must give it a turn when this has grown since its last turn.
+    pub fn mail(&self) -> usize {
+        self.inbox.len() + self.siblings.as_ref().map_or(0, Siblings::answers)
+    }
+
     /// Runs one turn. `wait` says how long it may wait for work. `news` receives the events for the node.
     ///
     /// # Errors
     /// If the shard cannot continue. The node must stop with this error.
     pub(crate) fn turn(&mut self, io: &mut dyn Io, wait: Wait, news: &mut Vec<News>) -> Result<Turn, Error> {
-        let wait = match (self.state.open().and_then(|life| life.returning.deadline()), wait) {
-            (Some(sealing), Wait::Until(deadline)) => Wait::Briefly(sealing.min(deadline)),
-            _ => wait,
-        };
-        let mut completions = std::mem::take(&mut self.completions);
-        io.poll(wait, &mut completions);
-        self.clock = self.steady.read(io.clock());
-        self.notice_pause();
-        self.go_on_applying(io);
-        for completion in completions.drain(..) {
-            self.complete(io, completion);
-        }
-        self.completions = completions;
-        self.transport.tick(io, &mut self.events);
-        self.log_tick(io);
-        self.peer_memory.tick(io);
-        self.address_file.tick(io);
-        self.steady.tick(io, || newest_timestamp(self.state.open()));
-        self.watch_disk();
-        self.heed_failed_machine()?;
-        if let Some(why) = self.state.open_mut().and_then(|open| open.failure.take()) {
-            self.fence(io, &why);
-        }
-        self.drain(io)?;
-        self.watch_space(io);
-        self.handle_events(io, news);
-        self.follow_members(io);
-        self.wake_answered();
-        self.take_commands(io);
-        self.hear_siblings(io);
-        self.tick_replicas(io);
-        self.leave(io);
-        self.balance_leaders(io);
-        self.tend_core(io, news);
-        self.tick_snapshots(io);
-        self.take_orders(io);
-        self.serve_reads(io);
+        // Completions come first, so that time-outs are judged with everything that has arrived.
+        self.poll(io, wait);
+        // A failed WAL is dropped before any further input can reach its replicas.
+        self.maintain(io)?;
+        self.take_inputs(io, news);
+        // The replicas' timers run after the inputs, so that a peer whose message has arrived does not count as silent.
+        self.run_due_work(io, news);
+        // An exclusion closes the channels before the messages of this turn can leave.
         self.heed_trouble(io, news);
-        self.finish(io)?;
+        // Everything that the turn has appended goes into one batch.
+        self.write_and_send(io);
         self.heed_failed_machine()?;
-        self.grant_room();
+        // Room is granted last, when it is known how much the turn has used.
+        self.reservations.grant(&self.state, self.stop.refuses_work());
         self.wake_answered();
         if let Stop::Finishing { until } = self.stop
             && (self.drained() || self.clock.now >= until)
@@ -412,24 +416,184 @@ impl Shard {
         Ok(Turn::Until(self.wanted))
     }
 
-    // --- the turn's parts --------------------------------------------------------------------------------
+    // --- the phases of a turn ----------------------------------------------------------------------------
+
+    /// Waits for completions, reads the clock, and passes each completion to its owner.
+    fn poll(&mut self, io: &mut dyn Io, wait: Wait) {
+        let wait = match (self.state.open().and_then(|open| open.returning.deadline()), wait) {
+            (Some(delay), Wait::Until(deadline)) => Wait::Briefly(delay.min(deadline)),
+            _ => wait,
+        };
+        let mut completions = std::mem::take(&mut self.completions);
+        io.poll(wait, &mut completions);
+        self.clock = self.steady.read(io.clock());
+        self.notice_pause();
+        self.with_replicas(io, Replicas::resume_applying);
+        for completion in completions.drain(..) {
+            self.complete(io, completion);
+        }
+        self.completions = completions;
+    }
+
+    /// Runs the timers of the transport, the WAL and the files, watches the disk, and changes the [`State`].
+    fn maintain(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        self.transport.tick(io, &mut self.events);
+        if let Some(open) = self.state.open_mut() {
+            open.wal.tick(io, &mut self.wal_events);
+        }
+        self.handle_wal_events(io);
+        self.peer_memory.tick(io);
+        self.address_file.tick(io);
+        self.steady.tick(io, || newest_timestamp(self.state.open()));
+        self.watch_disk();
+        self.heed_failed_machine()?;
+        if let Some(why) = self.state.open_mut().and_then(|open| open.failure.take()) {
+            self.fence(io, &why);
+        }
+        self.drain(io)?;
+        self.watch_space(io);
+        Ok(())
+    }
+
+    /// Takes the messages of peers, and the requests of clients, of this process and of the other shards.
+    fn take_inputs(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
+        self.handle_events(io, news);
+        self.follow_members(io);
+        self.wake_answered();
+        self.take_commands(io);
+        self.hear_siblings();
+    }
+
+    /// Runs the work that depends on time or has waited for its share of a turn.
+    fn run_due_work(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
+        if let Some((replicas, mut cx)) =
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
+        {
+            replicas.tick(&mut cx, self.node.map.as_deref());
+        }
+        if self.stop.has_begun() {
+            let open = split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses);
+            let transfer =
+                open.map(|(replicas, mut cx)| move |left| replicas.transfer_leaderships(&mut cx, left));
+            self.stop.advance(self.clock.now, self.options.heartbeat, transfer);
+        }
+        self.balance_leaders(io);
+        self.tend_core(io, news);
+        if let Some(open) = self.state.open_mut() {
+            let (replicas, snapshots, mut cx) =
+                open.split(io, &mut *self.transport, self.clock, &self.addresses);
+            replicas.run_snapshots(&mut cx, snapshots);
+        }
+        self.run_machine_orders(io);
+        self.with_replicas(io, Replicas::serve_reads);
+    }
+
+    /// Submits the batch, feeds the peers, publishes the marks, and flushes the sockets. The shard heartbeats follow
+    /// the other messages, so that none of those overtakes them.
+    fn write_and_send(&mut self, io: &mut dyn Io) {
+        if let Some(open) = self.state.open_mut() {
+            let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+            replicas.write_batch(&mut cx, !self.stop.refuses_work());
+            let (now, mut led_otherwise) = (self.clock.now, false);
+            let period_ended = replicas.visit_touched(&mut cx, |id, change| {
+                if let Change::Leadership(Leadership { generation, leader, role }) = change {
+                    // Events and metrics are of the partitions that programs have handles to.
+                    if id != PartitionId::CORE {
+                        let events = &self.inbox.life_cycle.events;
+                        events.publish(crate::Event::Leadership { partition: id, generation, leader, role });
+                        self.meter.leadership_changed(role);
+                    }
+                    led_otherwise = true;
+                }
+                self.controller.note_change(now, id);
+            });
+            if period_ended {
+                self.events.shrink_to(QUEUE_KEPT);
+                self.wal_events.shrink_to(QUEUE_KEPT);
+            }
+            if led_otherwise {
+                self.balancer.note_change(now);
+                self.inbox.life_cycle.leadership_changed();
+            }
+            open.send_heartbeats(&mut *self.transport, self.clock);
+        }
+        self.transport.flush(io);
+    }
+
+    // --- the steps of the phases -------------------------------------------------------------------------
+
+    /// Calls `step` with the replicas and their context, if the WAL is open.
+    fn with_replicas(&mut self, io: &mut dyn Io, step: impl FnOnce(&mut Replicas, &mut Context<'_>)) {
+        if let Some((replicas, mut cx)) =
+            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
+        {
+            step(replicas, &mut cx);
+        }
+    }
+
+    fn handle_wal_events(&mut self, io: &mut dyn Io) {
+        let Some(open) = self.state.open_mut().filter(|_| !self.wal_events.is_empty()) else { return };
+        let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
+        let hub = &self.inbox.life_cycle.events;
+        if let Some(failure) = replicas.handle_wal_events(&mut cx, &mut self.wal_events, hub) {
+            open.failure = Some(failure);
+        }
+    }
+
+    /// Passes the answers of the other shards back.
+    fn hear_siblings(&mut self) {
+        let Some(siblings) = &mut self.siblings else { return };
+        let gathered =
+            siblings.poll(self.clock.now, |origin, response| answer(&mut *self.transport, origin, response));
+        for Gathering { origin, request, parts, missing, .. } in gathered {
+            let response = self.put_together(&request, parts, missing);
+            answer(&mut *self.transport, origin, response);
+        }
+    }
+
+    /// Restores state machines from the peers' snapshots that have taken effect, and carries out the program's orders.
+    fn run_machine_orders(&mut self, io: &mut dyn Io) {
+        if let Some(open) = self.state.open_mut() {
+            let (installed, partitions) = (open.outbox.take_installed(), &mut open.replicas.partitions);
+            let restores: Vec<_> =
+                installed.iter().filter_map(|id| partitions.get_mut(*id)?.take_restore()).collect();
+            restores.into_iter().for_each(|restore| self.begin_restore(io, restore));
+        }
+        while let Some(restored) = self.machines.next_restored() {
+            let open = self.state.open_mut();
+            let parts = open.map(|open| open.split(io, &mut *self.transport, self.clock, &self.addresses));
+            self.machines.restored(parts, restored);
+        }
+        for _ in 0..self.machines.receive(&self.inbox) {
+            let open = self.state.open_mut();
+            let parts = open.map(|open| open.split(io, &mut *self.transport, self.clock, &self.addresses));
+            if let Some(restore) = self.machines.carry_out(parts, self.stop.refuses_work()) {
+                self.begin_restore(io, restore);
+            }
+        }
+    }
+
+    fn begin_restore(&mut self, io: &mut dyn Io, restore: Restore) {
+        let others = self.machines.begin_restore(io, restore);
+        self.take_back(io, others);
+    }
 
     /// Detects a pause of this process, whose silence must not count against its peers (R7).
     fn notice_pause(&mut self) {
         let late = self.clock.now.since(self.wanted);
         if late > self.options.election_timeout / 2 {
-            self.pauses += 1;
+            self.meter.paused();
             tracing::warn!(
                 late_ms = late.as_millis() as u64,
                 "this process was paused; one round of failure detection is skipped"
             );
             self.disk.paused(self.clock.now);
-            if let Some(life) = self.state.open_mut() {
-                life.beats.paused(self.clock.now);
-                for partition in life.replicas.partitions.iter_mut() {
+            if let Some(open) = self.state.open_mut() {
+                open.beats.paused(self.clock.now);
+                for partition in open.replicas.partitions.iter_mut() {
                     partition.paused(self.clock);
                 }
-                life.replicas.touch_all();
+                open.replicas.touch_all();
             }
         }
     }
@@ -437,12 +601,8 @@ impl Shard {
     /// Checks whether the disk has stalled, or takes writes again.
     fn watch_disk(&mut self) {
         let now = self.clock.now;
-        let Some(life) = self.state.open_mut() else { return };
-        life.load.observe(now, life.wal.written_bytes());
-        let writing = life.wal.writing_since();
-        let waits = life.replicas.waits_for_room() || life.outbox.has_blocked();
-        life.blocked_since = (waits && writing.is_none()).then(|| life.blocked_since.unwrap_or(now));
-        let oldest = writing.or(life.blocked_since);
+        let Some(open) = self.state.open_mut() else { return };
+        let oldest = open.observe_writes(now);
         let events = &self.inbox.life_cycle.events;
         match self.disk.observe(now, oldest) {
             Some(DiskChange::Stalled { oldest }) => {
@@ -462,10 +622,10 @@ impl Shard {
             }
             None => {}
         }
-        life.disk = self.disk.disk();
-        self.balancer.note_space(now, life.wal.is_full());
-        if self.balancer.stands_back() && life.disk.health == Health::Steady {
-            life.disk.health = Health::Behind; // so that other nodes are preferred as leaders
+        open.disk = self.disk.disk();
+        self.balancer.note_space(now, open.wal.is_full());
+        if self.balancer.stands_back() && open.disk.health == Health::Steady {
+            open.disk.health = Health::Behind; // so that other nodes are preferred as leaders
         }
     }
 
@@ -517,12 +677,12 @@ impl Shard {
                 self.address_file.complete(io, completion.result)
             }
             (TokenClass::Peers, _) => self.peer_memory.complete(io, completion.result),
-            (TokenClass::Wal, State::Open(life)) => {
-                life.wal.complete(io, completion, &mut self.wal_events);
-                self.meter.log_completed(life);
+            (TokenClass::Wal, State::Open(open)) => {
+                open.wal.complete(io, completion, &mut self.wal_events);
+                self.meter.log_completed(open);
                 self.handle_wal_events(io);
             }
-            (TokenClass::Engine, State::Open(life)) => life.snapshots.complete(completion, self.clock.now),
+            (TokenClass::Engine, State::Open(open)) => open.snapshots.complete(completion, self.clock.now),
             (TokenClass::Wal | TokenClass::Engine, State::Draining(draining)) => {
                 draining.complete(io, completion)
             }
@@ -533,25 +693,55 @@ impl Shard {
     /// Returns the error of a failed state machine, which ends the node. The replicas and the WAL are not told. The
     /// effect is that of a killed process, and waiting requests get *unknown*.
     fn heed_failed_machine(&mut self) -> Result<(), Error> {
-        let failed = self.state.open_mut().and_then(|life| life.outbox.take_failure());
-        failed.or(self.orders.failed.take()).map_or(Ok(()), Err)
+        let failed = self.state.open_mut().and_then(|open| open.outbox.take_failure());
+        failed.or(self.machines.take_failure()).map_or(Ok(()), Err)
+    }
+
+    /// Handles a peer's report that this node's data directory must be excluded.
+    fn note_expelled(&mut self, by: NodeId, verdict: Expelled) {
+        let exclusion = match verdict {
+            Expelled::Replaced => {
+                let others = self.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
+                self.directories.judge_replaced(by, others)
+            }
+            Expelled::Older => self.wal().and_then(|wal| self.directories.judge_older(by, wal.epoch())),
+        };
+        exclusion.into_iter().for_each(|why| self.bar(why));
+    }
+
+    /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
+    fn heed_trouble(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
+        news.extend(self.level_raise.take_accepted().map(News::Raise));
+        let Some(open) = self.state.open_mut() else { return };
+        let accused = open.outbox.take_accusations();
+        let barred = open.outbox.take_exclusion();
+        for (peer, partition, why) in accused {
+            self.transport.accuse(io, peer, partition, why);
+        }
+        let (Some(barred), Some(open)) = (barred, self.state.open_mut()) else { return };
+        // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
+        // exclusion durable.
+        self.transport.barred(io);
+        open.replicas.partitions.iter_mut().for_each(PartitionReplica::bar);
+        open.replicas.touch_all();
+        news.push(News::Barred(barred));
     }
 
     /// Wakes the callers whose answers are stored.
     pub(super) fn wake_answered(&mut self) {
-        if let Some(life) = self.state.open_mut() {
-            life.returning.wake();
+        if let Some(open) = self.state.open_mut() {
+            open.returning.wake();
         }
     }
 
     fn handle_events(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
         let mut events = std::mem::take(&mut self.events);
-        if let Some(life) = self.state.open() {
+        if let Some(open) = self.state.open_mut() {
             let asked = events.iter().filter_map(|event| match event {
                 Event::Request { request, .. } => request.partition(),
                 _ => None,
             });
-            self.visits.begin(&life.replicas.partitions, asked);
+            open.replicas.expect_requests(asked);
         }
         for event in events.drain(..) {
             match event {
@@ -571,7 +761,14 @@ impl Shard {
                         self.directories.note_accepted(peer.node, open.wal.epoch());
                     }
                     news.push(News::Up(peer.node));
-                    self.greet(peer);
+                    if let Some(open) = self.state.open_mut() {
+                        open.replicas.peer_up(
+                            &mut open.beats,
+                            self.clock,
+                            peer,
+                            self.options.election_timeout,
+                        );
+                    }
                 }
                 Event::Down(peer) => {
                     self.connected.remove(&peer);
@@ -581,33 +778,13 @@ impl Shard {
                     if peer.shard == ShardId(0) {
                         news.push(News::Down(peer.node));
                     }
-                    if let Some(OpenWal { beats, replicas, .. }) = self.state.open_mut() {
-                        replicas.keep_answers(peer, beats, self.clock);
-                        let heard = beats.disconnected(peer);
-                        // The next channel may come from another process, whose messages must not follow those queued
-                        // from this one.
-                        replicas.arrivals.forget(peer);
-                        let lost = |from: NodeId, of| from == peer.node && peer.holds(of);
-                        replicas.messages.retain(|(from, message)| !lost(*from, message.partition));
-                        self.beats.retain(|(from, _)| *from != peer);
-                        replicas.shared_with(peer).for_each(|p| {
-                            heard.into_iter().for_each(|heard| p.unvouch(peer.node, heard));
-                            p.peer_down(self.clock, peer.node);
-                        });
-                        replicas.touch_all();
+                    if let Some(open) = self.state.open_mut() {
+                        open.replicas.peer_down(&mut open.beats, self.clock, peer);
                     }
                 }
                 Event::Ended(peer) => {
-                    if let Some(life) = self.state.open_mut() {
-                        // Thousands of elections at once are spread a little.
-                        let partitions =
-                            u32::try_from(life.replicas.partitions.iter().count()).unwrap_or(u32::MAX);
-                        let spread = CAMPAIGN_SPREAD.saturating_mul(partitions);
-                        let timeout = self.options.election_timeout;
-                        let within = (timeout / 10).max(spread).min(timeout);
-                        let shared = life.replicas.shared_with(peer);
-                        shared.for_each(|p| p.process_ended(self.clock, peer.node, within));
-                        life.replicas.touch_all();
+                    if let Some(open) = self.state.open_mut() {
+                        open.replicas.peer_ended(self.clock, peer, self.options.election_timeout);
                     }
                 }
                 Event::Refused { node, reason, verdict } => {
@@ -618,26 +795,30 @@ impl Shard {
                 }
                 Event::Peer { from, message } => {
                     // A peer that is wrong about the number of shards here sends to the wrong one.
-                    if let Some(life) =
+                    if let Some(open) =
                         self.state.open_mut().filter(|_| self.options.is_here(message.partition))
                     {
-                        life.replicas.messages.push_back((from.node, message));
+                        open.replicas.receive(from.node, message);
                     }
                 }
-                Event::Beat { from, beat } => self.beats.push((from, beat)),
+                Event::Beat { from, beat } => {
+                    if let Some(open) = self.state.open_mut() {
+                        open.replicas.receive_heartbeat(from, beat);
+                    }
+                }
                 Event::Request { client, request } => {
-                    if let Some(life) = self.state.open() {
-                        self.visits.next(&life.replicas.partitions, Some(&life.wal));
+                    if let Some(open) = self.state.open_mut() {
+                        open.replicas.prefetch(&open.wal);
                     }
                     self.take_request(io, Origin::Client(client), request)
                 }
                 Event::ClientGone { connection } => {
                     self.siblings.iter_mut().for_each(|siblings| siblings.forget(connection));
-                    if let Some(life) = self.state.open_mut() {
+                    if let Some(open) = self.state.open_mut() {
                         let gone = |origin: &Origin| matches!(origin, Origin::Client(of) if of.connection == connection);
-                        life.reads.forget(gone);
-                        let partitions = &mut life.replicas.partitions;
-                        life.outbox.retain_parked(|id| {
+                        open.reads.forget(gone);
+                        let partitions = &mut open.replicas.partitions;
+                        open.outbox.retain_parked(|id| {
                             partitions.get_mut(*id).is_some_and(|partition| partition.forget_readers(&gone))
                         });
                     }
@@ -645,43 +826,31 @@ impl Shard {
             }
         }
         self.events = events;
-        self.take_waiting(io);
-        self.hear_beats(io);
+        self.with_replicas(io, |replicas, cx| {
+            replicas.deliver(cx);
+            replicas.hear_heartbeats(cx);
+        });
     }
 
     fn deadline(&self) -> Monotonic {
         let far = self.clock.now.after(Duration::from_secs(1));
-        let life = self.state.open();
+        let open = self.state.open();
         [
             self.transport.deadline(),
-            life.and_then(|l| l.wal.deadline()),
+            open.and_then(|open| open.deadline(self.clock.now)),
             self.peer_memory.deadline(),
             self.address_file.deadline(),
-            life.and_then(|l| l.snapshots.deadline()),
-            // A snapshot that is wanted already waits for its own time; touching its replica
-            // does not make it due earlier.
-            life.and_then(|l| {
-                l.replicas.due.iter().any(|id| !l.snapshots.has(*id)).then_some(self.clock.now)
-            }),
-            life.and_then(|l| {
-                l.replicas.lacking.iter().any(|id| !l.snapshots.is_fetching(*id)).then_some(self.clock.now)
-            }),
-            life.and_then(|l| l.replicas.ticks.next()),
-            life.and(self.disk.deadline()),
-            life.and_then(|l| l.beats.deadline()),
+            open.and(self.disk.deadline()),
             self.state.deadline(self.clock.now),
             self.stop.deadline(),
-            life.filter(|_| !self.stop.has_begun()).and_then(|_| self.balancer.deadline()),
-            self.siblings.as_ref().and_then(siblings::Siblings::deadline),
-            life.and(self.controller.deadline()),
-            life.and_then(|l| l.returning.deadline()),
-            life.and_then(|l| l.reads.deadline(&l.load, self.clock.now)),
-            life.and_then(|l| l.applying.is_waited_for().then_some(self.clock.now)),
+            open.filter(|_| !self.stop.has_begun()).and_then(|_| self.balancer.deadline()),
+            self.siblings.as_ref().and_then(Siblings::deadline),
+            open.and(self.controller.deadline()),
             self.space.deadline(),
             // Commands that were left in the inbox by the bound on a turn, or for a
             // batch that has left since.
             ((!self.commands.is_empty() || !self.inbox.is_empty() || self.reservations.has_appends())
-                && (self.commands_left || !life.is_some_and(OpenWal::has_enough)))
+                && (self.commands_left || !open.is_some_and(OpenWal::has_enough)))
             .then_some(self.clock.now),
         ]
         .into_iter()

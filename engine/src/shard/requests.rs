@@ -1,14 +1,16 @@
 //! The routing of requests from clients and from this process to their replicas.
 
-use super::turn::split;
+use super::open_wal::{OpenWal, split};
 use super::{DISK_FULL, Shard};
 use crate::mailbox::inbox::{Command, RETRY_AFTER};
 use crate::mailbox::origin::Origin;
-use crate::model::transport::Transport;
+use crate::model::transport::{PeerShard, Transport};
 use crate::replica::schedule::AHEAD;
 use crate::request::{Level, Request, RequestError, UnavailableReason};
+use std::collections::BTreeSet;
+use tidelog_consensus::Configuration;
 use tidelog_io::Io;
-use tidelog_types::PartitionId;
+use tidelog_types::{NodeId, PartitionId, ShardId};
 
 /// The maximum number of commands taken from the inbox in one turn.
 const COMMANDS_PER_TURN: usize = 4096;
@@ -26,7 +28,7 @@ impl Shard {
                 break;
             };
             // A request that does not fit the growing batch stays in the inbox, whose bound is the back-pressure.
-            if self.state.open().is_some_and(|life| life.has_enough_for(&command.request)) {
+            if self.state.open().is_some_and(|open| open.has_enough_for(&command.request)) {
                 self.commands.push_front(command);
                 self.commands_left = false;
                 break;
@@ -35,15 +37,35 @@ impl Shard {
         }
     }
 
+    /// Takes the appends that come with permits, as far as the growing batch has room.
+    fn take_reserved(&mut self, io: &mut dyn Io) {
+        self.reservations.receive(&self.inbox.lane);
+        while let Some(command) = self.reservations.next_append(self.state.open()) {
+            self.take_request(io, Origin::Local(command.asker), command.request);
+        }
+    }
+
+    /// Returns a request that this shard must answer itself, and forwards all others.
+    pub(super) fn pass_on(&mut self, origin: Origin, request: Request) -> Option<(Origin, Request)> {
+        let Some(siblings) = &mut self.siblings else { return Some((origin, request)) };
+        // A shard has no address before all shards listen, and without a network.
+        let address = |shard: ShardId| {
+            let port = self.node.ports.get(usize::try_from(shard.get()).ok()?)?;
+            self.addresses.get(&self.options.node).map(|base| base.with_port(*port))
+        };
+        let refuse = |origin, error| answer(&mut *self.transport, origin, Err(error));
+        siblings.route(&self.options, self.clock.now, (origin, request), address, refuse)
+    }
+
     /// Returns the next command. With many partitions, a few commands are taken ahead to prefetch their replicas.
     fn next_command(&mut self) -> Option<Command> {
-        let Some(life) = self.state.open().filter(|life| life.replicas.partitions.are_many()) else {
+        let Some(open) = self.state.open().filter(|open| open.replicas.partitions.are_many()) else {
             return self.commands.pop_front().or_else(|| self.inbox.next());
         };
         if self.commands.is_empty() {
             self.commands.extend(std::iter::from_fn(|| self.inbox.next()).take(AHEAD));
             let ahead = self.commands.iter().filter_map(|command| command.request.partition());
-            life.replicas.partitions.prefetch(ahead, Some(&life.wal));
+            open.replicas.partitions.prefetch(ahead, Some(&open.wal));
         }
         self.commands.pop_front()
     }
@@ -99,6 +121,60 @@ impl Shard {
             .then(|| RequestError::busy(RETRY_AFTER))
     }
 
+    /// Returns the redirect for a partition that has no replica here. It names only a connected node, because any other
+    /// may be down for good, and no election here would ever correct the hint.
+    ///
+    /// A node whose replica has left names the voters of that time, and one that never had a replica names the initial
+    /// voters. So each node names one that was a member later than itself, and a client is not sent in a circle.
+    pub(super) fn elsewhere(&self, open: &OpenWal, partition: PartitionId) -> RequestError {
+        if open.founding.replicas(partition).is_none() {
+            return RequestError::NoSuchPartition(partition);
+        }
+        let hint = self.holder(open, partition);
+        let address = hint.and_then(|node| self.addresses.of(node, partition)).map(|at| at.to_string());
+        RequestError::NotLeader { hint, address }
+    }
+
+    /// A connected node that has a replica of a partition which has none here.
+    pub(super) fn holder(&self, open: &OpenWal, partition: PartitionId) -> Option<NodeId> {
+        let formed = open.founding.replicas(partition)?;
+        let former = open.replicas.former.get(&partition).and_then(|former| former.last.as_ref());
+        // The map has the partition's later moves.
+        let held = self.node.map.as_ref().and_then(|map| map.held(partition)).filter(|held| held.reported);
+        let mapped = held.map(|held| &held.members.voters[..]).filter(|on| !on.contains(&self.options.node));
+        let replicas = mapped.unwrap_or_else(|| former.map_or(formed, Configuration::voters));
+        replicas.iter().find(|node| reaches(&self.connected, **node, partition)).copied()
+    }
+
+    /// The reply to writers while the disk is full. A follower names its leader as usual: that node may have
+    /// space, and a client that is told to wait asks here again.
+    fn refused_for_space(&self, request: &Request, leader: Option<NodeId>) -> RequestError {
+        match leader {
+            Some(leader) if leader != self.options.node && !matches!(request, Request::Snapshot { .. }) => {
+                let at = request.partition().and_then(|partition| self.addresses.of(leader, partition));
+                let address = at.map(|at| at.to_string());
+                RequestError::NotLeader { hint: Some(leader), address }
+            }
+            _ => DISK_FULL,
+        }
+    }
+
+    /// Returns the refusal of a request while the node stops. Requests for a leader are redirected to the new one.
+    fn refused_for_stop(&self, partition: PartitionId, request: &Request) -> RequestError {
+        let replica = self.state.open().and_then(|open| open.replicas.partitions.get(partition));
+        let leader = replica.and_then(|p| p.replica().leader()).filter(|node| *node != self.options.node);
+        match request {
+            Request::Read { level: Level::Local | Level::Stale(_), .. } | Request::Snapshot { .. } => {}
+            _ if leader.is_some() => {
+                let address =
+                    leader.and_then(|node| self.addresses.of(node, partition)).map(|at| at.to_string());
+                return RequestError::NotLeader { hint: leader, address };
+            }
+            _ => {}
+        }
+        RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping")
+    }
+
     fn refused_without_wal(&self, request: &Request) -> RequestError {
         let (reason, why) = match (self.state.lacks_space(), request) {
             (Some(_), Request::Read { .. }) => {
@@ -128,4 +204,9 @@ pub(super) fn answer(transport: &mut dyn Transport, origin: Origin, response: cr
             }
         }
     }
+}
+
+/// Whether there is a channel to the shard of a node that holds the partition.
+pub(super) fn reaches(connected: &BTreeSet<PeerShard>, node: NodeId, partition: PartitionId) -> bool {
+    connected.iter().any(|peer| peer.node == node && peer.holds(partition))
 }

@@ -4,15 +4,13 @@
 //! callers of a partition are served in order of arrival. Other appends to the partition cannot use granted room. A
 //! turn pays nothing for this while nobody reserves.
 
-use super::Shard;
-use super::turn::OpenWal;
+use super::open_wal::OpenWal;
+use super::state::State;
 use crate::mailbox::inbox::Command;
-use crate::mailbox::origin::Origin;
-use crate::mailbox::reserve::{Ask, Reserved};
+use crate::mailbox::reserve::{Ask, Lane, Reserved};
 use crate::request::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_consensus::Replica;
-use tidelog_io::Io;
 use tidelog_types::PartitionId;
 use tidelog_types::record::record_bytes;
 
@@ -84,72 +82,74 @@ impl Reservations {
 
     /// Whether there is room for a caller. A caller whose append would be refused for another reason gets its permit,
     /// so that the append reports the error.
-    fn has_room(&self, life: &OpenWal, partition: PartitionId, bytes: usize) -> bool {
-        let Some(replica) = life.replicas.partitions.get(partition).map(|p| p.replica()) else { return true };
+    fn has_room(&self, open: &OpenWal, partition: PartitionId, bytes: usize) -> bool {
+        let Some(replica) = open.replicas.partitions.get(partition).map(|p| p.replica()) else { return true };
         if !replica.is_leader() {
             return true;
         }
         let held = self.held.get(&partition).copied().unwrap_or_default();
-        !life.replicas.full
-            && !life.has_enough()
+        !open.replicas.full
+            && !open.has_enough()
             && (self.held_bytes == 0 || self.held_bytes + cost(bytes) <= HELD_BYTES_MAX)
             && replica.has_room(held.permits + 1, held.bytes + cost(bytes))
     }
-}
 
-impl Shard {
-    /// Takes the appends that come with permits, as far as the growing batch has room.
-    pub(super) fn take_reserved(&mut self, io: &mut dyn Io) {
+    /// Takes the requests for room, the appends with permits, and the unused permits.
+    pub(super) fn receive(&mut self, lane: &Lane) {
         // Checking for emptiness is cheaper than a failed receive, and the lane is usually empty.
-        while !self.inbox.lane.arrived.is_empty() {
-            let Ok(reserved) = self.inbox.lane.arrived.try_recv() else { break };
+        while !lane.arrived.is_empty() {
+            let Ok(reserved) = lane.arrived.try_recv() else { break };
             match reserved {
-                Reserved::Ask(ask) => self.reservations.waiting.push_back(ask),
-                Reserved::Append { bytes, command } => self.reservations.appends.push_back((bytes, command)),
-                Reserved::Back { partition, bytes } => self.reservations.release(partition, bytes),
+                Reserved::Ask(ask) => self.waiting.push_back(ask),
+                Reserved::Append { bytes, command } => self.appends.push_back((bytes, command)),
+                Reserved::Back { partition, bytes } => self.release(partition, bytes),
             }
-        }
-        while let Some((bytes, command)) = self.reservations.appends.pop_front() {
-            if self.state.open().is_some_and(|life| life.has_enough_for(&command.request)) {
-                self.reservations.appends.push_front((bytes, command));
-                break;
-            }
-            if let Some(partition) = command.request.partition() {
-                self.reservations.release(partition, bytes);
-            }
-            self.reservations.lets_in = true;
-            self.take_request(io, Origin::Local(command.asker), command.request);
-            self.reservations.lets_in = false;
         }
     }
 
+    /// Takes the next append that has a permit, if the growing batch has room. [`Self::keep_out`] lets requests in until
+    /// this returns `None`.
+    pub(super) fn next_append(&mut self, open: Option<&OpenWal>) -> Option<Command> {
+        self.lets_in = false;
+        let (_, first) = self.appends.front()?;
+        if open.is_some_and(|open| open.has_enough_for(&first.request)) {
+            return None;
+        }
+        let (bytes, command) = self.appends.pop_front()?;
+        if let Some(partition) = command.request.partition() {
+            self.release(partition, bytes);
+        }
+        self.lets_in = true;
+        Some(command)
+    }
+
     /// Grants the available room to the waiting callers.
-    pub(super) fn grant_room(&mut self) {
-        if self.reservations.waiting.is_empty() {
+    pub(super) fn grant(&mut self, state: &State, is_stopping: bool) {
+        if self.waiting.is_empty() {
             return;
         }
         // Nobody overtakes another caller of the same partition.
         let mut blocked = BTreeSet::new();
-        for ask in std::mem::take(&mut self.reservations.waiting) {
+        for ask in std::mem::take(&mut self.waiting) {
             let (partition, bytes) = ask.wanted();
             if blocked.contains(&partition) {
-                self.reservations.waiting.push_back(ask);
+                self.waiting.push_back(ask);
                 continue;
             }
             if ask.is_gone() {
                 continue;
             }
-            let room = match self.state.open() {
-                _ if self.stop.refuses_work() => true,
-                Some(life) => self.reservations.has_room(life, partition, bytes),
-                None => self.state.lacks_space().is_none(),
+            let room = match state.open() {
+                _ if is_stopping => true,
+                Some(open) => self.has_room(open, partition, bytes),
+                None => state.lacks_space().is_none(),
             };
             if room {
-                self.reservations.hold(partition, bytes);
+                self.hold(partition, bytes);
                 ask.grant();
             } else {
                 blocked.insert(partition);
-                self.reservations.waiting.push_back(ask);
+                self.waiting.push_back(ask);
             }
         }
     }

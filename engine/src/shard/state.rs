@@ -10,7 +10,7 @@
 //! A clean stop can begin in each of these states, and the WAL can fail during it. So its progress is a value of its
 //! own ([`super::stop::Stop`]).
 
-use super::turn::OpenWal;
+use super::open_wal::OpenWal;
 use crate::model::error::Error;
 use crate::snapshot::Snapshots;
 use std::time::Duration;

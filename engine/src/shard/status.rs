@@ -1,10 +1,15 @@
-//! The status of a shard and its replicas, for operators.
+//! The reports of a shard for operators: its status, its queues and its metrics, and their sum over the shards of a node.
 
 use super::Shard;
+use super::siblings::Siblings;
 use crate::model::space::Need;
+use crate::model::transport::Queue;
+use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
-    FollowerStatus, NodeStatus, PartitionStatus, ScrubStatus, SnapshotProgress, WaitStatus,
+    BoundStatus, FollowerStatus, NodeStatus, PartitionStatus, Reply, Request, RequestError, Response,
+    ScrubStatus, SnapshotProgress, UnavailableReason, WaitStatus,
 };
+use crate::snapshot::PIECES_WAITING_MAX;
 use tidelog_consensus::{Peer, Replica};
 use tidelog_types::{NodeId, PartitionId, ShardId, filled};
 use tidelog_wal::ScrubStats;
@@ -21,19 +26,19 @@ impl Shard {
     pub(crate) fn status_of(&self, first: PartitionId, partitions_max: u32) -> NodeStatus {
         let ms_since = |then| u64::try_from(self.clock.now.since(then).as_millis()).unwrap_or(u64::MAX);
         let most = usize::try_from(partitions_max).unwrap_or(usize::MAX);
-        let next_partition = self.state.open().and_then(|life| {
-            let mut from = life.replicas.partitions.iter().map(|(id, _)| id).filter(|id| *id >= first);
+        let next_partition = self.state.open().and_then(|open| {
+            let mut from = open.replicas.partitions.iter().map(|(id, _)| id).filter(|id| *id >= first);
             from.nth(most).map(PartitionId::get)
         });
-        let partitions = self.state.open().map_or_else(Vec::new, |life| {
-            life.replicas
+        let partitions = self.state.open().map_or_else(Vec::new, |open| {
+            open.replicas
                 .partitions
                 .iter()
                 .filter(|(id, _)| *id >= first)
                 .take(most)
                 .map(|(id, p)| {
                     let (replica, marks) = (p.replica(), p.marks());
-                    let reader = life.reads.first_for_clients(id);
+                    let reader = open.reads.first_for_clients(id);
                     let (_, held_by) = p.needed(self.clock, reader);
                     let needs = replica.followers().filter(|peer| peer.needs_snapshot);
                     filled!(PartitionStatus {
@@ -51,7 +56,7 @@ impl Shard {
                         snapshot: replica.snapshot().index.get(),
                         low_water_held_by: held_by.to_string(),
                         followers: followers(replica),
-                        receives_snapshot: life.snapshots.fetched(id).map(|progress| filled!(
+                        receives_snapshot: open.snapshots.fetched(id).map(|progress| filled!(
                             SnapshotProgress {
                                 from: progress.from.get(),
                                 received_bytes: progress.bytes,
@@ -117,7 +122,7 @@ impl Shard {
             drained: self.balancer.is_drained(),
             ranks_behind_ms: self.disk.behind_ms(),
             stalls: self.disk.stalls(),
-            waiting_bytes: self.state.open().map_or(0, |life| life.replicas.arrivals.bytes() as u64),
+            waiting_bytes: self.state.open().map_or(0, |open| open.replicas.waiting_bytes() as u64),
             disk_free_bytes: self.space.reported().map(|space| space.free_bytes),
             disk_needed_bytes: Need::of(&self.options).bytes(),
             disk_log_bytes: self.log_bytes(),
@@ -127,7 +132,7 @@ impl Shard {
                 .state
                 .open()
                 .into_iter()
-                .map(|life| scrub(self.options.shard, life.wal.scrubbed()))
+                .map(|open| scrub(self.options.shard, open.wal.scrubbed()))
                 .collect(),
         });
         status.waits = self.waits(&status);
@@ -137,7 +142,7 @@ impl Shard {
 
     /// Bytes of the WAL's segments, including the prepared ones.
     pub(super) fn log_bytes(&self) -> u64 {
-        self.state.open().map_or(0, |life| life.wal.disk_bytes())
+        self.state.open().map_or(0, |open| open.wal.disk_bytes())
     }
 
     /// Returns a description of the lack of space, if there is one.
@@ -147,7 +152,7 @@ impl Shard {
         }
         let lacks =
             self.space.reported().and_then(|space| Need::of(&self.options).lacks(space, self.log_bytes()));
-        let full = self.state.open().is_some_and(|life| life.wal.is_full());
+        let full = self.state.open().is_some_and(|open| open.wal.is_full());
         match (full, lacks) {
             (true, Some(lacks)) => Some(format!("full: appends are refused; {lacks}")),
             (true, None) => Some("full: appends are refused until there is space".to_owned()),
@@ -183,10 +188,113 @@ impl Shard {
             let local = self
                 .state
                 .open()
-                .and_then(|life| life.replicas.partitions.get(PartitionId(replica.partition)));
+                .and_then(|open| open.replicas.partitions.get(PartitionId(replica.partition)));
             waits.extend(local.and_then(|local| crate::replica::waits::of(local, replica, self.clock.now)));
         }
         waits
+    }
+
+    /// The queues whose bounds do not depend on the configuration. For per-partition queues, the longest is reported.
+    pub fn queues(&self) -> impl Iterator<Item = Queue> {
+        self.state.open().into_iter().flat_map(|open| {
+            let lengths = [
+                PartitionReplica::held,
+                PartitionReplica::rounds,
+                PartitionReplica::parked,
+                PartitionReplica::asked_transfers,
+            ];
+            let mut longest = [0; 4];
+            for (_, replica) in open.replicas.partitions.iter() {
+                longest.iter_mut().zip(lengths).for_each(|(most, length)| *most = length(replica).max(*most));
+            }
+            let [held, rounds, parked, transfers] = longest;
+            let [disk_reads, queued_reads] = open.reads.queues();
+            [
+                Queue { name: "peer_messages", used: open.replicas.messages(), limit: None },
+                Queue { name: "held_answers", used: held, limit: None },
+                disk_reads,
+                queued_reads,
+                Queue::new("unconfirmed_reads", rounds, READS_WAITING_MAX),
+                Queue::new("parked_reads", parked, PARKED_MAX),
+                Queue::new("snapshot_requests", open.snapshots.asked_pieces(), PIECES_WAITING_MAX),
+                Queue::new("transfer_requests", transfers, TRANSFERS_WAITING_MAX),
+            ]
+        })
+    }
+
+    /// All queues of the shard and of its transport that have a limit of their own. `docs/guarantees.md` says what
+    /// happens at each bound.
+    fn bounds(&self) -> Vec<BoundStatus> {
+        let options = &self.options;
+        let mut queues = self.transport.queues();
+        queues.push(Queue::new("inbox_requests", self.inbox.len(), options.inbox_max));
+        queues.extend(self.siblings.as_ref().map(Siblings::queue));
+        if let Some(open) = self.state.open() {
+            let leaders = open.replicas.partitions.iter().map(|(_, p)| p.replica()).filter(|r| r.is_leader());
+            let uncommitted = leaders.map(|r| r.marks().last.get() - r.marks().high_water.get()).max();
+            let count = |entries: u64| usize::try_from(entries).unwrap_or(usize::MAX);
+            queues.extend([
+                Queue::new("peer_bytes", open.replicas.waiting_bytes(), options.peer_bytes_max),
+                Queue::new("cache_bytes", open.wal.stats().cache_bytes, options.cache_bytes_max),
+                Queue::new(
+                    "uncommitted_entries",
+                    uncommitted.map_or(0, count),
+                    count(options.uncommitted_entries_max),
+                ),
+            ]);
+        }
+        let status = |Queue { name, used, limit }| {
+            let (name, shard) = (name.to_owned(), options.shard.get());
+            Some(filled!(BoundStatus { name, shard, used: used as u64, limit: limit? as u64 }))
+        };
+        queues.into_iter().chain(self.queues()).filter_map(status).collect()
+    }
+
+    /// Publishes the counters and the current gauges.
+    pub(super) fn publish_metrics(&self) {
+        let mut now = self.meter.read(self.state.open());
+        let free = self.state.open().and_then(|open| open.wal.free_bytes());
+        now.free_bytes = free.or(self.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
+        now.requests_waiting = (self.inbox.len() + self.commands.len()) as u64;
+        now.reservations_waiting = self.reservations.waiting() as u64;
+        (now.stalls, now.stalled_ms) = (self.disk.stalls(), self.disk.stalled_ms());
+        self.inbox.metrics.publish(&now);
+    }
+
+    /// Combines the answers of the other shards and this one into the answer of the whole node.
+    pub(super) fn put_together(
+        &mut self,
+        request: &Request,
+        parts: Vec<Response>,
+        missing: usize,
+    ) -> Response {
+        if let Request::Status { first, partitions_max } = request {
+            let mut status = self.status_of(*first, *partitions_max);
+            for part in parts {
+                if let Ok(Reply::Status(part)) = part {
+                    add_status(&mut status, *part);
+                }
+            }
+            cut_status(&mut status, usize::try_from(*partitions_max).unwrap_or(usize::MAX));
+            status.trim_waits(first.get());
+            return Ok(Reply::Status(Box::new(status)));
+        }
+        if missing > 0 {
+            let why = "a shard of this node does not answer: it may be opening its log. Try again";
+            return Err(RequestError::unavailable(UnavailableReason::Opening, why));
+        }
+        let mut led = 0;
+        for part in parts {
+            if let Reply::Drained { leads } = part? {
+                led += leads;
+            }
+        }
+        match request {
+            Request::Drain { drained } => Ok(Reply::Drained { leads: led + self.set_drained(*drained) }),
+            Request::AcceptTime => Ok(Reply::TimeAccepted { step_ms: self.steady.accept() }),
+            Request::Raise => self.raise().map(|level| Reply::Raised { level }),
+            _ => Err(RequestError::Unknown),
+        }
     }
 }
 
@@ -216,4 +324,85 @@ fn scrub(shard: ShardId, stats: &ScrubStats) -> ScrubStatus {
         rewritten: stats.rewritten,
         last: stats.last.clone(),
     })
+}
+
+/// Merges the bounds of another shard into those of the node. The fullest shard represents all.
+fn add_bounds(all: &mut Vec<BoundStatus>, part: Vec<BoundStatus>) {
+    for bound in part {
+        match all.iter_mut().find(|known| known.name == bound.name) {
+            Some(known) if known.used < bound.used => *known = bound,
+            Some(_) => {}
+            None => all.push(bound),
+        }
+    }
+}
+
+/// Adds another shard's status to that of the node.
+fn add_status(all: &mut NodeStatus, part: NodeStatus) {
+    all.partitions.extend(part.partitions);
+    all.next_partition = all.next_partition.into_iter().chain(part.next_partition).min();
+    all.connected.extend(part.connected);
+    all.connected.sort_unstable();
+    all.connected.dedup();
+    all.stalled_ms = all.stalled_ms.max(part.stalled_ms);
+    all.ranks_behind_ms = all.ranks_behind_ms.max(part.ranks_behind_ms);
+    all.time_step_ms = std::cmp::max_by_key(all.time_step_ms, part.time_step_ms, |step| step.unsigned_abs());
+    all.stalls += part.stalls;
+    all.waiting_bytes += part.waiting_bytes;
+    all.disk_free_bytes = all.disk_free_bytes.or(part.disk_free_bytes);
+    all.disk_needed_bytes += part.disk_needed_bytes;
+    all.disk_log_bytes += part.disk_log_bytes;
+    if all.disk_trouble.is_empty() {
+        all.disk_trouble = part.disk_trouble;
+    }
+    add_bounds(&mut all.bounds, part.bounds);
+    for wait in part.waits {
+        // Each shard has a steady clock, but the node reports a wait for the time only once.
+        if wait.kind != "time" || all.waits.iter().all(|known| known.kind != wait.kind) {
+            all.waits.push(wait);
+        }
+    }
+    all.scrub.extend(part.scrub);
+    all.scrub.sort_by_key(|scrub| scrub.shard);
+}
+
+/// Keeps at most the first `most` partitions. Those that a shard did not list come with the next request.
+fn cut_status(all: &mut NodeStatus, most: usize) {
+    all.partitions.sort_by_key(|partition| partition.partition);
+    if let Some(next) = all.next_partition {
+        all.partitions.retain(|partition| partition.partition < next);
+    }
+    if let Some(first) = all.partitions.get(most) {
+        all.next_partition = Some(first.partition);
+        all.partitions.truncate(most);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the status of one of `shards` shards, which holds its share of 20 partitions.
+    fn part(shard: u64, shards: u64, first: u64, most: usize) -> NodeStatus {
+        let mut held = (shard..20).step_by(shards as usize).filter(|partition| *partition >= first);
+        let partitions: Vec<PartitionStatus> =
+            held.by_ref().take(most).map(|partition| filled!(PartitionStatus { partition })).collect();
+        filled!(NodeStatus { partitions, next_partition: held.next() })
+    }
+
+    #[test]
+    fn a_status_in_pieces_names_each_partition_once() {
+        for (shards, most) in [(2, 3), (3, 1), (4, 7), (4, 100)] {
+            let (mut named, mut first) = (Vec::new(), Some(0));
+            while let Some(from) = first {
+                let mut all = part(0, shards, from, most);
+                (1..shards).for_each(|shard| add_status(&mut all, part(shard, shards, from, most)));
+                cut_status(&mut all, most);
+                assert!(all.partitions.len() <= most);
+                named.extend(all.partitions.iter().map(|partition| partition.partition));
+                first = all.next_partition;
+            }
+            assert_eq!(named, (0..20).collect::<Vec<u64>>(), "{shards} shards, {most} at a time");
+        }
+    }
 }

@@ -5,15 +5,14 @@
 //! after two election time-outs. Before that, a node that has led stays for a heartbeat interval and redirects its
 //! clients, because an append that meets a closed connection would end as unknown.
 
-use super::turn::split;
-use super::{DRAIN_MAX, Shard};
-use crate::request::{Level, Request, RequestError, UnavailableReason};
 use std::collections::BTreeSet;
-use tidelog_io::Io;
+use std::time::Duration;
 use tidelog_types::{Monotonic, PartitionId};
 
 /// The maximum election time-outs for the transfers: one to catch up, one for the last part.
 const TIMEOUTS_MAX: u32 = 2;
+/// How long a stopping shard waits for what is in flight.
+const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 /// The progress of a clean stop. Each step ends at `until` at the latest.
 #[derive(Debug)]
@@ -52,90 +51,90 @@ impl Stop {
             }
         }
     }
-}
 
-impl Shard {
-    /// Begins a clean stop: leaderships are transferred, new work is refused, work in flight drains, and the WAL is
-    /// sealed.
-    pub fn stop(&mut self) {
-        if !self.stop.has_begun() {
-            let until = self.clock.now.after(self.options.election_timeout * TIMEOUTS_MAX);
-            self.stop = Stop::Transferring { until, left: None };
+    /// Begins the stop, unless it has begun.
+    pub(super) fn begin(&mut self, now: Monotonic, election_timeout: Duration) {
+        if !self.has_begun() {
+            *self = Stop::Transferring { until: now.after(election_timeout * TIMEOUTS_MAX), left: None };
         }
     }
 
-    /// Transfers this shard's leaderships, and begins to refuse new work when that has ended.
-    pub(super) fn leave(&mut self, io: &mut dyn Io) {
-        let now = self.clock.now;
-        let (until, mut led) = match &mut self.stop {
-            Stop::Transferring { until, left } => (*until, left.take()),
-            Stop::Redirecting { until } if now >= *until => (*until, None),
+    /// Takes the next step if it is due. `transfer` is given while the WAL is open. It gets its previous result, and
+    /// returns the partitions that have no other leader yet.
+    pub(super) fn advance(
+        &mut self,
+        now: Monotonic,
+        heartbeat: Duration,
+        transfer: Option<impl FnOnce(Option<BTreeSet<PartitionId>>) -> BTreeSet<PartitionId>>,
+    ) {
+        match (&mut *self, transfer) {
+            (Stop::Transferring { until, left }, Some(transfer)) if now < *until => {
+                let has_led = left.is_some();
+                let led = transfer(left.take());
+                if !led.is_empty() {
+                    *left = Some(led);
+                    return;
+                }
+                if has_led {
+                    *self = Stop::Redirecting { until: now.after(heartbeat) };
+                    return;
+                }
+            }
+            (Stop::Transferring { left: Some(late), .. }, _) => {
+                tracing::warn!(
+                    partitions = late.len(),
+                    "stopping: some leaderships were not handed over in time"
+                );
+            }
+            (Stop::Transferring { .. }, _) => {}
+            (Stop::Redirecting { until }, _) if now >= *until => {}
             _ => return,
-        };
-        let first = led.is_none();
-        if let Some((replicas, mut cx)) =
-            split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
-            && now < until
-        {
-            let led = led.get_or_insert_with(|| {
-                let led = replicas.partitions.iter().filter(|(_, p)| p.replica().is_leader());
-                led.filter(|(_, p)| !p.replica().peers().is_empty()).map(|(id, _)| id).collect()
-            });
-            led.retain(|id| {
-                let Some(p) = replicas.partitions.get_mut(*id) else { return false };
-                if !p.replica().is_leader() {
-                    return p.replica().leader().is_none();
-                }
-                if p.replica().transferring_to().is_some() {
-                    return true;
-                }
-                replicas.touched.insert(*id);
-                let begun = p.begin_transfer(&mut cx, None);
-                if let Err(why) = &begun {
-                    tracing::warn!(partition = %id, %why, "the node stops while it leads: an election follows");
-                }
-                begun.is_ok()
-            });
-            if !led.is_empty() {
-                self.stop = Stop::Transferring { until, left: Some(std::mem::take(led)) };
-                return;
-            }
-            if !first {
-                self.stop = Stop::Redirecting { until: now.after(self.options.heartbeat) };
-                return;
-            }
-        }
-        if let Some(late) = led.filter(|led| !led.is_empty()) {
-            tracing::warn!(
-                partitions = late.len(),
-                "stopping: some leaderships were not handed over in time"
-            );
         }
         tracing::info!(
             "stopping: requests under way are answered for up to {} s, then the log is sealed",
             DRAIN_MAX.as_secs()
         );
-        self.stop = Stop::Finishing { until: now.after(DRAIN_MAX) };
+        *self = Stop::Finishing { until: now.after(DRAIN_MAX) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEARTBEAT: Duration = Duration::from_millis(10);
+
+    fn at(ms: u64) -> Monotonic {
+        Monotonic(0).after(Duration::from_millis(ms))
     }
 
-    /// Whether the node was asked to stop.
-    pub(crate) fn is_to_stop(&self) -> bool {
-        self.stop.has_begun() || self.inbox.life_cycle.is_stopping()
+    fn begun() -> Stop {
+        let mut stop = Stop::NotAsked;
+        stop.begin(at(0), Duration::from_millis(100));
+        stop
     }
 
-    /// Returns the refusal of a request while the node stops. Requests for a leader are redirected to the new one.
-    pub(super) fn refused_for_stop(&self, partition: PartitionId, request: &Request) -> RequestError {
-        let replica = self.state.open().and_then(|life| life.replicas.partitions.get(partition));
-        let leader = replica.and_then(|p| p.replica().leader()).filter(|node| *node != self.options.node);
-        match request {
-            Request::Read { level: Level::Local | Level::Stale(_), .. } | Request::Snapshot { .. } => {}
-            _ if leader.is_some() => {
-                let address =
-                    leader.and_then(|node| self.addresses.of(node, partition)).map(|at| at.to_string());
-                return RequestError::NotLeader { hint: leader, address };
-            }
-            _ => {}
-        }
-        RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping")
+    /// Advances the stop of a shard that still leads `led` partitions. Returns whether it refuses work.
+    fn advance(stop: &mut Stop, ms: u64, led: u64) -> bool {
+        stop.advance(at(ms), HEARTBEAT, Some(|_| (0..led).map(PartitionId).collect()));
+        stop.refuses_work()
+    }
+
+    #[test]
+    fn only_a_shard_that_has_led_stays_to_redirect_its_clients() {
+        assert!(advance(&mut begun(), 0, 0));
+        let mut stop = begun();
+        assert!(!advance(&mut stop, 0, 2) && !advance(&mut stop, 5, 0) && !advance(&mut stop, 14, 0));
+        assert_eq!(stop.deadline(), Some(at(15)));
+        assert!(advance(&mut stop, 15, 0));
+    }
+
+    #[test]
+    fn transfers_get_two_election_timeouts_however_often_the_stop_is_asked_for() {
+        let mut stop = begun();
+        stop.begin(at(150), Duration::from_millis(100));
+        assert!(!advance(&mut stop, 199, 1) && advance(&mut stop, 200, 1));
+        assert!(advance(&mut stop, 300, 1));
+        assert_eq!(stop.deadline(), Some(at(200).after(DRAIN_MAX)));
     }
 }

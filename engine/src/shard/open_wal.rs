@@ -1,0 +1,182 @@
+//! A shard's open WAL and everything that depends on it, from one opening to the next.
+
+use super::recovery::Founding;
+use super::replicas::Replicas;
+use super::state::State;
+use crate::model::address_book::AddressBook;
+use crate::model::options::Options;
+use crate::model::transport::{PeerShard, Transport};
+use crate::replica::{Applying, Context, Outbox, Scratch};
+use crate::request::Request;
+use crate::services::{BatchDelay, Leases, Liveness, LogLoad, ReadScheduler};
+use crate::snapshot::Snapshots;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tidelog_consensus::Disk;
+use tidelog_io::Io;
+use tidelog_metadata::Granted;
+use tidelog_types::{Clock, Monotonic};
+use tidelog_wal::{Wal, WalError};
+
+/// The size at which the growing batch takes no more from the inbox. With two halves, one is encoded while the other is
+/// being written. A batch that took everything would leave its writers idle meanwhile.
+const BATCH_BYTES_ENOUGH: usize = 2 << 20;
+
+/// The open WAL and everything that depends on it. They are dropped and reopened together.
+pub(super) struct OpenWal {
+    pub(super) cluster: u32,
+    pub(super) founding: Founding,
+    pub(super) wal: Wal,
+    pub(super) reads: ReadScheduler,
+    pub(super) returning: BatchDelay,
+    pub(super) beats: Liveness,
+    load: LogLoad,
+    applying: Applying,
+    /// The fencing tokens that the consistent core has granted, as far as this node knows.
+    pub(super) granted: Option<Arc<Granted>>,
+    pub(super) outbox: Outbox,
+    scratch: Scratch,
+    pub(super) replicas: Replicas,
+    pub(super) snapshots: Snapshots,
+    /// The health of the disk, as of this turn.
+    pub(super) disk: Disk,
+    /// The time since which steps have waited for room while the WAL has no write in flight that would make any.
+    blocked_since: Option<Monotonic>,
+    /// The failure of the WAL, until the turn has given it all of its completions.
+    pub(super) failure: Option<WalError>,
+}
+
+/// The replicas, the snapshots, and the context for a call into one of them.
+pub(super) type Parts<'a> = (&'a mut Replicas, &'a mut Snapshots, Context<'a>);
+
+impl OpenWal {
+    pub(super) fn new(
+        options: &Options,
+        cluster: u32,
+        founding: Founding,
+        wal: Wal,
+        replicas: Replicas,
+        disk: Disk,
+    ) -> OpenWal {
+        let mut outbox = Outbox::default();
+        replicas.partitions.iter().filter(|(_, p)| p.is_damaged()).for_each(|(id, _)| outbox.damaged(id));
+        OpenWal {
+            cluster,
+            founding,
+            wal,
+            reads: ReadScheduler::new(options.catch_up_rate),
+            returning: BatchDelay::default(),
+            beats: Liveness::new(options.heartbeat, options.election_timeout, Leases::of(options)),
+            load: LogLoad::default(),
+            applying: Applying::default(),
+            granted: None,
+            outbox,
+            scratch: Scratch::default(),
+            replicas,
+            snapshots: Snapshots::new(options.data_dir.clone()),
+            disk,
+            blocked_since: None,
+            failure: None,
+        }
+    }
+
+    /// Registers the channels that were established before the WAL was opened.
+    pub(super) fn connect(&mut self, peers: &BTreeSet<PeerShard>, clock: Clock) {
+        for peer in peers {
+            self.beats.connected(*peer);
+            self.replicas.shared_with(*peer).for_each(|p| p.peer_up(clock, peer.node));
+        }
+        self.replicas.touch_all();
+    }
+
+    /// Borrows the parts separately.
+    #[inline]
+    pub(super) fn split<'a>(
+        &'a mut self,
+        io: &'a mut dyn Io,
+        transport: &'a mut dyn Transport,
+        clock: Clock,
+        addresses: &'a AddressBook,
+    ) -> Parts<'a> {
+        let cx = Context {
+            io,
+            wal: &mut self.wal,
+            transport,
+            reads: &mut self.reads,
+            returning: &mut self.returning,
+            beats: &mut self.beats,
+            load: &self.load,
+            applying: &mut self.applying,
+            granted: &self.granted,
+            outbox: &mut self.outbox,
+            scratch: &mut self.scratch,
+            clock,
+            disk: self.disk,
+            cluster: self.cluster,
+            addresses,
+        };
+        (&mut self.replicas, &mut self.snapshots, cx)
+    }
+
+    /// Whether the growing batch has no room for more requests of this process, or should have none.
+    pub(super) fn has_enough(&self) -> bool {
+        self.replicas.has_queued_requests() || self.wal.growing_bytes() >= BATCH_BYTES_ENOUGH
+    }
+
+    /// Whether a request of this process must stay in the inbox because the batch is full. Requests that write nothing
+    /// need not.
+    pub(super) fn has_enough_for(&self, request: &Request) -> bool {
+        self.has_enough() && self.replicas.writes(request)
+    }
+
+    /// Updates the write load, and returns the start time of the oldest write that is not durable. Steps that wait for
+    /// room in an idle WAL count as a write.
+    pub(super) fn observe_writes(&mut self, now: Monotonic) -> Option<Monotonic> {
+        self.load.observe(now, self.wal.written_bytes());
+        let writing = self.wal.writing_since();
+        let waits = self.replicas.waits_for_room() || self.outbox.has_blocked();
+        self.blocked_since = (waits && writing.is_none()).then(|| self.blocked_since.unwrap_or(now));
+        writing.or(self.blocked_since)
+    }
+
+    /// Queues the shard heartbeats that are due, and the answers to those of this turn.
+    pub(super) fn send_heartbeats(&mut self, transport: &mut dyn Transport, clock: Clock) {
+        let opening = self.wal.epoch();
+        transport.note_durable(opening, self.wal.reported_batch());
+        if self.beats.are_due(clock.now) {
+            self.replicas.queue_marks(&mut self.beats);
+        }
+        self.beats.send(clock, opening, self.disk, |peer, beat| transport.beat(peer, beat));
+    }
+
+    /// Whether no request or message is under way.
+    pub(super) fn is_idle(&self) -> bool {
+        self.reads.waiting() == 0 && self.replicas.are_idle()
+    }
+
+    /// The earliest time at which one of the parts has work without any input.
+    pub(super) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
+        let deadlines = [
+            self.wal.deadline(),
+            self.snapshots.deadline(),
+            self.replicas.deadline(&self.snapshots, now),
+            self.beats.deadline(),
+            self.returning.deadline(),
+            self.reads.deadline(&self.load, now),
+            self.applying.is_waited_for().then_some(now),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+}
+
+/// Splits an open WAL's state into the replicas and the context for a call into one of them.
+pub(super) fn split<'a>(
+    state: &'a mut State,
+    io: &'a mut dyn Io,
+    transport: &'a mut dyn Transport,
+    clock: Clock,
+    addresses: &'a AddressBook,
+) -> Option<(&'a mut Replicas, Context<'a>)> {
+    let (replicas, _, cx) = state.open_mut()?.split(io, transport, clock, addresses);
+    Some((replicas, cx))
+}

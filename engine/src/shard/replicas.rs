@@ -1,0 +1,843 @@
+//! The replicas of a shard, and the work that waits for them.
+//!
+//! A shard may have thousands of replicas, of which a turn visits few. Each input goes to the replica that it concerns,
+//! and marks that replica as *touched*. The end of the turn visits each touched replica once. Inputs for which the
+//! growing batch has no room wait here, in order.
+
+use super::DISK_FULL;
+use super::arrivals::Arrivals;
+use super::kept_logs::KeptLogs;
+use super::members::{Former, FormerReplicas};
+use crate::mailbox::events::{Event, EventHub};
+use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::marks::Leadership;
+use crate::mailbox::origin::Origin;
+use crate::model::transport::{Beat, PeerBody, PeerMessage, PeerShard};
+use crate::replica::schedule::{AHEAD, Idle, Partitions, Ticks, Touched, Visits};
+use crate::replica::{Context, PartitionReplica};
+use crate::request::{Request, RequestError, UnavailableReason};
+use crate::services::{Liveness, ReadFor};
+use crate::snapshot::Snapshots;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+use tidelog_consensus::{DamagedRange, Free, Message, Restored, Role};
+use tidelog_metadata::Map;
+use tidelog_types::memory::QUEUE_KEPT;
+use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId, Position, Ticket};
+use tidelog_wal::{ReadError, ReadId, Run, Wal, WalError, WalEvent};
+
+/// The maximum number of a shard's replicas that campaign at once. Thousands of elections together would take longer
+/// than their time-outs, and restart.
+const CAMPAIGNS_MAX: usize = 512;
+/// The delay between two groups of `CAMPAIGNS_MAX` campaigns.
+const CAMPAIGNS_EVERY: Duration = Duration::from_millis(20);
+/// The time per partition over which the elections are spread after a peer's process has ended.
+const CAMPAIGN_SPREAD: Duration = Duration::from_micros(20);
+/// The spacing at which quiesced leaders contact a peer that has reconnected.
+const GREET_EVERY: Duration = Duration::from_micros(20);
+
+/// The replicas of a shard with their pending work.
+#[derive(Default)]
+pub(super) struct Replicas {
+    pub(super) partitions: Partitions,
+    /// When each replica wants its tick.
+    ticks: Ticks,
+    /// Leaders that were touched since the last shard heartbeat, so their marks may have moved.
+    marked: Touched,
+    /// Replicas that are campaigning.
+    candidates: BTreeSet<PartitionId>,
+    /// Touched in this turn: marks to publish, ticks to reschedule, peers to feed.
+    pub(super) touched: Touched,
+    /// A spare list that is reused for `touched`.
+    visited: Vec<PartitionId>,
+    idle: Idle,
+    /// Prefetches the replicas that the current events concern.
+    visits: Visits,
+    /// Partitions whose entries wait for the WAL's next batch before they can be sent.
+    unsent: Vec<PartitionId>,
+    /// Peer messages of this turn.
+    messages: VecDeque<(NodeId, PeerMessage)>,
+    /// Shard heartbeats of this turn.
+    heartbeats: Vec<(PeerShard, Beat)>,
+    /// Peer messages, and requests, that wait for room in the growing batch, in order.
+    arrivals: Arrivals,
+    requests: VecDeque<(Origin, PartitionId, Request)>,
+    /// Snapshots that are due.
+    due: BTreeSet<PartitionId>,
+    /// Replicas that need a snapshot to catch up.
+    lacking: BTreeSet<PartitionId>,
+    /// The disk has no space for another segment.
+    pub(super) full: bool,
+    /// Replicas that have left their partitions.
+    pub(super) former: FormerReplicas,
+    /// The retained logs of removed replicas.
+    kept_logs: KeptLogs,
+    /// This node's data directory as messages name it: [`crate::model::transport::Ends::directory`].
+    directory: Incarnation,
+}
+
+/// A change of a replica that the end of a turn has found.
+pub(super) enum Change {
+    Leadership(Leadership),
+    Members,
+}
+
+impl Replicas {
+    /// `peer_bytes_max` bounds the peer messages that wait for room.
+    pub(super) fn new(directory: Incarnation, peer_bytes_max: usize) -> Replicas {
+        Replicas { arrivals: Arrivals::new(peer_bytes_max), directory, ..Replicas::default() }
+    }
+
+    pub(super) fn touch_all(&mut self) {
+        self.partitions.iter().for_each(|(id, _)| self.touched.insert(id));
+    }
+
+    /// The replicas of the partitions that this shard has in common with a peer's.
+    pub(super) fn shared_with(&mut self, peer: PeerShard) -> impl Iterator<Item = &mut PartitionReplica> {
+        self.partitions.iter_mut().filter(move |p| peer.holds(p.id()))
+    }
+
+    /// Passes a peer's message to its replica. Returns the part for which there is no room.
+    fn give_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: NodeId,
+        message: PeerMessage,
+    ) -> Option<PeerMessage> {
+        if let Some((id, by)) = self.joining(&message) {
+            cx.outbox.added(id, by);
+            return None;
+        }
+        let partition = self.partitions.get_mut(message.partition)?;
+        self.touched.insert(message.partition);
+        partition.message(cx, from, message)
+    }
+
+    /// Whether steps of replicas wait for room in the WAL.
+    pub(super) fn waits_for_room(&self) -> bool {
+        !self.full && (!self.arrivals.is_empty() || !self.requests.is_empty())
+    }
+
+    /// Whether a request is for the log of a replica that leads here.
+    pub(super) fn writes(&self, request: &Request) -> bool {
+        let partition = request.partition().and_then(|id| self.partitions.get(id));
+        partition.is_some_and(|partition| partition.writes(request))
+    }
+
+    /// Passes a request to its replica, or queues it behind those that wait for room if it may need some too.
+    pub(super) fn give(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        partition: PartitionId,
+        request: Request,
+    ) {
+        if self.requests.is_empty() || !self.writes(&request) {
+            self.give_front(cx, origin, partition, request);
+        } else {
+            self.requests.push_back((origin, partition, request));
+        }
+    }
+
+    /// After a change of leadership, refuses the queued requests for partitions that this node no longer leads.
+    fn turn_away(&mut self, cx: &mut Context<'_>) {
+        for (origin, partition, request) in std::mem::take(&mut self.requests) {
+            if self.writes(&request) {
+                self.requests.push_back((origin, partition, request));
+            } else if let Some(p) = self.partitions.get_mut(partition)
+                && let Err((origin, request)) = p.request(cx, origin, request)
+            {
+                self.requests.push_back((origin, partition, request));
+            }
+        }
+    }
+
+    /// Passes the first queued request to its replica. Returns `false`, and leaves it first, if there is no room for
+    /// it.
+    fn give_front(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        partition: PartitionId,
+        request: Request,
+    ) -> bool {
+        self.touched.insert(partition);
+        let Some(p) = self.partitions.get_mut(partition) else { return true };
+        match p.request(cx, origin, request) {
+            Ok(()) => true,
+            Err((origin, request)) => {
+                self.requests.push_front((origin, partition, request));
+                false
+            }
+        }
+    }
+
+    /// Whether requests wait for room in the growing batch.
+    pub(super) fn has_queued_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// The number of this turn's peer messages that are not delivered yet.
+    pub(super) fn messages(&self) -> usize {
+        self.messages.len()
+    }
+
+    /// The bytes of the peer messages that wait for room.
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.arrivals.bytes()
+    }
+
+    /// Whether no request and no peer message waits.
+    pub(super) fn are_idle(&self) -> bool {
+        self.requests.is_empty()
+            && self.arrivals.is_empty()
+            && self.partitions.iter().all(|(_, p)| p.waiting() == 0)
+    }
+
+    /// The time of the next tick, or `now` if the snapshots have not heard of a replica's need yet.
+    pub(super) fn deadline(&self, snapshots: &Snapshots, now: Monotonic) -> Option<Monotonic> {
+        // A snapshot that is wanted already waits for its own time; touching its replica does not make it due earlier.
+        let is_due = self.due.iter().any(|id| !snapshots.has(*id))
+            || self.lacking.iter().any(|id| !snapshots.is_fetching(*id));
+        if is_due { Some(now) } else { self.ticks.next() }
+    }
+
+    /// Announces the partitions of the requests that follow, so that their replicas are prefetched.
+    pub(super) fn expect_requests(&mut self, ids: impl Iterator<Item = PartitionId>) {
+        self.visits.begin(&self.partitions, ids);
+    }
+
+    /// Prefetches before the next of the announced requests.
+    pub(super) fn prefetch(&mut self, wal: &Wal) {
+        self.visits.next(&self.partitions, Some(wal));
+    }
+
+    /// Answers all requests that wait for the WAL.
+    pub(super) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
+        for wanted in cx.reads.abandon() {
+            cx.respond_reader(wanted, Err(RequestError::unavailable(reason, why)));
+        }
+        for (origin, _, _) in self.requests.drain(..) {
+            cx.respond(origin, Err(RequestError::unavailable(reason, why)));
+        }
+        self.partitions.iter_mut().for_each(|p| p.abandon(cx, reason, why));
+    }
+
+    // --- peers -------------------------------------------------------------------------------------------
+
+    /// Queues a peer's message for [`Self::deliver`].
+    pub(super) fn receive(&mut self, from: NodeId, message: PeerMessage) {
+        self.messages.push_back((from, message));
+    }
+
+    /// Queues a shard heartbeat for [`Self::hear_heartbeats`].
+    pub(super) fn receive_heartbeat(&mut self, from: PeerShard, beat: Beat) {
+        self.heartbeats.push((from, beat));
+    }
+
+    /// Delivers the peer messages that waited for room, then those of this turn, and then the requests that waited.
+    pub(super) fn deliver(&mut self, cx: &mut Context<'_>) {
+        while let Some((from, message, held)) = self.arrivals.pop() {
+            match self.give_message(cx, from, message) {
+                Some(rest) => {
+                    self.arrivals.put_back(from, rest, held);
+                    break;
+                }
+                None => {
+                    let dropped = self.arrivals.over();
+                    if dropped > 0 {
+                        tracing::info!(
+                            dropped,
+                            "the log takes records again; messages were dropped meanwhile"
+                        );
+                    }
+                }
+            }
+        }
+        // Entries that find no room wait in order. Messages without entries (heartbeats, votes) do not wait behind
+        // them.
+        let pool = cx.io.buffers();
+        let mut messages = std::mem::take(&mut self.messages);
+        self.visits.begin(&self.partitions, messages.iter().map(|(_, message)| message.partition));
+        for (from, message) in messages.drain(..) {
+            self.visits.next(&self.partitions, Some(cx.wal));
+            let waits = !message.records.is_empty() && !self.arrivals.is_empty();
+            let left = if waits { Some(message) } else { self.give_message(cx, from, message) };
+            if let Some(left) = left {
+                self.arrivals.push(&pool, from, left);
+            }
+        }
+        self.messages = messages;
+        while let Some((origin, partition, request)) = self.requests.pop_front() {
+            if !self.give_front(cx, origin, partition, request) {
+                break;
+            }
+        }
+    }
+
+    /// Processes the heartbeats of this turn, after its messages. Detects peers whose heartbeats or answers are late.
+    pub(super) fn hear_heartbeats(&mut self, cx: &mut Context<'_>) {
+        let (mut came, now) = (std::mem::take(&mut self.heartbeats), cx.clock.now);
+        for (from, beat) in &came {
+            if cx.beats.ends_log(*from, beat) {
+                self.keep_answers(*from, cx.beats, cx.clock);
+            }
+            let changes = cx.beats.hear(cx.clock, *from, beat);
+            if changes.over {
+                self.visit_shared(*from, |p| {
+                    p.beats_unanswered(from.node);
+                    p.bond_ended(cx, from.node, None);
+                });
+            }
+            if changes.answers {
+                let Replicas { partitions, ticks, .. } = &mut *self;
+                for p in partitions.iter_mut().filter(|p| from.holds(p.id())) {
+                    p.beats_unanswered(from.node);
+                    ticks.want(p.id(), p.deadline());
+                }
+            }
+            for (id, generation) in beat.ended.iter().filter(|(id, _)| from.holds(*id)) {
+                if let Some(p) = self.partitions.get_mut(*id) {
+                    p.bond_ended(cx, from.node, Some(*generation));
+                    self.touched.insert(*id);
+                }
+            }
+            self.visits.begin(&self.partitions, beat.marks.iter().map(|(id, ..)| *id));
+            for (id, generation, mark) in &beat.marks {
+                self.visits.next(&self.partitions, Some(cx.wal));
+                if let Some(p) = self.partitions.get_mut(*id) {
+                    p.learn_mark(cx, from.node, *generation, *mark);
+                    self.touched.insert(*id);
+                }
+            }
+            if changes.vouches {
+                self.visit_shared(*from, |_| {});
+            }
+        }
+        if came.iter().any(|(_, beat)| beat.answers > 0) {
+            let mut readers = cx.beats.take_readers();
+            readers.retain(|id| {
+                self.partitions.get_mut(*id).is_some_and(|p| {
+                    self.touched.insert(*id);
+                    p.read_by_beats(cx)
+                })
+            });
+            cx.beats.keep_readers(readers);
+        }
+        while let Some((peer, heard)) = cx.beats.take_silent(now) {
+            tracing::info!(%peer, "no beat has come for an election time-out");
+            self.visit_shared(peer, |p| p.unvouch(peer.node, heard));
+        }
+        while let Some(peer) = cx.beats.take_unanswered(now) {
+            tracing::info!(%peer, "beats were not answered for an election time-out");
+            self.visit_shared(peer, |p| p.beats_unanswered(peer.node));
+        }
+        came.clear();
+        self.heartbeats = came;
+    }
+
+    /// Queues the high-water marks that have moved for the next shard heartbeats.
+    pub(super) fn queue_marks(&mut self, beats: &mut Liveness) {
+        let ids = self.marked.take(std::mem::take(&mut self.visited));
+        self.visits.begin(&self.partitions, ids.iter().copied());
+        for &id in &ids {
+            self.visits.next(&self.partitions, None);
+            let Some(p) = self.partitions.get_mut(id) else { continue };
+            p.take_marks(|node, generation, mark| beats.queue_mark(node, id, generation, mark));
+        }
+        self.visited = ids;
+    }
+
+    /// Handles a new channel to a peer's shard. Quiesced leaders contact the peer one after the other, because
+    /// thousands at once would delay the heartbeats to all other nodes.
+    pub(super) fn peer_up(
+        &mut self,
+        beats: &mut Liveness,
+        clock: Clock,
+        peer: PeerShard,
+        election_timeout: Duration,
+    ) {
+        if beats.has_channel(peer) {
+            self.keep_answers(peer, beats, clock);
+        }
+        beats.connected(peer);
+        let longest = election_timeout / 4;
+        let Replicas { partitions, touched, ticks, .. } = self;
+        let mut quiet = 0;
+        for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
+            let was_quiet = p.replica().is_quiet();
+            p.note_pledge(beats, clock);
+            p.unvouch(peer.node, clock.now);
+            p.peer_up(clock, peer.node);
+            if was_quiet {
+                p.greet_at(clock.now.after((GREET_EVERY * quiet).min(longest)));
+                ticks.want(p.id(), p.deadline());
+                quiet += 1;
+            } else {
+                touched.insert(p.id());
+            }
+        }
+    }
+
+    /// Handles the end of a channel.
+    pub(super) fn peer_down(&mut self, beats: &mut Liveness, clock: Clock, peer: PeerShard) {
+        self.keep_answers(peer, beats, clock);
+        let heard = beats.disconnected(peer);
+        // The next channel may come from another process, whose messages must not follow those queued
+        // from this one.
+        self.arrivals.forget(peer);
+        let lost = |from: NodeId, of| from == peer.node && peer.holds(of);
+        self.messages.retain(|(from, message)| !lost(*from, message.partition));
+        self.heartbeats.retain(|(from, _)| *from != peer);
+        self.shared_with(peer).for_each(|p| {
+            heard.into_iter().for_each(|heard| p.unvouch(peer.node, heard));
+            p.peer_down(clock, peer.node);
+        });
+        self.touch_all();
+    }
+
+    /// Handles the end of a peer's process. Thousands of elections at once are spread a little.
+    pub(super) fn peer_ended(&mut self, clock: Clock, peer: PeerShard, election_timeout: Duration) {
+        let partitions = u32::try_from(self.partitions.iter().count()).unwrap_or(u32::MAX);
+        let spread = CAMPAIGN_SPREAD.saturating_mul(partitions);
+        let within = (election_timeout / 10).max(spread).min(election_timeout);
+        self.shared_with(peer).for_each(|p| p.process_ended(clock, peer.node, within));
+        self.touch_all();
+    }
+
+    /// Passes a peer's last answer, and the lease promises to it, to the replicas before the shard discards them. A
+    /// quiesced leader has not checked them for a long time, and would otherwise count the peer as silent since then.
+    fn keep_answers(&mut self, peer: PeerShard, beats: &Liveness, clock: Clock) {
+        self.shared_with(peer).for_each(|p| p.hear_beats(beats, clock));
+    }
+
+    /// Calls `visit` on each replica whose partition this shard shares with `peer`, and marks it for the end of the
+    /// turn.
+    fn visit_shared(&mut self, peer: PeerShard, mut visit: impl FnMut(&mut PartitionReplica)) {
+        let Replicas { partitions, touched, .. } = self;
+        for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
+            visit(p);
+            touched.insert(p.id());
+        }
+    }
+
+    // --- the WAL -----------------------------------------------------------------------------------------
+
+    /// Passes the events of the WAL to the replicas that they concern. Returns the failure of the WAL, if it reports one.
+    pub(super) fn handle_wal_events(
+        &mut self,
+        cx: &mut Context<'_>,
+        events: &mut Vec<WalEvent>,
+        hub: &EventHub,
+    ) -> Option<WalError> {
+        let durable = events.iter().filter_map(|event| match event {
+            WalEvent::Durable { partition, .. } => Some(*partition),
+            _ => None,
+        });
+        self.visits.begin(&self.partitions, durable);
+        let mut failure = None;
+        for event in events.drain(..) {
+            match event {
+                WalEvent::Durable { partition, ticket } => {
+                    self.visits.next(&self.partitions, Some(cx.wal));
+                    self.touched.insert(partition);
+                    if let Some(p) = self.partitions.get_mut(partition) {
+                        p.durable(cx, ticket);
+                    }
+                }
+                WalEvent::Read { read, result } => self.read_ended(cx, read, result),
+                // The WAL reports nothing durable from here on. It is closed and reopened after it has been given the
+                // rest of this turn's completions.
+                WalEvent::Fenced { error } => failure = Some(error),
+                WalEvent::Full => {
+                    tracing::warn!(
+                        "there is no disk space for another segment: appends are refused until there is"
+                    );
+                    self.full = true;
+                    hub.publish(Event::DiskFull);
+                    for (origin, _, _) in self.requests.drain(..) {
+                        cx.respond(origin, Err(DISK_FULL));
+                    }
+                }
+                WalEvent::Damaged { partition, first, last, generation, error } => {
+                    // No replica repairs a kept log, so its segment could otherwise never be reused.
+                    self.kept_logs.give_up(partition);
+                    self.touched.insert(partition);
+                    if let Some(p) = self.partitions.get_mut(partition) {
+                        p.note_damage(&error.to_string());
+                        p.found_damaged(cx, DamagedRange { first, last, generation });
+                    }
+                }
+                WalEvent::SnapshotWanted { partition } => {
+                    tracing::debug!(%partition, "the log is larger than its limit: this partition still needs the oldest segment");
+                    // A plain log has no snapshot to take, so its entries are moved instead.
+                    self.due.insert(partition);
+                }
+                WalEvent::SpaceBack => {
+                    tracing::info!("space for segments is back");
+                    self.full = false;
+                    hub.publish(Event::DiskHasSpace);
+                }
+            }
+        }
+        failure
+    }
+
+    fn read_ended(&mut self, cx: &mut Context<'_>, read: ReadId, result: Result<Run, ReadError>) {
+        let what = cx.reads.finish(read);
+        if let (Some(what), Err(error)) = (&what, &result) {
+            let partition = what.partition();
+            self.touched.insert(partition);
+            if let Some(p) = self.partitions.get_mut(partition) {
+                p.read_failed(cx, error);
+            }
+        }
+        let run = result.map_err(|error| match error {
+            ReadError::Busy => RequestError::busy(RETRY_AFTER),
+            error => {
+                tracing::warn!(%error, "a read from the log failed");
+                RequestError::unavailable(
+                    UnavailableReason::Unreadable,
+                    format!("the log could not be read: {error}"),
+                )
+            }
+        });
+        match what {
+            Some(ReadFor::Client { partition, wanted }) => {
+                match (run, self.partitions.get(partition)) {
+                    // The run was read from the log of an earlier replica.
+                    (Ok(run), Some(p)) if run.last > p.marks().high_water => {
+                        let error = RequestError::busy(RETRY_AFTER);
+                        cx.respond_reader(wanted, Err(error));
+                    }
+                    (Ok(run), Some(p)) => p.answer_read(cx, wanted, run),
+                    (Err(error), Some(p)) => p.refuse_read(cx, wanted, error),
+                    (Err(error), None) => cx.respond_reader(wanted, Err(error)),
+                    (Ok(_), None) => {
+                        let why = "the partition has no replica on this node any more";
+                        cx.respond_reader(
+                            wanted,
+                            Err(RequestError::unavailable(UnavailableReason::Other, why)),
+                        );
+                    }
+                }
+            }
+            Some(ReadFor::Peer { partition, peer }) => {
+                let bytes = run.as_ref().map_or(0, |run| run.read_bytes);
+                cx.reads.charge(cx.load, cx.clock.now, peer, bytes);
+                self.touched.insert(partition);
+                if let Some(p) = self.partitions.get_mut(partition) {
+                    p.fetched(peer, run.ok());
+                }
+            }
+            Some(ReadFor::Repair { partition, peer }) => {
+                if let (Ok(run), Some(p)) = (run, self.partitions.get(partition)) {
+                    p.give_run(cx, peer, run);
+                }
+            }
+            Some(ReadFor::Apply { partition }) => {
+                self.touched.insert(partition);
+                if let Some(p) = self.partitions.get_mut(partition) {
+                    p.apply_read(cx, run.ok());
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Writes the steps that waited for room, and submits the growing batch. With `may_wait`, the batch may wait for
+    /// writers that were just answered.
+    pub(super) fn write_batch(&mut self, cx: &mut Context<'_>, may_wait: bool) {
+        for id in cx.outbox.take_blocked() {
+            let Some(p) = self.partitions.get_mut(id) else { continue };
+            match p.write_waiting(cx) {
+                true => cx.outbox.blocked(id),
+                false => self.touched.insert(id),
+            }
+        }
+        let ready_bytes = (cx.wal.is_ready() && may_wait).then(|| cx.wal.growing_bytes());
+        if cx.returning.holds(cx.clock.now, ready_bytes) {
+            // The batch is submitted in a later turn.
+        } else if !cx.outbox.has_blocked() && !cx.outbox.has_damage() {
+            // No checkpoint begins while there is damage, which is found again only by reading the WAL that a
+            // checkpoint would skip. Here there is none, and every replica's steps are in the WAL, so their state
+            // may be saved.
+            let (partitions, former) = (&self.partitions, &self.former);
+            cx.wal.flush_saving(cx.io, &mut |id, out| {
+                if (id.0 as usize).is_multiple_of(AHEAD) {
+                    partitions.prefetch((id.0..=u64::MAX).take(AHEAD).map(PartitionId), None);
+                }
+                match (partitions.get(id), former.get(&id)) {
+                    (Some(p), _) => p.replica().save(out),
+                    (None, Some(former)) => out.extend_from_slice(&former.state),
+                    (None, None) => {}
+                }
+            });
+        } else {
+            cx.wal.flush(cx.io);
+        }
+    }
+
+    // --- the work of a turn ------------------------------------------------------------------------------
+
+    /// Serves clients' reads in order of arrival, up to the byte limit of a turn.
+    pub(super) fn serve_reads(&mut self, cx: &mut Context<'_>) {
+        cx.reads.begin_turn();
+        while let Some((id, wanted)) = cx.reads.next_waiting() {
+            // The reader has given up.
+            if !wanted.is_awaited() {
+                continue;
+            }
+            let Some(p) = self.partitions.get_mut(id) else {
+                let why = "the partition has no replica on this node any more";
+                cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Other, why)));
+                continue;
+            };
+            let served_now = p.serve_now(cx, wanted);
+            if p.parked() > 0 {
+                self.touched.insert(id); // its deadline may have changed
+            }
+            match served_now {
+                Ok(bytes) => cx.reads.served(bytes),
+                // The queue resumes when one of the disk reads in flight completes.
+                Err(wanted) => return cx.reads.wait_first(id, wanted),
+            }
+        }
+    }
+
+    /// At the start of a turn, resumes the state machines that had no share left in the last one.
+    pub(super) fn resume_applying(&mut self, cx: &mut Context<'_>) {
+        let now = cx.clock.now;
+        for id in cx.applying.begin(now) {
+            if let Some(p) = self.partitions.get_mut(id) {
+                p.apply(cx);
+                self.touched.insert(id);
+            }
+        }
+    }
+
+    /// Ticks the replicas whose time has come. `map` names further nodes that a candidate may ask.
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>, map: Option<&Map>) {
+        let now = cx.clock.now;
+        let mut postponed = 0;
+        while let Some(id) = self.ticks.pop(now) {
+            let Some(p) = self.partitions.get_mut(id) else { continue };
+            let at = p.deadline();
+            if at > now {
+                self.ticks.want(id, at);
+                continue;
+            }
+            self.touched.insert(id);
+            if p.replica().wants_to_campaign(now) && !self.candidates.contains(&id) {
+                if self.candidates.len() < CAMPAIGNS_MAX {
+                    self.candidates.insert(id);
+                } else {
+                    postponed += 1;
+                    let groups = u32::try_from(postponed / CAMPAIGNS_MAX).unwrap_or(u32::MAX);
+                    p.postpone_campaign(now, CAMPAIGNS_EVERY * (groups + 1));
+                }
+            }
+            if p.replica().wants_to_campaign(now) {
+                p.ask_strangers(cx, map);
+            }
+            p.tick(cx);
+        }
+    }
+
+    /// Takes the snapshots' next steps.
+    pub(super) fn run_snapshots(&mut self, cx: &mut Context<'_>, snapshots: &mut Snapshots) {
+        for id in std::mem::take(&mut self.due) {
+            if !snapshots.has(id) {
+                snapshots.want(id);
+            }
+        }
+        std::mem::take(&mut self.lacking).into_iter().for_each(|id| snapshots.lacks(id));
+        let Replicas { partitions, touched, .. } = self;
+        snapshots.run(cx, partitions, &mut |id| {
+            touched.insert(id);
+        });
+    }
+
+    /// Visits each touched replica: it sends its entries, publishes its marks and names its next tick. Returns whether a
+    /// period has ended after which idle queues give memory back.
+    pub(super) fn visit_touched(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut changed: impl FnMut(PartitionId, Change),
+    ) -> bool {
+        let now = cx.clock.now;
+        self.unsent.drain(..).for_each(|id| self.touched.insert(id));
+        cx.reads.sweep(cx.load, now).for_each(|id| self.touched.insert(id));
+        let touched = self.touched.take(std::mem::take(&mut self.visited));
+        self.visits.begin(&self.partitions, touched.iter().copied());
+        let mut led_otherwise = false;
+        for &id in &touched {
+            self.visits.next(&self.partitions, Some(cx.wal));
+            let Some(p) = self.partitions.get_mut(id) else { continue };
+            p.seek_repair(cx);
+            if p.pump(cx) {
+                self.unsent.push(id);
+            }
+            if p.publish() {
+                led_otherwise = true;
+                changed(id, Change::Leadership(p.leadership()));
+            }
+            if p.has_other_members() {
+                changed(id, Change::Members);
+            }
+            p.rely_on(cx.beats, now);
+            if p.tells_marks() {
+                self.marked.insert(id);
+            }
+            if !self.candidates.is_empty() && p.replica().role() != Role::Candidate {
+                self.candidates.remove(&id);
+            }
+            if !p.is_damaged() {
+                cx.outbox.repaired(id);
+            }
+            if !self.full && p.wants_snapshot(now) {
+                self.due.insert(id);
+            }
+            if !self.full && p.lacks_snapshot().is_some() {
+                self.lacking.insert(id);
+            }
+            self.ticks.want(id, p.deadline());
+        }
+        let period_ended = self.idle.turn(now, &touched, |id| {
+            self.partitions.get_mut(id).into_iter().for_each(PartitionReplica::shrink);
+            cx.wal.shrink(id);
+        });
+        if period_ended {
+            self.messages.shrink_to(QUEUE_KEPT);
+        }
+        self.visited = touched;
+        if led_otherwise {
+            self.turn_away(cx);
+        }
+        assert!(cx.scratch.is_settled(), "what a step of one replica asks for is done before the next one's");
+        period_ended
+    }
+
+    /// Transfers leaderships before a stop, and returns the partitions that have no other leader yet. `left` is the
+    /// result of the previous call, if there was one.
+    pub(super) fn transfer_leaderships(
+        &mut self,
+        cx: &mut Context<'_>,
+        left: Option<BTreeSet<PartitionId>>,
+    ) -> BTreeSet<PartitionId> {
+        let mut led = left.unwrap_or_else(|| {
+            let led = self.partitions.iter().filter(|(_, p)| p.replica().is_leader());
+            led.filter(|(_, p)| !p.replica().peers().is_empty()).map(|(id, _)| id).collect()
+        });
+        led.retain(|id| {
+            let Some(p) = self.partitions.get_mut(*id) else { return false };
+            if !p.replica().is_leader() {
+                return p.replica().leader().is_none();
+            }
+            if p.replica().transferring_to().is_some() {
+                return true;
+            }
+            self.touched.insert(*id);
+            let begun = p.begin_transfer(cx, None);
+            if let Err(why) = &begun {
+                tracing::warn!(partition = %id, %why, "the node stops while it leads: an election follows");
+            }
+            begun.is_ok()
+        });
+        led
+    }
+
+    // --- replicas that begin and end: see `members` ------------------------------------------------------
+
+    /// Returns the replica to create for a message whose addressee this node does not have. A leader must have sent the
+    /// message, and the replica must be newer than the one that is or was here.
+    fn joining(&self, message: &PeerMessage) -> Option<(PartitionId, Position)> {
+        let leads = matches!(
+            &message.message,
+            PeerBody::Raft(Message::Free(Free::Append(_) | Free::Base { .. } | Free::Heartbeat { .. }))
+        );
+        let (id, added) = (message.partition, message.ends.to);
+        let here = self.partitions.get(id).map(|p| p.replica());
+        // A replica with entries must first learn that it was removed, so that a false message cannot destroy its log.
+        if here.is_some_and(|replica| replica.last() != Position::ZERO) {
+            return None;
+        }
+        let here = here.map(|replica| replica.member().added);
+        let known =
+            here.or_else(|| self.former.get(&id).map(|former| former.added)).unwrap_or(Position::ZERO);
+        // Ignore a message for an earlier directory of this node, which may have confirmed entries as this replica.
+        let meant = message.ends.directory == self.directory;
+        (leads && meant && added > known).then_some((id, added))
+    }
+
+    /// Adds a replica that begins while the WAL is open.
+    pub(super) fn insert(&mut self, id: PartitionId, partition: PartitionReplica) {
+        self.former.remove(&id);
+        self.partitions.insert(id, partition);
+        self.touched.insert(id);
+    }
+
+    /// Adds a replica that had left its partition before the WAL was opened. Its log is kept until `kept_until`.
+    pub(super) fn insert_former(
+        &mut self,
+        id: PartitionId,
+        restored: &Restored,
+        kept_until: Option<Monotonic>,
+    ) {
+        self.former.insert(id, Former::of(restored));
+        if let Some(until) = kept_until {
+            self.kept_logs.keep(id, restored.added(), until);
+        }
+    }
+
+    /// Deletes the logs of removed replicas whose time is over.
+    pub(super) fn release_logs(&mut self, wal: &mut Wal, now: Monotonic) {
+        self.kept_logs.release(wal, now);
+    }
+
+    /// Ends a replica that has left its partition. Its log is kept for `removed_age`.
+    pub(super) fn end_replica(&mut self, cx: &mut Context<'_>, id: PartitionId, removed_age: Duration) {
+        let Some(partition) = self.partitions.get(id) else { return };
+        let added = partition.replica().member().added;
+        if cx.wal.append_removed(id, added).is_err() {
+            return cx.outbox.removed(id); // retried when there is room
+        }
+        let mut restored = Restored::joining(added, Ticket(0), cx.wal.promised(id));
+        restored.learn_members(partition.replica());
+        restored.remove();
+        self.former.insert(id, Former::of(&restored));
+        self.kept_logs.keep(id, added, cx.clock.now.after(removed_age));
+        self.drop_replica(cx, id);
+    }
+
+    /// Records in the WAL that the entry `added` has added a replica here, and drops an earlier one. Returns the state
+    /// from which the new replica starts, or `None` if the WAL has no room. The leader then sends again.
+    pub(super) fn begin_replica(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: PartitionId,
+        added: Position,
+    ) -> Option<Restored> {
+        let promise = cx.wal.promised(id);
+        let ticket = cx.wal.append_joined(id, added).ok()?;
+        self.kept_logs.forget(id);
+        tracing::info!(partition = %id, added = %added.index, "the partition has a replica on this node from now on");
+        self.drop_replica(cx, id);
+        Some(Restored::joining(added, ticket, promise))
+    }
+
+    /// Drops a replica, if there is one, and answers the requests that wait for it.
+    fn drop_replica(&mut self, cx: &mut Context<'_>, id: PartitionId) {
+        if let Some(mut partition) = self.partitions.remove(id) {
+            partition.abandon(
+                cx,
+                UnavailableReason::Other,
+                "the partition has no replica on this node any more",
+            );
+            partition.end_bond(cx.beats);
+            partition.end();
+            self.candidates.remove(&id);
+            cx.outbox.repaired(id);
+        }
+    }
+}
