@@ -88,6 +88,27 @@ impl LogRecord {
         stored
     }
 
+    /// Prepares a shard that starts: opens its WAL if the cluster is bootstrapped, and otherwise makes its state machines.
+    ///
+    /// # Errors
+    /// If the WAL or a state machine cannot be used.
+    pub(super) fn prepare(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
+        if self.identity.formed.is_some() { self.open_log(io, shard) } else { shard.make_first_machines() }
+    }
+
+    /// Opens the WAL again if the shard asks for that, and tells the peers. Returns whether it tried.
+    ///
+    /// # Errors
+    /// As [`Self::open_log`].
+    pub(super) fn reopen(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<bool, Error> {
+        let is_due = shard.wants_log();
+        if is_due {
+            self.open_log(io, shard)?;
+            shard.introduce(io, &self.identity);
+        }
+        Ok(is_due)
+    }
+
     /// Opens the shard's WAL and starts its replicas, or leaves the shard waiting for space.
     ///
     /// # Errors

@@ -40,35 +40,6 @@ use tidelog_types::{Address, ClusterId, Monotonic, NodeId, PartitionId, ShardId}
 /// Time for which a refusal is reported as the reason for waiting. A refused node reconnects within a few seconds.
 const REFUSAL_KEPT: Duration = Duration::from_secs(15);
 
-/// Builds a shard's hello. `identity` must have the openings of the shard's own WAL.
-fn hello_of(options: &Options, identity: &Identity, view: &NodeView) -> Hello {
-    Hello {
-        cluster_name: options.cluster_name.clone(),
-        node: options.node,
-        incarnation: identity.incarnation,
-        process: view.process,
-        shard: options.shard.get(),
-        shard_count: identity.shard_count,
-        ports: view.ports.clone(),
-        partitions: identity.partitions,
-        replication: identity.replication,
-        key_hash: identity.key_hash,
-        payload_bytes_max: tidelog_types::limits::PAYLOAD_BYTES_MAX as u32,
-        feature_level: options.feature_level,
-        feature_level_used: identity.feature_level,
-        heartbeat_ms: u32::try_from(options.heartbeat.as_millis()).unwrap_or(u32::MAX),
-        barred: identity.barred.is_some(),
-        joined: identity.joined,
-        openings: identity.openings.clone(),
-        formed: identity.formed.clone(),
-        statement: view
-            .book
-            .statement(options.node, identity.incarnation)
-            .filter(|_| view.address.is_some())
-            .cloned(),
-    }
-}
-
 /// The part that all shards of a process have in common: the identity, the bootstrap and the address book.
 pub struct Node {
     options: Options,
@@ -146,14 +117,9 @@ impl Node {
         } else {
             // The other shards open their WALs at the same time.
             node.publish(|_| {});
-            if node.record.identity.formed.is_some() {
-                node.open_log(io)?;
-            } else {
-                node.shard.make_first_machines()?;
-            }
+            node.record.prepare(io, &mut node.shard)?;
         }
-        node.shard.meet(io);
-        let address = node.shard.listen(io, node.hello(), known)?;
+        let address = node.shard.listen(io, &node.record.identity, known)?;
         node.publish(|view| view.address = address);
         node.state(io);
         node.opened = io.clock().now;
@@ -176,11 +142,7 @@ impl Node {
         }
         self.news = news;
         let told = self.hear_siblings(io)? || told;
-        let opens = self.shard.wants_log();
-        if opens {
-            self.open_log(io)?;
-            self.introduce(io);
-        }
+        let opens = self.record.reopen(io, &mut self.shard)?;
         let now = self.shard.clock().now;
         self.refusals.retain(|_, (at, _)| now.since(*at) < REFUSAL_KEPT);
         self.say_serving();
@@ -342,7 +304,7 @@ impl Node {
 
     /// Returns the hello of shard 0.
     pub fn hello(&self) -> Hello {
-        hello_of(&self.options, &self.record.identity, &self.view)
+        self.shard.hello(&self.record.identity)
     }
 
     // --- bootstrap: see `model::formation` -----------------------------------------------------------------
@@ -398,19 +360,14 @@ impl Node {
             view.formed = Some(formed.clone());
             view.feature_level = level.max(feature_level::FIRST);
         });
-        self.open_log(io)?;
+        self.record.open_log(io, &mut self.shard)?;
         self.share_book(io);
         Ok(())
     }
 
     /// Sends the current hello to the peers.
     fn introduce(&mut self, io: &mut dyn Io) {
-        let hello = self.hello();
-        self.shard.introduce(io, hello);
-    }
-
-    fn open_log(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        self.record.open_log(io, &mut self.shard)
+        self.shard.introduce(io, &self.record.identity);
     }
 
     // --- status ------------------------------------------------------------------------------------------

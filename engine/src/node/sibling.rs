@@ -3,7 +3,6 @@
 //! The node runs on the thread of shard 0. Every other shard opens its own WAL, on its own thread, when the node
 //! publishes on the [`Board`] that the cluster is bootstrapped. So reopening one WAL blocks no other shard.
 
-use super::hello_of;
 use super::log_record::LogRecord;
 use crate::mailbox::board::Board;
 use crate::mailbox::inbox::Commands;
@@ -28,7 +27,6 @@ pub struct Sibling {
     shard: Shard,
     /// `None` before the node has published its identity.
     record: Option<LogRecord>,
-    view: Arc<NodeView>,
     /// The `Board`'s number of the last view that this shard has seen.
     seen: u64,
     news: Vec<News>,
@@ -50,16 +48,7 @@ impl Sibling {
     ) -> Sibling {
         let board = Arc::clone(inbox.board.as_ref().expect("the shards of a node have a board"));
         let shard = Shard::new(io, options.clone(), transport, inbox, machines);
-        Sibling {
-            options,
-            board,
-            shard,
-            record: None,
-            view: Arc::default(),
-            seen: 0,
-            news: Vec::new(),
-            trouble: None,
-        }
+        Sibling { options, board, shard, record: None, seen: 0, news: Vec::new(), trouble: None }
     }
 
     /// Runs one turn. `wait` says how long it may wait for work.
@@ -72,22 +61,18 @@ impl Sibling {
         if let Some(view) = follows {
             self.follow(io, view)?;
         }
-        if self.record.is_none() {
+        let Some(record) = &mut self.record else {
             io.poll(wait, &mut Vec::new());
             return Ok(match self.shard.is_to_stop() {
                 true => Turn::Stopped,
                 false => Turn::Until(io.clock().now.after(LOOK_AGAIN)),
             });
-        }
+        };
         let turn = self.shard.turn(io, wait, &mut self.news)?;
         if turn == Turn::Stopped {
             return Ok(turn);
         }
-        let opens = self.shard.wants_log();
-        if opens {
-            self.open_log(io)?;
-            self.introduce(io);
-        }
+        let opens = record.reopen(io, &mut self.shard)?;
         self.report();
         let again = opens || self.board.has_newer(self.seen);
         Ok(if again { Turn::Until(self.shard.hurry(io)) } else { turn })
@@ -95,20 +80,14 @@ impl Sibling {
 
     /// Applies a new view of the node.
     fn follow(&mut self, io: &mut dyn Io, view: Arc<NodeView>) -> Result<(), Error> {
-        self.view = Arc::clone(&view);
         self.shard.see(Arc::clone(&view));
         let Some(identity) = &view.identity else { return Ok(()) };
         let Some(record) = &mut self.record else {
-            self.record = Some(LogRecord::of_sibling(io, identity, &self.options)?);
+            let record = self.record.insert(LogRecord::of_sibling(io, identity, &self.options)?);
             let known = peer_memory::load(io, &self.options)?;
             self.shard.load_time(io)?;
-            if identity.formed.is_some() {
-                self.open_log(io)?;
-            } else {
-                self.shard.make_first_machines()?;
-            }
-            self.shard.meet(io);
-            let address = self.shard.listen(io, self.hello(), known)?;
+            record.prepare(io, &mut self.shard)?;
+            let address = self.shard.listen(io, &record.identity, known)?;
             self.news.push(News::Listens(address));
             return Ok(());
         };
@@ -119,27 +98,12 @@ impl Sibling {
             self.shard.bar(barred);
         }
         if formed && !before.0 {
-            self.open_log(io)?;
+            record.open_log(io, &mut self.shard)?;
         }
         self.shard.meet(io);
-        self.introduce(io);
+        self.shard.introduce(io, &record.identity);
         self.shard.hurry(io);
         Ok(())
-    }
-
-    fn open_log(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        self.record.as_mut().map_or(Ok(()), |record| record.open_log(io, &mut self.shard))
-    }
-
-    fn hello(&self) -> crate::model::formation::Hello {
-        let record = self.record.as_ref().expect("a shard says hello when it knows its node");
-        hello_of(&self.options, &record.identity, &self.view)
-    }
-
-    /// Sends the current hello to the peers.
-    fn introduce(&mut self, io: &mut dyn Io) {
-        let hello = self.hello();
-        self.shard.introduce(io, hello);
     }
 
     /// Sends the shard's events to the node, except those of the bootstrap, which shard 0 handles.

@@ -69,7 +69,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::error::Error;
 use crate::model::formation::Hello;
-use crate::model::identity::Barred;
+use crate::model::identity::{Barred, Identity};
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
 use crate::model::space::Need;
@@ -243,9 +243,11 @@ impl Shard {
     pub(crate) fn listen(
         &mut self,
         io: &mut dyn Io,
-        hello: Hello,
+        identity: &Identity,
         known: PeerOpenings,
     ) -> Result<Option<SocketAddr>, Error> {
+        self.meet(io);
+        let hello = self.hello(identity);
         self.transport.remember(known);
         let address = self.transport.start(io, hello)?;
         self.steady.start(io.clock(), newest_timestamp(self.state.open()));
@@ -255,8 +257,39 @@ impl Shard {
         Ok(address)
     }
 
+    /// Builds the shard's hello. `identity` must have the openings of the shard's own WAL.
+    pub(crate) fn hello(&self, identity: &Identity) -> Hello {
+        let (options, view) = (&self.options, &self.node);
+        Hello {
+            cluster_name: options.cluster_name.clone(),
+            node: options.node,
+            incarnation: identity.incarnation,
+            process: view.process,
+            shard: options.shard.get(),
+            shard_count: identity.shard_count,
+            ports: view.ports.clone(),
+            partitions: identity.partitions,
+            replication: identity.replication,
+            key_hash: identity.key_hash,
+            payload_bytes_max: tidelog_types::limits::PAYLOAD_BYTES_MAX as u32,
+            feature_level: options.feature_level,
+            feature_level_used: identity.feature_level,
+            heartbeat_ms: u32::try_from(options.heartbeat.as_millis()).unwrap_or(u32::MAX),
+            barred: identity.barred.is_some(),
+            joined: identity.joined,
+            openings: identity.openings.clone(),
+            formed: identity.formed.clone(),
+            statement: view
+                .book
+                .statement(options.node, identity.incarnation)
+                .filter(|_| view.address.is_some())
+                .cloned(),
+        }
+    }
+
     /// Sends the node's current hello to the peers.
-    pub(crate) fn introduce(&mut self, io: &mut dyn Io, hello: Hello) {
+    pub(crate) fn introduce(&mut self, io: &mut dyn Io, identity: &Identity) {
+        let hello = self.hello(identity);
         self.transport.introduce(io, hello);
     }
 
