@@ -1,8 +1,9 @@
 //! The network of a Tidelog node. [`open`] opens a node of a cluster.
 //!
 //! A node has one long-lived connection to each peer shard, shared by all partitions (R6). It accepts clients
-//! on the same port. `NetTransport` implements the engine's transport trait for both, on the ring of the
-//! shard. `docs/formats/wire.md` describes the format.
+//! on the same port. `NetTransport` implements the engine's transport trait on the ring of the shard. Its `Listener`
+//! tells the two apart, and passes each connection to the `PeerNetwork` or to the `ClientServer`.
+//! `docs/formats/wire.md` describes the format.
 //!
 //! - **Guarantees.** Bytes from the network never cause a panic. Memory is bounded, for each connection and in total.
 //!   Urgent messages do not wait behind bulk data.
@@ -13,13 +14,15 @@
 //!
 //! The client is in `tidelog-client`, which needs nothing of this crate. It is exported here as well.
 
-mod budget;
-mod client_connection;
+mod clients;
+mod connections;
 mod descriptors;
-mod lanes;
+mod listener;
 mod open;
 mod options;
 mod peers;
+#[cfg(test)]
+mod rig;
 mod transport;
 mod wire;
 

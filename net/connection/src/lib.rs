@@ -44,4 +44,4 @@ pub use byte_layer::ByteLayer;
 pub use gather::Gather;
 pub use inbound::{GROWTH, Inbound};
 pub use pipe::{NetOp, Pipe, SEND_BYTES_MAX, SEND_PIECES_MAX, close_stray, of_token, token};
-pub use slab::{KEY_BITS, Key, Slab};
+pub use slab::{KEY_BITS, Key, KeyMap, Slab};

@@ -111,6 +111,79 @@ impl<T> Slab<T> {
     }
 }
 
+/// Further state for some entries of a [`Slab`], found by their keys in constant time.
+#[derive(Debug)]
+pub struct KeyMap<T> {
+    /// The values are boxed, because the slots of the slab's other entries stay empty.
+    slots: Vec<Option<(Key, Box<T>)>>,
+    len: usize,
+}
+
+impl<T> Default for KeyMap<T> {
+    fn default() -> KeyMap<T> {
+        KeyMap { slots: Vec::new(), len: 0 }
+    }
+}
+
+impl<T> KeyMap<T> {
+    /// Number of values.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Whether there is no value.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Adds the value of a key.
+    ///
+    /// # Panics
+    /// If the key's slot has a value.
+    pub fn insert(&mut self, key: Key, value: T) {
+        if self.slots.len() <= key.slot() {
+            self.slots.resize_with(key.slot() + 1, || None);
+        }
+        let before = self.slots[key.slot()].replace((key, Box::new(value)));
+        assert!(before.is_none(), "a value is removed before its slab reuses the slot");
+        self.len += 1;
+    }
+
+    /// Returns the value of a key.
+    pub fn get(&self, key: Key) -> Option<&T> {
+        let (own, value) = self.slots.get(key.slot())?.as_ref()?;
+        (*own == key).then_some(&**value)
+    }
+
+    /// Returns the value of a key mutably.
+    pub fn get_mut(&mut self, key: Key) -> Option<&mut T> {
+        let (own, value) = self.slots.get_mut(key.slot())?.as_mut()?;
+        (*own == key).then_some(&mut **value)
+    }
+
+    /// Removes the value of a key.
+    pub fn remove(&mut self, key: Key) -> Option<T> {
+        let (_, value) = self.slots.get_mut(key.slot())?.take_if(|(own, _)| *own == key)?;
+        self.len -= 1;
+        Some(*value)
+    }
+
+    /// All keys and values in the order of their slots.
+    pub fn iter(&self) -> impl Iterator<Item = (Key, &T)> {
+        self.slots.iter().flatten().map(|(key, value)| (*key, &**value))
+    }
+
+    /// All values mutably, in the order of their slots.
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.slots.iter_mut().flatten().map(|(_, value)| &mut **value)
+    }
+
+    /// Returns all keys in the order of their slots.
+    pub fn keys(&self) -> Vec<Key> {
+        self.iter().map(|(key, _)| key).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -128,5 +201,18 @@ mod tests {
         assert_eq!(slab.remove(a), None);
         assert_eq!(slab.keys(), [c, b]);
         assert_eq!(slab.get(Key(u64::MAX)), None);
+    }
+
+    #[test]
+    fn a_key_map_does_not_confuse_two_uses_of_a_slot() {
+        let (mut slab, mut map) = (Slab::new(), KeyMap::default());
+        let (other, old) = (slab.insert(()), slab.insert(()));
+        map.insert(old, 'a');
+        assert_eq!((map.remove(old), slab.remove(old)), (Some('a'), Some(())));
+        let new = slab.insert(());
+        map.insert(new, 'b');
+        assert_eq!(map.remove(old), None);
+        assert_eq!((map.get(other), map.get(old), map.get(new)), (None, None, Some(&'b')));
+        assert_eq!((map.keys(), map.len()), (vec![new], 1));
     }
 }

@@ -4,7 +4,7 @@
 //! sent: the node stops reading from a client that does not read its answers. Small answers that are queued
 //! together are sent in one frame.
 
-use crate::budget::{ANSWER_BYTES, Held, STATUS_CHARGE};
+use super::budget::{ANSWER_BYTES, Held, STATUS_CHARGE};
 use crate::wire::{
     ANSWER_BYTES_MAX, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer, encode_status,
     is_patient, records_fields,

@@ -1,11 +1,13 @@
 //! The peers of a shard: when to connect to them, and which of two connections stays. A peer is a shard of
 //! another node that may hold a partition in common with this one.
 
-use crate::lanes::Lanes;
-use crate::transport::Search;
-use crate::wire::WireError;
+use super::lanes::Lanes;
+use super::searches::Search;
+use crate::options::Limits;
+use crate::wire::{PeerHello, WireError};
 use core::time::Duration;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::formation::Hello;
 use tidelog::internal::transport::{Ends, PeerShard};
 use tidelog_connection::{Key, jittered};
@@ -180,6 +182,43 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
+    /// A connection over which nothing was said yet.
+    pub(crate) fn new(attempt: u64, limits: &Limits) -> Channel {
+        Channel {
+            expected: None,
+            to_shard: ShardId(0),
+            attempt,
+            address: None,
+            search: None,
+            holds: 0,
+            hello: None,
+            process: 0,
+            greeted: false,
+            present: false,
+            outdated: false,
+            hello_at: Monotonic(0),
+            established: false,
+            lanes: Lanes::new(limits.peer_bytes_max, limits.peer_messages_max),
+        }
+    }
+
+    /// Queues this node's hello.
+    pub(crate) fn say_hello(&mut self, own: &Hello, book: &AddressBook, now: Monotonic) {
+        self.hello_at = now;
+        let to_shard = self.to_shard.get();
+        let (to_shard, to_process) = self.hello.as_ref().map_or((to_shard, 0), |h| (h.shard, h.process));
+        self.greeted = to_process != 0;
+        let hello = Hello { process: self.process, ..own.clone() };
+        let admitted = self.hello.as_ref().is_some_and(|theirs| book.admits(theirs.node, theirs.incarnation));
+        let attempt = self.attempt;
+        let theirs = self.hello.as_ref().filter(|theirs| own.shard == 0 && theirs.shard == 0);
+        let held = theirs.and_then(|theirs| book.statement(theirs.node, theirs.incarnation));
+        let holds = held.map_or(0, |held| held.number);
+        let known = book.iter().filter(|_| theirs.is_some()).map(|(node, at)| (node, at.clone())).collect();
+        PeerHello { hello, attempt, to_shard, to_process, admitted, introduces: false, holds, known }
+            .put(self.lanes.control());
+    }
+
     /// The node at the other end.
     pub(crate) fn node(&self) -> Option<NodeId> {
         self.hello.as_ref().map(|h| h.node)
@@ -241,23 +280,6 @@ fn own_dial_stays(own: &Hello, peer: &Hello) -> bool {
     match (own.formed.is_some(), peer.formed.is_some()) {
         (own_formed, peer_formed) if own_formed != peer_formed => peer_formed,
         _ => own.node < peer.node,
-    }
-}
-
-/// The warnings that were logged already, so that each is logged once.
-#[derive(Debug, Default)]
-pub(crate) struct Told(BTreeSet<(String, String)>);
-
-/// The most warnings that are remembered.
-const TOLD_MAX: usize = 256;
-
-impl Told {
-    /// Records a warning, and returns whether it is new.
-    pub(crate) fn first(&mut self, about: String, reason: &str) -> bool {
-        if self.0.len() >= TOLD_MAX {
-            self.0.clear();
-        }
-        self.0.insert((about, reason.to_owned()))
     }
 }
 

@@ -3,7 +3,7 @@
 //! One bound has three shares, so that no kind of request takes the memory that the others need. Large
 //! requests that are arriving may hold a quarter of the bound, reads and their answers half, and everything
 //! together the whole. One request of each share is always accepted when nothing else of that share is in
-//! flight. A bound that is too small therefore slows clients down and never stops them. [`crate::transport`]
+//! flight. A bound that is too small therefore slows clients down and never stops them. The server
 //! decides which client goes on first.
 
 use crate::wire::{FrameHeader, FrameKind, STATUS_PARTITIONS_MAX, waits_long};

@@ -1,0 +1,289 @@
+//! The table of a shard's connections, which the listener, the peer network and the client server share.
+//!
+//! A connection keeps its key, and so its I/O tags, when it passes from the listener to its owner. The table does the
+//! work that is the same for every owner: the sends at the end of a turn, and the delivery of a refusal before a close.
+//! It does not know the meaning of frames. Only the owner of a connection may end it.
+
+use crate::wire::{self, FrameKind, RefusalCode, WireError};
+use bytes::Bytes;
+use core::time::Duration;
+use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use tidelog::internal::transport::{Event, REFUSED_CONNECTIONS_MAX};
+use tidelog_connection::{Inbound, Key, Pipe, Slab};
+use tidelog_io::{ConnId, Io};
+use tidelog_types::Monotonic;
+use tidelog_types::limits::PAGE_BYTES;
+
+/// Smallest and largest receive buffer of a client, and of a connection that has not identified itself.
+pub(crate) const CLIENT_BUFFER: (usize, usize) = (PAGE_BYTES, 64 << 10);
+/// Smallest and largest receive buffer of a peer.
+const PEER_BUFFER: (usize, usize) = (16 << 10, 1 << 20);
+/// A refused connection stays open for this time, so that the refusal arrives.
+const LINGER: Duration = Duration::from_millis(500);
+/// The most warnings that are remembered.
+const WARNINGS_MAX: usize = 256;
+
+/// The surroundings of a call into an owner of connections.
+pub(crate) struct Context<'a> {
+    pub(crate) io: &'a mut dyn Io,
+    pub(crate) connections: &'a mut Connections,
+    /// The events for the shard.
+    pub(crate) events: &'a mut Vec<Event>,
+}
+
+/// The role of a connection, which determines its owner.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Role {
+    /// An accepted connection whose first frame has not arrived. The listener owns it.
+    Unidentified,
+    /// The peer network owns the connection.
+    Peer,
+    /// The client server owns the connection.
+    Client,
+    /// A refused or replaced connection without an owner. It stays open so that the other end can read the reason.
+    Lingering { until: Monotonic },
+    /// A closed connection that waits for its last completions.
+    Closed,
+}
+
+/// A connection of any role.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) pipe: Pipe,
+    remote: SocketAddr,
+    role: Role,
+    since: Monotonic,
+    /// Whether the connection is in the list for the next flush.
+    dirty: bool,
+    /// The last frames of a lingering connection, while they wait for an earlier send.
+    farewell: Option<Vec<u8>>,
+}
+
+impl Connection {
+    pub(crate) fn role(&self) -> Role {
+        self.role
+    }
+
+    pub(crate) fn remote(&self) -> SocketAddr {
+        self.remote
+    }
+
+    /// The time since the connection was made, or since the last pause of this process.
+    pub(crate) fn age(&self, now: Monotonic) -> Duration {
+        now.since(self.since)
+    }
+
+    /// Restarts the time-outs after this process was suspended.
+    pub(crate) fn excuse(&mut self, now: Monotonic) {
+        self.pipe.excuse(now);
+        self.since = now;
+    }
+
+    /// Passes an unidentified connection to the peer network.
+    pub(crate) fn become_peer(&mut self) {
+        self.role = Role::Peer;
+        self.pipe.inbound.resize(PEER_BUFFER.0, PEER_BUFFER.1);
+    }
+
+    /// Passes an unidentified connection to the client server.
+    pub(crate) fn become_client(&mut self) {
+        self.role = Role::Client;
+    }
+
+    /// Sends the last frames of a lingering connection, unless they were sent or must wait for an earlier send.
+    pub(crate) fn send_farewell(&mut self, io: &mut dyn Io) {
+        if let Some(farewell) = self.farewell.take_if(|_| !self.pipe.is_sending()) {
+            self.pipe.send(io, vec![Bytes::from(farewell)]);
+        }
+    }
+
+    /// Drops the bytes that a lingering connection has received, and receives more.
+    pub(crate) fn discard_input(&mut self, io: &mut dyn Io) {
+        self.pipe.inbound.discard();
+        self.pipe.receive(io);
+    }
+}
+
+/// All connections of a shard.
+#[derive(Debug)]
+pub(crate) struct Connections {
+    table: Slab<Connection>,
+    /// Connections that have something to send, in the order in which they got it.
+    dirty: Vec<Key>,
+    /// Lingering connections, oldest first. Those that are closed already are skipped.
+    lingering: VecDeque<Key>,
+    /// The number of this shard, which every refusal names.
+    shard: u32,
+    keepalive: Bytes,
+    /// The subjects and reasons of the warnings that were logged, so that each is logged once.
+    warnings: BTreeSet<(String, String)>,
+}
+
+impl Connections {
+    pub(crate) fn new() -> Connections {
+        let mut keepalive = Vec::new();
+        wire::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
+        Connections {
+            table: Slab::new(),
+            dirty: Vec::new(),
+            lingering: VecDeque::new(),
+            shard: 0,
+            keepalive: Bytes::from(keepalive),
+            warnings: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn set_shard(&mut self, shard: u32) {
+        self.shard = shard;
+    }
+
+    /// The number of connections, closing ones included.
+    pub(crate) fn count(&self) -> usize {
+        self.table.len()
+    }
+
+    pub(crate) fn keys(&self) -> Vec<Key> {
+        self.table.keys()
+    }
+
+    pub(crate) fn get(&self, key: Key) -> Option<&Connection> {
+        self.table.get(key)
+    }
+
+    pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut Connection> {
+        self.table.get_mut(key)
+    }
+
+    pub(crate) fn role(&self, key: Key) -> Option<Role> {
+        self.get(key).map(Connection::role)
+    }
+
+    /// Adds a connection and starts its first receive.
+    pub(crate) fn open(&mut self, io: &mut dyn Io, conn: ConnId, remote: SocketAddr, role: Role) -> Key {
+        let now = io.clock().now;
+        let (min, max) = if role == Role::Peer { PEER_BUFFER } else { CLIENT_BUFFER };
+        let pipe = Pipe::new(conn, Key(0), Inbound::new(min, max), now);
+        let key =
+            self.table.insert(Connection { pipe, remote, role, since: now, dirty: false, farewell: None });
+        if let Some(connection) = self.table.get_mut(key) {
+            connection.pipe.name(key);
+            connection.pipe.receive(io);
+        }
+        key
+    }
+
+    /// Notes that the owner of a connection has something to send at the next flush.
+    pub(crate) fn mark(&mut self, key: Key) {
+        if let Some(connection) = self.table.get_mut(key)
+            && !std::mem::replace(&mut connection.dirty, true)
+        {
+            self.dirty.push(key);
+        }
+    }
+
+    /// Starts one send on each marked connection. `outgoing` takes the frames from the owner.
+    pub(crate) fn flush(&mut self, io: &mut dyn Io, mut outgoing: impl FnMut(Key, Role) -> Vec<Bytes>) {
+        for key in std::mem::take(&mut self.dirty) {
+            let Some(connection) = self.table.get_mut(key) else { continue };
+            connection.dirty = false;
+            // The completion of a send in flight marks the connection again.
+            if !connection.pipe.is_sending() && !connection.pipe.is_closing() {
+                connection.pipe.send(io, outgoing(key, connection.role));
+            }
+        }
+    }
+
+    /// Sends a keepalive on a connection that has no send in flight.
+    pub(crate) fn send_keepalive(&mut self, io: &mut dyn Io, key: Key) {
+        if let Some(connection) = self.table.get_mut(key) {
+            connection.pipe.send(io, vec![self.keepalive.clone()]);
+        }
+    }
+
+    /// Ends a connection at once. Returns random bits for the back-off of an owner that connects again, or `None` if
+    /// there is no such connection.
+    pub(crate) fn close(&mut self, io: &mut dyn Io, key: Key) -> Option<u64> {
+        let connection = self.table.get_mut(key)?;
+        let jitter = io.random();
+        (connection.role, connection.farewell) = (Role::Closed, None);
+        connection.pipe.close(io);
+        Some(jitter)
+    }
+
+    /// Sends `farewell` as the last frames of a connection, which then lingers. Returns as [`Self::close`] does.
+    pub(crate) fn linger(&mut self, io: &mut dyn Io, key: Key, farewell: Vec<u8>) -> Option<u64> {
+        let jitter = self.table.get_mut(key).map(|connection| {
+            let jitter = io.random();
+            connection.role = Role::Lingering { until: io.clock().now.after(LINGER) };
+            connection.farewell = Some(farewell);
+            connection.send_farewell(io);
+            connection.discard_input(io);
+            jitter
+        });
+        self.lingering.push_back(key);
+        // The number of refused connections is bounded, so that they do not take the descriptors of others.
+        while self.lingering.len() > REFUSED_CONNECTIONS_MAX {
+            let Some(oldest) = self.lingering.pop_front() else { break };
+            if self.is_lingering(oldest) {
+                self.close(io, oldest);
+            }
+        }
+        jitter
+    }
+
+    /// Ends a connection with a refusal. Returns as [`Self::close`] does.
+    pub(crate) fn refuse(
+        &mut self,
+        io: &mut dyn Io,
+        key: Key,
+        code: RefusalCode,
+        reason: &str,
+    ) -> Option<u64> {
+        let mut farewell = Vec::new();
+        wire::put_refusal(&mut farewell, code, u64::from(self.shard), reason);
+        self.linger(io, key, farewell)
+    }
+
+    /// Ends a connection on which `sender` has violated the format. Returns as [`Self::close`] does.
+    pub(crate) fn refuse_invalid(
+        &mut self,
+        io: &mut dyn Io,
+        key: Key,
+        sender: &str,
+        error: &WireError,
+    ) -> Option<u64> {
+        let remote = self.get(key)?.remote;
+        if self.is_new_warning(remote.ip().to_string(), &error.to_string()) {
+            tracing::warn!(%remote, %error, "{sender} closed: it does not speak this protocol");
+        }
+        let reason = format!("{error}; this node speaks version {}", wire::VERSION);
+        self.refuse(io, key, RefusalCode::Protocol, &reason)
+    }
+
+    fn is_lingering(&self, key: Key) -> bool {
+        matches!(self.role(key), Some(Role::Lingering { .. }))
+    }
+
+    /// Removes a connection if it is closed and none of its operations is in flight.
+    pub(crate) fn remove_if_gone(&mut self, key: Key) {
+        if self.table.get(key).is_some_and(|connection| connection.pipe.is_gone()) {
+            self.table.remove(key);
+        }
+    }
+
+    /// Drops the closed connections from the front of the list of lingering ones.
+    pub(crate) fn tick(&mut self) {
+        while self.lingering.front().is_some_and(|key| !self.is_lingering(*key)) {
+            self.lingering.pop_front();
+        }
+    }
+
+    /// Records a warning, and returns whether it is new.
+    pub(crate) fn is_new_warning(&mut self, about: String, reason: &str) -> bool {
+        if self.warnings.len() >= WARNINGS_MAX {
+            self.warnings.clear();
+        }
+        self.warnings.insert((about, reason.to_owned()))
+    }
+}

@@ -1,0 +1,225 @@
+//! The listening socket of a shard, and the accepted connections that have not identified themselves yet.
+//!
+//! Peers and clients use the same port. The listener tells them apart by the first frame, and gives the connection up.
+//! It does not judge the content of a hello. The number of unidentified connections and their age are bounded.
+
+use crate::connections::{Connection, Connections, Context, Role};
+use crate::options::Limits;
+use crate::wire::{self, FrameKind, PeerHello, RefusalCode, WireError};
+use core::time::Duration;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use tidelog::Error;
+use tidelog::internal::transport::Queue;
+use tidelog_connection::{Inbound, Key, NetOp, token};
+use tidelog_io::{Foreground, Io, IoError, IoErrorKind, ListenerId, Op, Output};
+use tidelog_types::{Address, Monotonic};
+
+/// Attempts to listen on an address in use, and the time between two of them.
+const LISTEN_ATTEMPTS_MAX: u32 = 60;
+const LISTEN_STEP: Duration = Duration::from_millis(50);
+
+/// The first frame of an accepted connection.
+#[derive(Debug)]
+pub(crate) enum FirstFrame {
+    Peer(Box<PeerHello>),
+    /// A client's hello, with the name of the cluster that it expects. An empty name accepts any cluster.
+    Client(String),
+}
+
+/// The owner of the listening socket and of unidentified connections.
+#[derive(Debug)]
+pub(crate) struct Listener {
+    socket: Option<ListenerId>,
+    /// Whether an accept is in flight.
+    accepting: bool,
+    /// Connections in the order in which they were accepted. Those that are no longer unidentified are skipped.
+    accepted: VecDeque<Key>,
+    unidentified: usize,
+    unidentified_max: usize,
+    first_frame_timeout: Duration,
+}
+
+impl Listener {
+    pub(crate) fn new(limits: &Limits) -> Listener {
+        Listener {
+            socket: None,
+            accepting: false,
+            accepted: VecDeque::new(),
+            unidentified: 0,
+            unidentified_max: limits.fresh_connections_max,
+            first_frame_timeout: limits.first_frame_timeout,
+        }
+    }
+
+    /// Begins to accept connections on a listening socket.
+    pub(crate) fn start(&mut self, io: &mut dyn Io, socket: ListenerId) {
+        self.socket = Some(socket);
+        self.accept(io);
+    }
+
+    pub(crate) fn queue(&self) -> Queue {
+        Queue::new("unspoken_connections", self.unidentified, self.unidentified_max)
+    }
+
+    fn accept(&mut self, io: &mut dyn Io) {
+        if let Some(listener) = self.socket
+            && !std::mem::replace(&mut self.accepting, true)
+        {
+            io.submit(token(NetOp::Accept, Key(0)), Op::Accept { listener });
+        }
+    }
+
+    /// Handles a completed accept.
+    pub(crate) fn accepted(&mut self, cx: &mut Context<'_>, result: Result<Output, IoError>) {
+        self.accepting = false;
+        match result {
+            Ok(Output::Connected { conn, peer }) => {
+                if self.unidentified >= self.unidentified_max {
+                    self.refuse_oldest(cx);
+                }
+                self.accepted.push_back(cx.connections.open(cx.io, conn, peer, Role::Unidentified));
+                self.unidentified += 1;
+                self.accept(cx.io);
+            }
+            // The next tick tries again.
+            Err(error)
+                if error.kind != IoErrorKind::Cancelled
+                    && cx.connections.is_new_warning("accept".into(), &error.to_string()) =>
+            {
+                tracing::warn!(%error, "cannot accept connections now");
+            }
+            _ => {}
+        }
+    }
+
+    fn refuse_oldest(&mut self, cx: &mut Context<'_>) {
+        while let Some(key) = self.accepted.pop_front() {
+            if is_unidentified(cx.connections, key) {
+                let max = self.unidentified_max;
+                let reason = format!(
+                    "{max} connections have not identified themselves yet, which is the limit (limits.unspoken_connections)"
+                );
+                self.unidentified -= 1;
+                cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &reason);
+                return;
+            }
+        }
+    }
+
+    /// Takes the first frame of a connection if it is complete, and otherwise receives more. With the frame, the caller
+    /// takes over the connection, and must pass it to an owner.
+    pub(crate) fn identify(&mut self, cx: &mut Context<'_>, key: Key) -> Option<FirstFrame> {
+        let pipe = &mut cx.connections.get_mut(key)?.pipe;
+        let Some(first) = take_first_frame(&mut pipe.inbound).transpose() else {
+            pipe.receive(cx.io);
+            return None;
+        };
+        self.unidentified -= 1;
+        first.inspect_err(|error| _ = cx.connections.refuse_invalid(cx.io, key, "connection", error)).ok()
+    }
+
+    /// Returns the reason if an unidentified connection has to end.
+    pub(crate) fn overdue(&self, connection: &Connection, now: Monotonic) -> Option<&'static str> {
+        (connection.age(now) >= self.first_frame_timeout).then_some("it did not say who it is")
+    }
+
+    /// Ends an unidentified connection at once.
+    pub(crate) fn close(&mut self, cx: &mut Context<'_>, key: Key) {
+        self.unidentified -= 1;
+        cx.connections.close(cx.io, key);
+    }
+
+    /// Forgets the oldest connections that have left, and accepts again after a failure.
+    pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
+        while self.accepted.front().is_some_and(|key| !is_unidentified(cx.connections, *key)) {
+            self.accepted.pop_front();
+        }
+        self.accept(cx.io);
+    }
+}
+
+fn is_unidentified(connections: &Connections, key: Key) -> bool {
+    connections.role(key) == Some(Role::Unidentified)
+}
+
+fn take_first_frame(inbound: &mut Inbound) -> Result<Option<FirstFrame>, WireError> {
+    let Some(header) = inbound.frame()? else { return Ok(None) };
+    let first = match header.kind {
+        FrameKind::Hello => FirstFrame::Peer(Box::new(PeerHello::decode(&header, inbound.meta())?)),
+        FrameKind::ClientHello => FirstFrame::Client(wire::decode_client_hello(&header, inbound.meta())?),
+        kind => return Err(WireError::Unexpected(kind)),
+    };
+    inbound.advance();
+    Ok(Some(first))
+}
+
+/// Listens, and retries for a while if the address is in use. When a killed node restarts at once, the kernel may not
+/// have released its sockets yet.
+pub(crate) fn listen(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, SocketAddr), Error> {
+    let mut attempts = 0;
+    loop {
+        let mut foreground = Foreground::new(io);
+        let listening = foreground.run(Op::Listen { address: address.clone() });
+        attempts += 1;
+        let again = attempts < LISTEN_ATTEMPTS_MAX
+            && matches!(&listening, Err(e) if e.kind == IoErrorKind::AddressInUse);
+        if again {
+            let until = foreground.io().clock().now.after(LISTEN_STEP);
+            foreground.wait(until);
+        }
+        let others = foreground.finish();
+        assert!(others.is_empty(), "the transport is started before anything else is in flight on its ring");
+        if again {
+            continue;
+        }
+        let why = match listening {
+            Ok(Output::Listening { listener, address }) => return Ok((listener, address)),
+            Ok(_) => unreachable!("listening gives a listener or an error"),
+            Err(error) if error.kind == IoErrorKind::AddressInUse => {
+                "the address is in use by another process, perhaps by this node itself. Stop that process, or use another address".into()
+            }
+            Err(error) => error.message,
+        };
+        return Err(Error::Listen { address: address.to_string(), why });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rig::{Rig, connected};
+
+    fn accept(rig: &mut Rig, listener: &mut Listener) -> Key {
+        listener.accepted(&mut rig.cx(), Ok(connected()));
+        *rig.connections.keys().last().unwrap()
+    }
+
+    #[test]
+    fn only_a_complete_hello_identifies_a_connection() {
+        let (mut rig, mut listener) = (Rig::new(), Listener::new(&Limits::default()));
+        let (client, stranger) = (accept(&mut rig, &mut listener), accept(&mut rig, &mut listener));
+        let (mut hello, mut keepalive) = (Vec::new(), Vec::new());
+        wire::put_client_hello(&mut hello, "orders");
+        wire::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
+
+        rig.receive(client, &hello[..70]);
+        assert!(listener.identify(&mut rig.cx(), client).is_none());
+        rig.receive(client, &hello[70..]);
+        let first = listener.identify(&mut rig.cx(), client);
+        assert!(matches!(first, Some(FirstFrame::Client(name)) if name == "orders"));
+
+        rig.receive(stranger, &keepalive);
+        assert!(listener.identify(&mut rig.cx(), stranger).is_none());
+        assert_eq!((rig.complete_send(stranger), listener.queue().used), (FrameKind::Refused, 0));
+    }
+
+    #[test]
+    fn the_oldest_unidentified_connection_makes_room() {
+        let limits = Limits { fresh_connections_max: 2, ..Limits::default() };
+        let (mut rig, mut listener) = (Rig::new(), Listener::new(&limits));
+        let keys = [(); 3].map(|()| accept(&mut rig, &mut listener));
+        assert_eq!(keys.map(|key| is_unidentified(&rig.connections, key)), [false, true, true]);
+        assert_eq!((rig.complete_send(keys[0]), listener.queue().used), (FrameKind::Refused, 2));
+    }
+}

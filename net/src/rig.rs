@@ -1,0 +1,92 @@
+//! The surroundings for unit tests of one owner of connections. The test plays the network by hand.
+
+use crate::connections::{Connections, Context, Role};
+use crate::wire::{FrameHeader, FrameKind};
+use std::net::SocketAddr;
+use tidelog::internal::transport::Event;
+use tidelog_connection::{Key, NetOp, token};
+use tidelog_io::{BufferPool, Completion, ConnId, Io, Op, Output, Token, Wait, Waker};
+use tidelog_types::Clock;
+
+/// An I/O back-end that only records the submitted operations.
+#[derive(Default)]
+pub(crate) struct Recorder {
+    pub(crate) clock: Clock,
+    pub(crate) submitted: Vec<(Token, Op)>,
+}
+
+impl Io for Recorder {
+    fn submit(&mut self, token: Token, op: Op) {
+        self.submitted.push((token, op));
+    }
+    fn poll(&mut self, _: Wait, _: &mut Vec<Completion>) -> usize {
+        0
+    }
+    fn clock(&self) -> Clock {
+        self.clock
+    }
+    fn is_abandoned(&self, _: ConnId) -> bool {
+        false
+    }
+    fn random(&mut self) -> u64 {
+        0
+    }
+    fn buffers(&self) -> BufferPool {
+        BufferPool::new(0)
+    }
+    fn waker(&self) -> Waker {
+        Waker::none()
+    }
+}
+
+pub(crate) struct Rig {
+    pub(crate) io: Recorder,
+    pub(crate) connections: Connections,
+    pub(crate) events: Vec<Event>,
+}
+
+/// The result of a successful accept or connect.
+pub(crate) fn connected() -> Output {
+    Output::Connected { conn: ConnId(1), peer: SocketAddr::from(([10, 0, 0, 9], 9)) }
+}
+
+impl Rig {
+    pub(crate) fn new() -> Rig {
+        Rig { io: Recorder::default(), connections: Connections::new(), events: Vec::new() }
+    }
+
+    pub(crate) fn cx(&mut self) -> Context<'_> {
+        Context { io: &mut self.io, connections: &mut self.connections, events: &mut self.events }
+    }
+
+    /// Adds an unidentified connection.
+    pub(crate) fn open(&mut self) -> Key {
+        let remote = SocketAddr::from(([10, 0, 0, 9], 9));
+        self.connections.open(&mut self.io, ConnId(1), remote, Role::Unidentified)
+    }
+
+    /// Takes an operation that is in flight.
+    pub(crate) fn take(&mut self, op: NetOp, key: Key) -> Option<Op> {
+        let place = self.io.submitted.iter().position(|(own, _)| *own == token(op, key))?;
+        Some(self.io.submitted.remove(place).1)
+    }
+
+    /// Completes the receive of a connection with `bytes`.
+    pub(crate) fn receive(&mut self, key: Key, bytes: &[u8]) {
+        let Some(Op::Recv { mut buffer, filled, .. }) = self.take(NetOp::Recv, key) else {
+            panic!("no receive")
+        };
+        buffer[filled..][..bytes.len()].copy_from_slice(bytes);
+        let result = Ok(Output::Received { buffer, bytes: bytes.len() });
+        let completion = Completion { token: token(NetOp::Recv, key), result };
+        self.connections.get_mut(key).unwrap().pipe.received(completion, self.io.clock.now).unwrap();
+    }
+
+    /// Completes the send of a connection, and returns the kind of its first frame.
+    pub(crate) fn complete_send(&mut self, key: Key) -> FrameKind {
+        let Some(Op::Send { data, .. }) = self.take(NetOp::Send, key) else { panic!("no send") };
+        let completion = Completion { token: token(NetOp::Send, key), result: Ok(Output::Done) };
+        self.connections.get_mut(key).unwrap().pipe.sent(completion).unwrap();
+        FrameHeader::decode(&data.concat()).unwrap().unwrap().kind
+    }
+}

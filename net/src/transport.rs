@@ -1,0 +1,340 @@
+//! The transport of a shard, on the shard's own ring. It passes each completion to the owner of its connection.
+//!
+//! The [`Listener`] accepts a connection and reads its first frame. The connection then belongs to the [`PeerNetwork`]
+//! or to the [`ClientServer`]. The three do not know each other. They share the table of [`Connections`].
+
+use crate::clients::ClientServer;
+use crate::connections::{Connections, Context, Role};
+use crate::listener::{FirstFrame, Listener, listen};
+use crate::options::NetOptions;
+use crate::peers::PeerNetwork;
+use core::time::Duration;
+use std::net::SocketAddr;
+use tidelog::Error;
+use tidelog::internal::address_book::AddressBook;
+use tidelog::internal::formation::Hello;
+use tidelog::internal::openings::PeerOpenings;
+use tidelog::internal::transport::{Beat, ClientRef, Event, PeerMessage, PeerShard, Queue, Transport};
+use tidelog_connection::{Key, NetOp, of_token};
+use tidelog_io::{Completion, Foreground, Io, IoError, Op};
+use tidelog_protocol::Response;
+use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
+
+/// Bounds of the tick interval. The upper one also bounds the delay of a keepalive to a client.
+const TICK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(150));
+/// A tick that is this many intervals late means that the process was suspended.
+const PAUSE_TICKS: u32 = 6;
+
+/// The transport of a shard, over the shard's own ring.
+pub struct NetTransport {
+    /// The address on which the shard listens.
+    address: Address,
+    connections: Connections,
+    listener: Listener,
+    peers: PeerNetwork,
+    clients: ClientServer,
+    ticker: Ticker,
+}
+
+impl NetTransport {
+    /// A transport that is not listening yet.
+    pub fn new(options: NetOptions) -> NetTransport {
+        NetTransport {
+            address: options.listen.clone(),
+            connections: Connections::new(),
+            listener: Listener::new(&options.limits),
+            clients: ClientServer::new(options.limits.clone()),
+            ticker: Ticker::new(options.heartbeat, options.channel_timeout),
+            peers: PeerNetwork::new(options),
+        }
+    }
+
+    /// Number of connections of any kind, closing ones included.
+    pub fn connections(&self) -> usize {
+        self.connections.count()
+    }
+
+    /// Bytes of the requests and answers of all clients.
+    pub fn client_bytes(&self) -> usize {
+        self.clients.bytes()
+    }
+
+    fn received(&mut self, io: &mut dyn Io, key: Key, completion: Completion, events: &mut Vec<Event>) {
+        let Some(connection) = self.connections.get_mut(key) else { return };
+        match connection.pipe.received(completion, io.clock().now) {
+            Ok(1..) => {}
+            Ok(0) => return self.lost(io, key, None, events),
+            Err(error) => return self.lost(io, key, Some(&error), events),
+        }
+        let role = connection.role();
+        if let Role::Lingering { .. } = role {
+            connection.discard_input(io);
+        }
+        let cx = &mut Context { io, connections: &mut self.connections, events };
+        match role {
+            Role::Peer => self.peers.read(cx, key),
+            Role::Client => self.clients.read(cx, key),
+            Role::Unidentified => match self.listener.identify(cx, key) {
+                Some(FirstFrame::Peer(hello)) => self.peers.adopt(cx, key, *hello),
+                Some(FirstFrame::Client(expects)) => {
+                    let own = self.peers.hello().expect("the listener starts together with the peer network");
+                    self.clients.adopt(cx, key, &expects, own, self.peers.book());
+                }
+                None => {}
+            },
+            Role::Lingering { .. } | Role::Closed => {}
+        }
+    }
+
+    fn sent(&mut self, io: &mut dyn Io, key: Key, completion: Completion, events: &mut Vec<Event>) {
+        let Some(connection) = self.connections.get_mut(key) else { return };
+        if let Err(error) = connection.pipe.sent(completion) {
+            return self.lost(io, key, Some(&error), events);
+        }
+        let role = connection.role();
+        if let Role::Lingering { .. } = role {
+            connection.send_farewell(io);
+        }
+        let cx = &mut Context { io, connections: &mut self.connections, events };
+        match role {
+            Role::Peer => self.peers.sent(cx, key),
+            Role::Client => self.clients.sent(cx, key),
+            Role::Unidentified | Role::Lingering { .. } | Role::Closed => {}
+        }
+        self.clients.resume_waiting(cx);
+    }
+
+    /// Handles a connection that the other end closed, or that broke.
+    fn lost(&mut self, io: &mut dyn Io, key: Key, error: Option<&IoError>, events: &mut Vec<Event>) {
+        if self.connections.role(key) == Some(Role::Peer) {
+            self.peers.lost(&mut Context { io, connections: &mut self.connections, events }, key, error);
+        } else {
+            self.close(io, key, events);
+        }
+    }
+
+    /// Has the owner of a connection end it at once.
+    fn close(&mut self, io: &mut dyn Io, key: Key, events: &mut Vec<Event>) {
+        let cx = &mut Context { io, connections: &mut self.connections, events };
+        match cx.connections.role(key) {
+            Some(Role::Peer) => self.peers.close(cx, key),
+            Some(Role::Client) => self.clients.close(cx, key),
+            Some(Role::Unidentified) => self.listener.close(cx, key),
+            Some(Role::Lingering { .. } | Role::Closed) | None => _ = cx.connections.close(cx.io, key),
+        }
+    }
+
+    /// Runs the time-outs of all connections. All are judged before the first one is closed.
+    fn check_timeouts(&mut self, io: &mut dyn Io, paused: bool, events: &mut Vec<Event>) {
+        let now = io.clock().now;
+        let cx = &mut Context { io, connections: &mut self.connections, events };
+        let mut overdue = Vec::new();
+        for key in cx.connections.keys() {
+            let Some(connection) = cx.connections.get_mut(key) else { continue };
+            if paused {
+                connection.excuse(now);
+            }
+            let remote = connection.remote();
+            let why = match connection.role() {
+                Role::Peer => self.peers.check_timeouts(cx, key, now),
+                Role::Client => self.clients.check_timeouts(cx, key, now),
+                Role::Unidentified => self.listener.overdue(connection, now),
+                Role::Lingering { until } => (now >= until).then_some("refused"),
+                Role::Closed => None,
+            };
+            overdue.extend(why.map(|why| (key, remote, why)));
+        }
+        for (key, remote, why) in overdue {
+            match self.peers.node_of(key) {
+                Some(node) => tracing::info!(%node, %remote, why, "channel down"),
+                None => tracing::debug!(%remote, why, "connection closed"),
+            }
+            self.close(io, key, events);
+        }
+    }
+}
+
+impl Transport for NetTransport {
+    /// Listens briefly, then closes the socket, so that connects during the opening of the WAL are refused at once
+    /// instead of waiting.
+    fn check_address(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        let (listener, _) = listen(io, &self.address)?;
+        let mut foreground = Foreground::new(io);
+        foreground.run(Op::CloseListener { listener })?;
+        drop(foreground.finish());
+        Ok(())
+    }
+
+    fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, Error> {
+        let (socket, address) = listen(io, &self.address)?;
+        self.ticker.start(io.clock().now);
+        self.connections.set_shard(hello.shard);
+        self.clients.set_port(address.port());
+        self.listener.start(io, socket);
+        self.peers.start(io, &mut self.connections, hello);
+        Ok(Some(address))
+    }
+
+    fn remember(&mut self, known: PeerOpenings) {
+        self.peers.remember(known);
+    }
+
+    fn introduce(&mut self, io: &mut dyn Io, hello: Hello) {
+        self.peers.introduce(io, &mut self.connections, hello);
+    }
+
+    fn queues(&self) -> Vec<Queue> {
+        let ([clients, client_bytes], [peers, peer_bytes]) = (self.clients.queues(), self.peers.queues());
+        vec![clients, self.listener.queue(), client_bytes, peers, peer_bytes]
+    }
+
+    fn note_durable(&mut self, epoch: u64, batch: u64) {
+        self.peers.note_durable(epoch, batch);
+    }
+
+    fn barred(&mut self, io: &mut dyn Io) {
+        self.peers.exclude_self(io, &mut self.connections);
+    }
+
+    fn accuse(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str) {
+        self.peers.accuse(io, &mut self.connections, peer, partition, why);
+    }
+
+    fn follow(&mut self, io: &mut dyn Io, book: &AddressBook) {
+        self.peers.follow(io, &mut self.connections, book);
+    }
+
+    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address) {
+        self.peers.seek(io, node, address, false);
+    }
+
+    fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>) {
+        self.peers.take_deferred(events);
+        let Some((op, key)) = of_token(completion.token) else { return };
+        let cx = &mut Context { io, connections: &mut self.connections, events };
+        match op {
+            NetOp::Recv => self.received(io, key, completion, events),
+            NetOp::Send => self.sent(io, key, completion, events),
+            NetOp::Close => {
+                if let Some(connection) = cx.connections.get_mut(key) {
+                    connection.pipe.closed();
+                }
+            }
+            NetOp::Accept => self.listener.accepted(cx, completion.result),
+            NetOp::Connect => self.peers.connected(cx, key.0, completion.result),
+            NetOp::Forget => {}
+        }
+        self.connections.remove_if_gone(key);
+    }
+
+    fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<Event>) {
+        self.peers.take_deferred(events);
+        let now = io.clock().now;
+        if !self.ticker.is_due(now) {
+            return;
+        }
+        let paused = self.ticker.tick(now);
+        self.check_timeouts(io, paused, events);
+        let cx = &mut Context { io, connections: &mut self.connections, events };
+        self.clients.resume_waiting(cx);
+        cx.connections.tick();
+        self.listener.tick(cx);
+        self.peers.tick(cx);
+        self.ticker.set_relaxed(self.peers.is_fully_connected());
+    }
+
+    fn deadline(&self) -> Option<Monotonic> {
+        self.peers.hello()?;
+        Some(if self.peers.has_deferred() { self.ticker.last() } else { self.ticker.deadline() })
+    }
+
+    fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {
+        self.peers.send(&mut self.connections, to, message)
+    }
+
+    fn beat(&mut self, to: PeerShard, beat: Beat) {
+        self.peers.send_heartbeat(&mut self.connections, to, beat);
+    }
+
+    fn room(&self, to: NodeId, partition: PartitionId) -> usize {
+        self.peers.room(to, partition)
+    }
+
+    fn respond(&mut self, client: ClientRef, response: Response) {
+        self.clients.respond(&mut self.connections, client, response);
+    }
+
+    fn flush(&mut self, io: &mut dyn Io) {
+        self.connections.flush(io, |key, role| match role {
+            Role::Peer => self.peers.take_outgoing(key),
+            Role::Client => self.clients.take_outgoing(key),
+            Role::Unidentified | Role::Lingering { .. } | Role::Closed => Vec::new(),
+        });
+    }
+}
+
+/// The schedule of the transport's periodic work.
+#[derive(Debug)]
+struct Ticker {
+    /// The time after which any turn of the shard runs the next tick.
+    interval: Duration,
+    /// The time after which the shard is woken for the next tick.
+    wakes_after: Duration,
+    last: Monotonic,
+    /// The time of the last pause that was reported, and the least time between two of them.
+    last_pause: Monotonic,
+    pauses_apart: Duration,
+}
+
+impl Ticker {
+    fn new(heartbeat: Duration, pauses_apart: Duration) -> Ticker {
+        let interval = (heartbeat / 2).clamp(TICK.0, TICK.1);
+        Ticker { interval, wakes_after: interval, last: Monotonic(0), last_pause: Monotonic(0), pauses_apart }
+    }
+
+    fn start(&mut self, now: Monotonic) {
+        self.last = now;
+    }
+
+    fn is_due(&self, now: Monotonic) -> bool {
+        now >= self.last.after(self.interval)
+    }
+
+    /// Records a tick, and returns whether the process was suspended since the last one. The node then skips one round
+    /// of time-outs (R7). A node that pauses all the time does not skip every round.
+    fn tick(&mut self, now: Monotonic) -> bool {
+        let paused = now.since(self.last) > self.interval * PAUSE_TICKS
+            && now.since(self.last_pause) >= self.pauses_apart;
+        self.last = now;
+        if paused {
+            self.last_pause = now;
+        }
+        paused
+    }
+
+    /// With all peers connected, the next tick can wait for the turn of the next shard heartbeat, two intervals from
+    /// now.
+    fn set_relaxed(&mut self, relaxed: bool) {
+        self.wakes_after = if relaxed { (self.interval * 5 / 2).min(TICK.1) } else { self.interval };
+    }
+
+    fn last(&self) -> Monotonic {
+        self.last
+    }
+
+    fn deadline(&self) -> Monotonic {
+        self.last.after(self.wakes_after)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_pauses_all_the_time_does_not_skip_every_round() {
+        let mut ticker = Ticker::new(Duration::from_millis(50), Duration::from_millis(500));
+        let paused = [1000, 1025, 1200, 1400, 1600].map(|ms| ticker.tick(Monotonic(ms * 1_000_000)));
+        assert_eq!(paused, [true, false, false, false, true]);
+    }
+}
