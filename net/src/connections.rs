@@ -4,11 +4,13 @@
 //! work that is the same for every owner: the sends at the end of a turn, and the delivery of a refusal before a close.
 //! It does not know the meaning of frames. Only the owner of a connection may end it.
 
+use crate::options::LayerFactory;
 use crate::wire::{self, FrameKind, RefusalCode, WireError};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tidelog::internal::transport::{Event, REFUSED_CONNECTIONS_MAX};
 use tidelog_connection::{Inbound, Key, Pipe, Slab};
 use tidelog_io::{ConnId, Io};
@@ -109,6 +111,7 @@ impl Connection {
 #[derive(Debug)]
 pub(crate) struct Connections {
     table: Slab<Connection>,
+    layers: Option<Arc<dyn LayerFactory>>,
     /// Connections that have something to send, in the order in which they got it.
     dirty: Vec<Key>,
     /// Lingering connections, oldest first. Those that are closed already are skipped.
@@ -121,11 +124,12 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn new() -> Connections {
+    pub(crate) fn new(layers: Option<Arc<dyn LayerFactory>>) -> Connections {
         let mut keepalive = Vec::new();
         wire::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
         Connections {
             table: Slab::new(),
+            layers,
             dirty: Vec::new(),
             lingering: VecDeque::new(),
             shard: 0,
@@ -159,7 +163,7 @@ impl Connections {
         self.get(key).map(Connection::role)
     }
 
-    /// Adds a connection and starts its first receive.
+    /// Adds a connection and starts its first receive. A dialled one begins as a peer, an accepted one as unidentified.
     pub(crate) fn open(&mut self, io: &mut dyn Io, conn: ConnId, remote: SocketAddr, role: Role) -> Key {
         let now = io.clock().now;
         let (min, max) = if role == Role::Peer { PEER_BUFFER } else { CLIENT_BUFFER };
@@ -168,6 +172,11 @@ impl Connections {
             self.table.insert(Connection { pipe, remote, role, since: now, dirty: false, farewell: None });
         if let Some(connection) = self.table.get_mut(key) {
             connection.pipe.name(key);
+            if let Some(layers) = &self.layers {
+                connection
+                    .pipe
+                    .set_layer(io, if role == Role::Peer { layers.dialled() } else { layers.accepted() });
+            }
             connection.pipe.receive(io);
         }
         key
@@ -285,5 +294,34 @@ impl Connections {
             self.warnings.clear();
         }
         self.warnings.insert((about, reason.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rig::Rig;
+    use tidelog_connection::NetOp;
+    use tidelog_io::Op;
+
+    #[test]
+    fn a_connection_without_a_layer_copies_no_payload() {
+        let mut rig = Rig::new();
+        let key = rig.open();
+        let mut frame = Vec::new();
+        wire::put_frame_head(&mut frame, FrameKind::AppendRequest, [0; 5], &[], 64);
+        frame.extend([7; 64]);
+        let frame = Bytes::from(frame);
+
+        let Some((_, Op::Recv { buffer, .. })) = rig.io.submitted.last() else { panic!("no receive") };
+        let received_at = buffer[wire::HEADER_BYTES..].as_ptr();
+        rig.receive(key, &frame);
+        let pipe = &mut rig.connections.get_mut(key).unwrap().pipe;
+        assert!(pipe.inbound.frame().unwrap().is_some());
+        assert_eq!(pipe.inbound.payload().as_ptr(), received_at);
+
+        pipe.send(&mut rig.io, vec![frame.clone()]);
+        let Some(Op::Send { data, .. }) = rig.take(NetOp::Send, key) else { panic!("no send") };
+        assert_eq!(data[0].as_ptr(), frame.as_ptr());
     }
 }

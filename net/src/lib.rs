@@ -30,7 +30,7 @@ mod wire;
 /// version.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::options::{Limits, NetOptions};
+    pub use crate::options::{LayerFactory, Limits, NetOptions};
     pub use crate::transport::NetTransport;
 
     /// The format of the connections between nodes, and of those to clients.

@@ -1,7 +1,10 @@
 //! The settings of a node's network.
 
+use core::fmt::Debug;
 use core::time::Duration;
+use std::sync::Arc;
 use tidelog::internal::Options;
+use tidelog_connection::ByteLayer;
 use tidelog_types::{Address, NodeId};
 
 /// Bounds of one shard's network.
@@ -82,6 +85,14 @@ impl Default for Limits {
     }
 }
 
+/// A source of one [`ByteLayer`] for each connection of a shard.
+pub trait LayerFactory: Debug + Send + Sync {
+    /// The layer of an accepted connection, which may come from a peer or from a client.
+    fn accepted(&self) -> Box<dyn ByteLayer>;
+    /// The layer of a connection that this node has made to another node.
+    fn dialled(&self) -> Box<dyn ByteLayer>;
+}
+
 /// Settings of a [`NetTransport`](crate::internal::NetTransport).
 #[derive(Clone, Debug)]
 pub struct NetOptions {
@@ -102,6 +113,8 @@ pub struct NetOptions {
     pub election_timeout: Duration,
     /// Bounds of its queues and connections.
     pub limits: Limits,
+    /// The source of the connections' byte layers. With `None`, frames travel as they are.
+    pub layers: Option<Arc<dyn LayerFactory>>,
 }
 
 impl NetOptions {
@@ -122,6 +135,7 @@ impl NetOptions {
             channel_timeout: heartbeat * CHANNEL_TIMEOUT_HEARTBEATS,
             election_timeout: heartbeat * CHANNEL_TIMEOUT_HEARTBEATS,
             limits: Limits::default(),
+            layers: None,
         }
     }
 }

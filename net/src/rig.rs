@@ -52,7 +52,7 @@ pub(crate) fn connected() -> Output {
 
 impl Rig {
     pub(crate) fn new() -> Rig {
-        Rig { io: Recorder::default(), connections: Connections::new(), events: Vec::new() }
+        Rig { io: Recorder::default(), connections: Connections::new(None), events: Vec::new() }
     }
 
     pub(crate) fn cx(&mut self) -> Context<'_> {
@@ -79,14 +79,14 @@ impl Rig {
         buffer[filled..][..bytes.len()].copy_from_slice(bytes);
         let result = Ok(Output::Received { buffer, bytes: bytes.len() });
         let completion = Completion { token: token(NetOp::Recv, key), result };
-        self.connections.get_mut(key).unwrap().pipe.received(completion, self.io.clock.now).unwrap();
+        self.connections.get_mut(key).unwrap().pipe.received(&mut self.io, completion).unwrap();
     }
 
     /// Completes the send of a connection, and returns the kind of its first frame.
     pub(crate) fn complete_send(&mut self, key: Key) -> FrameKind {
         let Some(Op::Send { data, .. }) = self.take(NetOp::Send, key) else { panic!("no send") };
         let completion = Completion { token: token(NetOp::Send, key), result: Ok(Output::Done) };
-        self.connections.get_mut(key).unwrap().pipe.sent(completion).unwrap();
+        self.connections.get_mut(key).unwrap().pipe.sent(&mut self.io, completion).unwrap();
         FrameHeader::decode(&data.concat()).unwrap().unwrap().kind
     }
 }

@@ -41,7 +41,7 @@ impl NetTransport {
     pub fn new(options: NetOptions) -> NetTransport {
         NetTransport {
             address: options.listen.clone(),
-            connections: Connections::new(),
+            connections: Connections::new(options.layers.clone()),
             listener: Listener::new(&options.limits),
             clients: ClientServer::new(options.limits.clone()),
             ticker: Ticker::new(options.heartbeat, options.channel_timeout),
@@ -61,7 +61,7 @@ impl NetTransport {
 
     fn received(&mut self, io: &mut dyn Io, key: Key, completion: Completion, events: &mut Vec<Event>) {
         let Some(connection) = self.connections.get_mut(key) else { return };
-        match connection.pipe.received(completion, io.clock().now) {
+        match connection.pipe.received(io, completion) {
             Ok(1..) => {}
             Ok(0) => return self.lost(io, key, None, events),
             Err(error) => return self.lost(io, key, Some(&error), events),
@@ -88,8 +88,10 @@ impl NetTransport {
 
     fn sent(&mut self, io: &mut dyn Io, key: Key, completion: Completion, events: &mut Vec<Event>) {
         let Some(connection) = self.connections.get_mut(key) else { return };
-        if let Err(error) = connection.pipe.sent(completion) {
-            return self.lost(io, key, Some(&error), events);
+        match connection.pipe.sent(io, completion) {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(error) => return self.lost(io, key, Some(&error), events),
         }
         let role = connection.role();
         if let Role::Lingering { .. } = role {

@@ -1,33 +1,28 @@
 //! The layer between the bytes of a socket and the bytes of frames.
 
 use bytes::Bytes;
-use tidelog_io::AlignedBuf;
+use core::fmt::Debug;
 
-/// Turns received bytes into bytes of frames, and frames into bytes to send.
+/// A transformation of one connection's byte stream, such as TLS. It does no I/O: its [`Pipe`](crate::Pipe) drives it.
 ///
-/// There is one layer so far, which leaves bytes as they are. An encrypted connection is another variant: it
-/// decrypts in the receive buffer, so that frames are cut out of that buffer as before.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
-pub enum ByteLayer {
-    /// Frames travel as they are.
-    #[default]
-    Plain,
-}
+/// The pipe holds frames back until the layer is established, and sends the layer's own bytes without help from its
+/// owner. A pipe without a layer copies nothing. A pipe with a layer copies each received byte into its frame buffer,
+/// and holds a second buffer of that size for the socket.
+pub trait ByteLayer: Debug + Send {
+    /// Takes bytes from the socket, which may be cut anywhere, and appends the bytes of frames in them to `frames`. The
+    /// layer keeps an incomplete rest for the next call, and must bound it.
+    ///
+    /// # Errors
+    /// If the handshake fails or the bytes are invalid. The error is the reason, and the connection is then broken.
+    fn decode(&mut self, received: &[u8], frames: &mut Vec<u8>) -> Result<(), String>;
 
-impl ByteLayer {
-    /// The socket has added `bytes` bytes to `buffer`. Returns the buffer and the number of bytes of frames
-    /// added to it.
-    pub(crate) fn received(&mut self, buffer: AlignedBuf, bytes: usize) -> (AlignedBuf, usize) {
-        match self {
-            ByteLayer::Plain => (buffer, bytes),
-        }
-    }
+    /// Returns the next bytes for the socket: the layer's own, such as those of its handshake, and then all of
+    /// `frames`. The pipe also asks without frames: at the start, and after receives and sends.
+    fn encode(&mut self, frames: Vec<Bytes>) -> Vec<Bytes>;
 
-    /// The bytes to send for `frames`.
-    pub(crate) fn sending(&mut self, frames: Vec<Bytes>) -> Vec<Bytes> {
-        match self {
-            ByteLayer::Plain => frames,
-        }
-    }
+    /// Whether the handshake has come far enough for frames to be sent.
+    fn is_established(&self) -> bool;
+
+    /// The name that the other end has proven in the handshake, if any.
+    fn peer_name(&self) -> Option<&str>;
 }

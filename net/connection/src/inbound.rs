@@ -217,7 +217,28 @@ impl Inbound {
     pub fn give_back(&mut self, buffer: AlignedBuf, bytes: usize) {
         self.filled += bytes;
         assert!(self.filled <= buffer.len(), "the seam receives into the buffer that it was given");
-        if self.filled == buffer.len() {
+        self.adapt(bytes, self.filled == buffer.len());
+        self.buffer = Buffer::Owned(buffer);
+    }
+
+    /// Takes the lent buffer back, and appends the bytes that a layer has decoded. They may need a larger buffer, because
+    /// a layer releases a whole record when its last byte arrives.
+    pub(crate) fn give_back_decoded(&mut self, pool: &BufferPool, mut buffer: AlignedBuf, decoded: &[u8]) {
+        if self.filled + decoded.len() > buffer.len() {
+            let rest = self.filled - self.start;
+            let mut larger = pool.take(self.wants().max(rest + decoded.len()));
+            larger[..rest].copy_from_slice(&buffer[self.start..self.filled]);
+            (self.start, self.filled, buffer) = (0, rest, larger);
+        }
+        buffer[self.filled..][..decoded.len()].copy_from_slice(decoded);
+        self.filled += decoded.len();
+        self.buffer = Buffer::Owned(buffer);
+    }
+
+    /// Adapts the size of the next buffers to a receive of `bytes`, which may have filled its buffer.
+    #[inline]
+    pub(crate) fn adapt(&mut self, bytes: usize, is_full: bool) {
+        if is_full {
             self.size = (self.size * 2).min(self.size_max);
             self.quiet = 0;
         } else if bytes < self.size / 4 && self.size > self.size_min {
@@ -229,7 +250,6 @@ impl Inbound {
         } else {
             self.quiet = 0;
         }
-        self.buffer = Buffer::Owned(buffer);
     }
 
     /// Size of the buffer that the next [`Self::lend`] gives.

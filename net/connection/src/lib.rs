@@ -1,7 +1,7 @@
 //! A framed connection over the I/O interface of `tidelog-io`. Nodes and clients both use it.
 //!
 //! A [`Pipe`] receives into aligned buffers, and its [`Inbound`] cuts frames out of them without copying
-//! payloads. [`Gather`] puts many frames into one send. A [`ByteLayer`] stands between the socket's bytes and
+//! payloads. [`Gather`] puts many frames into one send. An optional [`ByteLayer`] stands between the socket's bytes and
 //! the frames.
 //!
 //! - **Guarantees.** At most one receive and one send are in flight on a connection. Bytes from the network never cause

@@ -5,7 +5,7 @@
 
 use crate::{ByteLayer, Inbound, KEY_BITS, Key};
 use bytes::Bytes;
-use tidelog_io::{Completion, ConnId, Io, IoError, Op, Output, Token};
+use tidelog_io::{AlignedBuf, Completion, ConnId, Io, IoError, IoErrorKind, Op, Output, Token};
 use tidelog_types::Monotonic;
 
 /// Most bytes of one send, unless a single frame is larger. An urgent message waits for no more than this.
@@ -60,10 +60,11 @@ pub fn close_stray(io: &mut dyn Io, conn: ConnId) {
 pub struct Pipe {
     /// The frames that have arrived.
     pub inbound: Inbound,
-    layer: ByteLayer,
+    layered: Option<Box<Layered>>,
     conn: ConnId,
     key: Key,
     receiving: bool,
+    /// Whether the owner's last frames have not left yet.
     sending: bool,
     closing: bool,
     closed: bool,
@@ -75,12 +76,24 @@ pub struct Pipe {
     pub last_sent: Monotonic,
 }
 
+/// The state of a pipe that has a [`ByteLayer`].
+#[derive(Debug)]
+struct Layered {
+    layer: Box<dyn ByteLayer>,
+    /// The owner's frames, while they wait for the handshake or for a send of the layer's own bytes.
+    waiting: Vec<Bytes>,
+    /// Whether a send is in flight on the socket.
+    writing: bool,
+    /// The frame buffer, while the socket receives into a buffer of its own.
+    lent: Option<AlignedBuf>,
+}
+
 impl Pipe {
     /// A pipe for the connection `conn`. Completions of its operations carry `key`.
     pub fn new(conn: ConnId, key: Key, inbound: Inbound, now: Monotonic) -> Pipe {
         Pipe {
             inbound,
-            layer: ByteLayer::default(),
+            layered: None,
             conn,
             key,
             receiving: false,
@@ -98,7 +111,19 @@ impl Pipe {
         self.key = key;
     }
 
-    /// Whether a send is in flight.
+    /// Passes all bytes of the connection through `layer`, and starts its handshake. Call it after [`Self::name`], before
+    /// the first receive or send.
+    pub fn set_layer(&mut self, io: &mut dyn Io, layer: Box<dyn ByteLayer>) {
+        self.layered = Some(Box::new(Layered { layer, waiting: Vec::new(), writing: false, lent: None }));
+        self.send_layered(io);
+    }
+
+    /// The name that the other end has proven to the layer, if any.
+    pub fn peer_name(&self) -> Option<&str> {
+        self.layered.as_ref()?.layer.peer_name()
+    }
+
+    /// Whether the frames of the last [`Self::send`] have not left yet.
     pub fn is_sending(&self) -> bool {
         self.sending
     }
@@ -123,7 +148,12 @@ impl Pipe {
         if self.receiving || self.closing {
             return;
         }
-        let (buffer, filled) = self.inbound.lend(&io.buffers());
+        let (mut buffer, mut filled) = self.inbound.lend(&io.buffers());
+        if let Some(layered) = &mut self.layered {
+            // The rest of the frame buffer may be a few bytes, while the layer needs a whole record.
+            let own = io.buffers().take(buffer.len());
+            (layered.lent, filled) = (Some(std::mem::replace(&mut buffer, own)), 0);
+        }
         self.receiving = true;
         io.submit(token(NetOp::Recv, self.key), Op::Recv { conn: self.conn, buffer, filled });
     }
@@ -139,8 +169,27 @@ impl Pipe {
         }
         self.sending = true;
         self.last_sent = io.clock().now;
-        let data = self.layer.sending(data);
-        io.submit(token(NetOp::Send, self.key), Op::Send { conn: self.conn, data });
+        match &mut self.layered {
+            None => io.submit(token(NetOp::Send, self.key), Op::Send { conn: self.conn, data }),
+            Some(layered) => {
+                layered.waiting = data;
+                self.send_layered(io);
+            }
+        }
+    }
+
+    /// Sends the layer's own bytes, and the waiting frames if the layer is established, unless the socket is busy.
+    fn send_layered(&mut self, io: &mut dyn Io) {
+        let Some(layered) = self.layered.as_mut().filter(|layered| !layered.writing && !self.closing) else {
+            return;
+        };
+        let frames =
+            if layered.layer.is_established() { std::mem::take(&mut layered.waiting) } else { Vec::new() };
+        let data = layered.layer.encode(frames);
+        if !data.is_empty() {
+            layered.writing = true;
+            io.submit(token(NetOp::Send, self.key), Op::Send { conn: self.conn, data });
+        }
     }
 
     /// Closes the connection. Operations in flight complete with an error.
@@ -155,16 +204,19 @@ impl Pipe {
     /// Handles a completed receive. Returns the number of received bytes; 0 is the end of the stream.
     ///
     /// # Errors
-    /// If the connection is broken.
-    pub fn received(&mut self, completion: Completion, now: Monotonic) -> Result<usize, IoError> {
+    /// If the connection is broken, or its layer has failed.
+    pub fn received(&mut self, io: &mut dyn Io, completion: Completion) -> Result<usize, IoError> {
         self.receiving = false;
         match completion.result? {
             Output::Received { buffer, bytes } => {
                 if bytes > 0 {
-                    self.last_received = now;
+                    self.last_received = io.clock().now;
                 }
-                let (buffer, added) = self.layer.received(buffer, bytes);
-                self.inbound.give_back(buffer, added);
+                if self.layered.is_none() {
+                    self.inbound.give_back(buffer, bytes);
+                } else {
+                    self.received_layered(io, &buffer, bytes)?;
+                }
                 if self.closing {
                     self.inbound.discard();
                 }
@@ -172,6 +224,28 @@ impl Pipe {
             }
             _ => Ok(0),
         }
+    }
+
+    /// Decodes the first `bytes` of `buffer` into the frame buffer, and sends the layer's answer.
+    #[inline(never)] // the plain path does not pay for its stack frame
+    fn received_layered(&mut self, io: &mut dyn Io, buffer: &[u8], bytes: usize) -> Result<(), IoError> {
+        let Some(layered) = &mut self.layered else { return Ok(()) };
+        let lent = layered.lent.take().expect("each receive sets the frame buffer aside");
+        let mut frames = Vec::new();
+        let decoded = layered.layer.decode(&buffer[..bytes], &mut frames);
+        self.inbound.adapt(bytes, bytes == buffer.len());
+        self.inbound.give_back_decoded(&io.buffers(), lent, &frames);
+        if decoded.is_err() {
+            // A failed layer gets no frames. It may still tell the other end the reason.
+            layered.waiting.clear();
+        }
+        self.send_layered(io);
+        decoded.map_err(|message| IoError {
+            kind: IoErrorKind::Other,
+            operation: "decode",
+            subject: "received bytes".into(),
+            message,
+        })
     }
 
     /// Notes since when a frame has been incomplete. Call it after the complete frames were taken.
@@ -197,13 +271,22 @@ impl Pipe {
         }
     }
 
-    /// Handles a completed send.
+    /// Handles a completed send. Returns whether the frames of [`Self::send`] have left, rather than only bytes of the
+    /// layer.
     ///
     /// # Errors
     /// If the connection is broken.
-    pub fn sent(&mut self, completion: Completion) -> Result<(), IoError> {
-        self.sending = false;
-        completion.result.map(drop)
+    pub fn sent(&mut self, io: &mut dyn Io, completion: Completion) -> Result<bool, IoError> {
+        let Some(layered) = &mut self.layered else {
+            self.sending = false;
+            return completion.result.map(|_| true);
+        };
+        layered.writing = false;
+        let have_left = self.sending && layered.waiting.is_empty();
+        self.sending &= !have_left;
+        completion.result?;
+        self.send_layered(io);
+        Ok(have_left)
     }
 
     /// Handles the completed close.
@@ -213,6 +296,8 @@ impl Pipe {
 
     /// Whether it is closed and none of its operations is in flight.
     pub fn is_gone(&self) -> bool {
-        self.closed && !self.receiving && !self.sending
+        self.closed
+            && !self.receiving
+            && !self.layered.as_ref().map_or(self.sending, |layered| layered.writing)
     }
 }

@@ -658,7 +658,8 @@ impl PeerNetwork {
             cx.events.push(Event::Remember(self.openings.clone()));
         }
         if !std::mem::replace(&mut channel.established, true) {
-            tracing::info!(%node, remote = %connection.remote(), "channel up");
+            let (remote, name) = (connection.remote(), connection.pipe.peer_name());
+            tracing::info!(%node, %remote, name, "channel up");
             let Some(shard) = channel.peer() else { return };
             let process = channel.hello.as_ref().map_or(0, |hello| hello.process);
             let before =

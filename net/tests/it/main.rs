@@ -6,6 +6,7 @@ mod common;
 mod formation;
 mod hostile;
 mod impostors;
+mod layers;
 mod loopback;
 mod newcomers;
 mod nodes;

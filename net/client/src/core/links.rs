@@ -60,16 +60,15 @@ impl ClientCore {
 
     fn sent(&mut self, io: &mut dyn Io, key: Key, completion: Completion) {
         let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) else { return };
-        match pipe.sent(completion) {
-            Ok(()) => self.mark(key),
+        match pipe.sent(io, completion) {
+            Ok(_) => self.mark(key),
             Err(error) => self.lost(io, key, &error.message),
         }
     }
 
     fn received(&mut self, io: &mut dyn Io, key: Key, completion: Completion) {
-        let now = io.clock().now;
         let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) else { return };
-        match pipe.received(completion, now) {
+        match pipe.received(io, completion) {
             Ok(0) => self.lost(io, key, "the node closed the connection"),
             Ok(_) => {
                 if let Some((address, State::Up)) = self.links.get(key).map(|l| (l.address, l.state)) {
