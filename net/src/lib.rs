@@ -17,6 +17,7 @@
 mod clients;
 mod connections;
 mod descriptors;
+mod front_end;
 mod listener;
 mod open;
 mod options;
@@ -30,6 +31,7 @@ mod wire;
 /// version.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::front_end::{FrontEnd, TagClass};
     pub use crate::options::{LayerFactory, Limits, NetOptions};
     pub use crate::transport::NetTransport;
 

@@ -1,10 +1,12 @@
 //! The transport of a shard, on the shard's own ring. It passes each completion to the owner of its connection.
 //!
 //! The [`Listener`] accepts a connection and reads its first frame. The connection then belongs to the [`PeerNetwork`]
-//! or to the [`ClientServer`]. The three do not know each other. They share the table of [`Connections`].
+//! or to the [`ClientServer`]. The three do not know each other. They share the table of [`Connections`]. A
+//! further [`FrontEnd`] has its own port and its own connections.
 
 use crate::clients::ClientServer;
 use crate::connections::{Connections, Context, Role};
+use crate::front_end::{FRONT_ENDS_MAX, FrontEnd, TagClass};
 use crate::listener::{FirstFrame, Listener, listen};
 use crate::options::NetOptions;
 use crate::peers::PeerNetwork;
@@ -33,6 +35,7 @@ pub struct NetTransport {
     listener: Listener,
     peers: PeerNetwork,
     clients: ClientServer,
+    front_ends: Vec<Box<dyn FrontEnd>>,
     ticker: Ticker,
 }
 
@@ -44,9 +47,20 @@ impl NetTransport {
             connections: Connections::new(options.layers.clone()),
             listener: Listener::new(&options.limits),
             clients: ClientServer::new(options.limits.clone()),
+            front_ends: Vec::new(),
             ticker: Ticker::new(options.heartbeat, options.channel_timeout),
             peers: PeerNetwork::new(options),
         }
+    }
+
+    /// Adds a server for another client protocol, before the transport starts.
+    ///
+    /// # Panics
+    /// If the transport has started, or has 15 further front ends already.
+    pub fn add_front_end(&mut self, front_end: Box<dyn FrontEnd>) {
+        assert!(self.peers.hello().is_none(), "front ends start together with the transport");
+        assert!(self.front_ends.len() < FRONT_ENDS_MAX, "each front end has a class of I/O tags");
+        self.front_ends.push(front_end);
     }
 
     /// Number of connections of any kind, closing ones included.
@@ -160,15 +174,25 @@ impl Transport for NetTransport {
     /// Listens briefly, then closes the socket, so that connects during the opening of the WAL are refused at once
     /// instead of waiting.
     fn check_address(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        let (listener, _) = listen(io, &self.address)?;
-        let mut foreground = Foreground::new(io);
-        foreground.run(Op::CloseListener { listener })?;
-        drop(foreground.finish());
+        for address in
+            std::iter::once(self.address.clone()).chain(self.front_ends.iter().map(|f| f.address()))
+        {
+            let (listener, _) = listen(io, &address)?;
+            let mut foreground = Foreground::new(io);
+            foreground.run(Op::CloseListener { listener })?;
+            drop(foreground.finish());
+        }
         Ok(())
     }
 
     fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, Error> {
         let (socket, address) = listen(io, &self.address)?;
+        // Listening waits on the ring, so all sockets listen before the first one accepts.
+        let sockets: Vec<_> =
+            self.front_ends.iter().map(|f| listen(io, &f.address())).collect::<Result<_, _>>()?;
+        for (index, (front_end, (socket, _))) in self.front_ends.iter_mut().zip(sockets).enumerate() {
+            front_end.start(io, socket, TagClass::at(index));
+        }
         self.ticker.start(io.clock().now);
         self.connections.set_shard(hello.shard);
         self.clients.set_port(address.port());
@@ -187,7 +211,9 @@ impl Transport for NetTransport {
 
     fn queues(&self) -> Vec<Queue> {
         let ([clients, client_bytes], [peers, peer_bytes]) = (self.clients.queues(), self.peers.queues());
-        vec![clients, self.listener.queue(), client_bytes, peers, peer_bytes]
+        let mut queues = vec![clients, self.listener.queue(), client_bytes, peers, peer_bytes];
+        queues.extend(self.front_ends.iter().flat_map(|front_end| front_end.queues()));
+        queues
     }
 
     fn note_durable(&mut self, epoch: u64, batch: u64) {
@@ -212,7 +238,13 @@ impl Transport for NetTransport {
 
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>) {
         self.peers.take_deferred(events);
-        let Some((op, key)) = of_token(completion.token) else { return };
+        let Some((op, key)) = of_token(completion.token) else {
+            let index = TagClass::index_of(completion.token.value);
+            if let Some(front_end) = index.and_then(|index| self.front_ends.get_mut(index)) {
+                front_end.complete(io, completion, events);
+            }
+            return;
+        };
         let cx = &mut Context { io, connections: &mut self.connections, events };
         match op {
             NetOp::Recv => self.received(io, key, completion, events),
@@ -231,6 +263,7 @@ impl Transport for NetTransport {
 
     fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<Event>) {
         self.peers.take_deferred(events);
+        self.front_ends.iter_mut().for_each(|front_end| front_end.tick(io, events));
         let now = io.clock().now;
         if !self.ticker.is_due(now) {
             return;
@@ -247,7 +280,8 @@ impl Transport for NetTransport {
 
     fn deadline(&self) -> Option<Monotonic> {
         self.peers.hello()?;
-        Some(if self.peers.has_deferred() { self.ticker.last() } else { self.ticker.deadline() })
+        let own = if self.peers.has_deferred() { self.ticker.last() } else { self.ticker.deadline() };
+        Some(self.front_ends.iter().filter_map(|front_end| front_end.deadline()).fold(own, Monotonic::min))
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {
@@ -263,7 +297,10 @@ impl Transport for NetTransport {
     }
 
     fn respond(&mut self, client: ClientRef, response: Response) {
-        self.clients.respond(&mut self.connections, client, response);
+        match TagClass::index_of(client.connection) {
+            None => self.clients.respond(&mut self.connections, client, response),
+            Some(index) => self.front_ends[index].respond(client, response),
+        }
     }
 
     fn flush(&mut self, io: &mut dyn Io) {
@@ -272,6 +309,7 @@ impl Transport for NetTransport {
             Role::Client => self.clients.take_outgoing(key),
             Role::Unidentified | Role::Lingering { .. } | Role::Closed => Vec::new(),
         });
+        self.front_ends.iter_mut().for_each(|front_end| front_end.flush(io));
     }
 }
 

@@ -4,6 +4,7 @@ mod channels;
 mod clients;
 mod common;
 mod formation;
+mod front_ends;
 mod hostile;
 mod impostors;
 mod layers;

@@ -16,7 +16,7 @@ use tidelog::internal::transport::{ClientRef, Event, NotFound, PeerBody, PeerMes
 use tidelog_consensus::{Append, Free, Message};
 use tidelog_io::{ConnId, Io, Op, Output, Token, TokenClass, Wait};
 use tidelog_net::client::{ClientCore, ClientOptions, ClientRequest, Done};
-use tidelog_net::internal::{Limits, NetOptions, NetTransport};
+use tidelog_net::internal::{FrontEnd, Limits, NetOptions, NetTransport};
 use tidelog_sim::{SimIo, Step, World};
 use tidelog_types::{
     ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, SessionId, SessionRef, ShardId,
@@ -171,6 +171,8 @@ pub(crate) struct Cluster {
     pub(crate) strangers: BTreeMap<u64, Stranger>,
     pub(crate) limits: Limits,
     pub(crate) channel_timeout: Duration,
+    /// Further front ends for the next node that starts.
+    pub(crate) front_ends: Vec<Box<dyn FrontEnd>>,
     processes: u64,
 }
 
@@ -234,6 +236,7 @@ impl Cluster {
             strangers: BTreeMap::new(),
             limits: Limits::default(),
             channel_timeout: 10 * HEARTBEAT,
+            front_ends: Vec::new(),
             processes: 1000,
         }
     }
@@ -267,6 +270,7 @@ impl Cluster {
         let (own, formed) = (hello.clone(), hello.formed.is_some());
         let mut io = self.world.node(id);
         let mut net = NetTransport::new(options);
+        self.front_ends.drain(..).for_each(|front_end| net.add_front_end(front_end));
         let address = net.start(&mut io, hello).expect("the address is free").expect("it listens");
         net.flush(&mut io);
         self.world.sleep_until(id, net.deadline());
