@@ -1,18 +1,19 @@
 //! The parts of the shard that a replica needs during a call.
 
+use super::applier::Host;
 use super::apply_share::Applying;
-use super::{Asked, Outbox, PendingRead, Waiter};
+use super::{Asked, Outbox, Waiter};
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::Transport;
 use crate::request::{Reply, RequestError, Response};
-use crate::services::{BatchDelay, Liveness, LogLoad, ReadScheduler};
+use crate::services::{BatchDelay, Liveness, LogLoad, PendingRead, ReadScheduler};
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_consensus::{Disk, Effects, Reconfiguration};
 use tidelog_io::Io;
 use tidelog_metadata::Granted;
-use tidelog_types::{Clock, EntryMeta, Index, NodeId, PartitionId, Position};
+use tidelog_types::{Clock, EntryMeta, Index, Monotonic, NodeId, PartitionId, Position};
 use tidelog_wal::Wal;
 
 /// Buffers that the replicas of a shard use during one call, so that a call allocates nothing.
@@ -72,8 +73,20 @@ impl Context<'_> {
         self.respond(wanted.origin, response);
     }
 
-    /// Answers a request whose entry is now committed.
-    pub(super) fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Option<Bytes>) {
+    pub(super) fn not_leader(&self, partition: PartitionId, hint: Option<NodeId>) -> RequestError {
+        RequestError::NotLeader {
+            hint,
+            address: hint.and_then(|n| self.addresses.of(n, partition)).map(|at| at.to_string()),
+        }
+    }
+}
+
+impl Host for Context<'_> {
+    fn moment(&self) -> Monotonic {
+        self.io.moment()
+    }
+
+    fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Option<Bytes>) {
         if matches!(waiter.origin, Origin::Local(_)) {
             self.returning.answered(self.clock.now, self.wal.last_write());
         }
@@ -85,10 +98,7 @@ impl Context<'_> {
         self.respond(waiter.origin, Ok(reply));
     }
 
-    pub(super) fn not_leader(&self, partition: PartitionId, hint: Option<NodeId>) -> RequestError {
-        RequestError::NotLeader {
-            hint,
-            address: hint.and_then(|n| self.addresses.of(n, partition)).map(|at| at.to_string()),
-        }
+    fn give_up(&mut self, waiter: Waiter) {
+        self.respond(waiter.origin, Err(RequestError::Unknown));
     }
 }

@@ -2,7 +2,19 @@
 //! answers.
 //!
 //! `settle` does this after every step. The shard owns the replica and calls it in its turn, without locks
-//! (R14). The file also takes every input: messages, requests, durable tickets and time.
+//! (R14). The state is in parts with private fields:
+//!
+//! | Part | State |
+//! |---|---|
+//! | [`LogWriter`] | steps that wait for room in the WAL, and messages that wait for durable steps |
+//! | [`Replicator`] | disk reads for peers that are behind |
+//! | [`Applier`] | the state machine, and the appends that wait for their answers |
+//! | [`ReadQueue`] | reads that wait for a proof, an entry or the state machine |
+//! | [`Repairer`] | requests for damaged entries, and the peers' denials |
+//! | [`Retainer`] | the times of snapshots, and everything that keeps old entries |
+//!
+//! [`PartitionReplica`] connects them with the protocol, the WAL and the network. This file takes time and the reports
+//! of the WAL, `requests` takes the requests of clients, and `peers` exchanges messages with the other replicas.
 //!
 //! - **Promises.** No message in `send_when_durable` leaves before its ticket is durable (R10). Every waiting
 //!   request is answered exactly once (R20). Nothing above the commit index is read or applied (R18). Entries
@@ -10,66 +22,71 @@
 //! - **Not known here.** The rules of the protocol (`tidelog-consensus`), and the place of records on disk
 //!   (`tidelog-wal`).
 
-mod apply;
+mod applier;
 mod apply_share;
-mod attach;
-mod beats;
-mod catch_up;
-mod consistent_core;
 mod context;
 pub(crate) mod core_machine;
-mod full_disk;
-mod log_writes;
-mod members;
-mod memory;
-mod messages;
+mod fencing;
+mod log_writer;
 mod outbox;
-mod parked;
-mod repair;
-mod replicate;
+mod peers;
+mod read_queue;
+mod repairer;
+mod replicator;
 mod requests;
-mod retention;
+mod retainer;
 pub(crate) mod schedule;
-mod serve;
 mod snapshots;
 pub(crate) mod stall;
+mod start;
+#[cfg(test)]
+mod testing;
 mod transfer;
-pub(crate) mod waiters;
+mod waiters;
 pub(crate) mod waits;
 
-pub(crate) use apply::Machine;
+pub(crate) use applier::Machine;
 pub(crate) use apply_share::Applying;
-pub(crate) use attach::{Start, refuse_ahead};
-use catch_up::Bases;
 pub(crate) use context::{Context, Scratch};
-use log_writes::{Source, Write};
 pub(crate) use outbox::Outbox;
-pub(crate) use parked::PARKED_MAX;
-use parked::Parked;
-use repair::Repairs;
-use replicate::Fetch;
-use retention::Done;
-pub(crate) use serve::READS_WAITING_MAX;
-use snapshots::Fetchers;
+pub(crate) use read_queue::{PARKED_MAX, READS_WAITING_MAX};
 pub(crate) use snapshots::{Beginning, Begun, Heard, Restore};
+pub(crate) use start::{Start, refuse_ahead};
 pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
 
+use crate::mailbox::machine::{Detached, MachineError, MachineRefusal};
 use crate::mailbox::marks::{Leadership, Marks, SharedMarks};
 use crate::mailbox::origin::Origin;
 use crate::model::identity::Barred;
-use crate::model::keep::Keep;
-use crate::model::transport::{Ends, PeerBody, PeerMessage};
-use crate::replica::waiters::WaitingList;
-use crate::request::{RequestError, TransferReason, UnavailableReason};
-pub(crate) use crate::services::PendingRead;
-use bytes::Bytes;
-use std::collections::{BTreeMap, VecDeque};
+use crate::model::keep::{HeldBy, Keep};
+use crate::model::transport::PeerBody;
+use crate::request::{DamageStatus, RequestError, TransferReason, UnavailableReason};
+use crate::services::ReadFor;
+use applier::Applier;
+use core_machine::CoreMachine;
+use log_writer::{LogWriter, Source};
+use read_queue::ReadQueue;
+use repairer::Repairer;
+use replicator::Replicator;
+use retainer::{Retainer, View};
+use stall::Stall;
+use std::any::Any;
 use std::sync::Arc;
-use tidelog_consensus::{Asserting, Member, Message, Outgoing, ReadOutcome, Replica, Trouble};
-use tidelog_types::memory::Rare;
-use tidelog_types::{
-    Clock, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, SessionId, Ticket,
-};
+use std::time::Duration;
+use tidelog_consensus::{Common, DamagedRange, LogOpKind, Message, Replica, SnapshotMeta, Trouble};
+use tidelog_io::Processor;
+use tidelog_metadata::Core;
+use tidelog_types::limits::RESULT_BYTES_MAX;
+use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, Position, SessionId, Ticket};
+use tidelog_wal::{ReadError, Run};
+use transfer::Transfer;
+
+/// The delay after the WAL refused a read. The WAL reads only one segment without a summary at a time, and an entry
+/// that is being moved cannot be read until its batch is written.
+const READ_AGAIN: Duration = Duration::from_millis(2);
+
+const _: () = assert!(size_of::<PartitionReplica>() <= 1216, "a part that few replicas use is to be `Rare`");
 
 #[derive(Debug)]
 struct Waiter {
@@ -85,49 +102,23 @@ enum Asked {
     Members,
 }
 
-/// A request that waits for one of the leader's read rounds.
-#[derive(Debug)]
-enum Round {
-    /// A read, to be served at the round's high-water mark.
-    Read(PendingRead),
-    /// A refusal that is based on this replica's log. It is valid, and is sent, once that part of the log is committed
-    /// under this leadership.
-    Refusal(Origin, RequestError),
-}
-
+/// The replica of one partition on this node: the protocol, and the parts that carry out its decisions.
 pub(crate) struct PartitionReplica {
     id: PartitionId,
     replica: Replica,
-    durable: Ticket,
-    held: VecDeque<(Ticket, Outgoing<Asserting>)>,
-    /// Steps that the growing batch had no room for, in order. While there are any, no bulk data is taken in.
-    unwritten: Rare<VecDeque<(Ticket, Write)>>,
-    waiting: WaitingList<Waiter>,
-    rounds: Rare<BTreeMap<u64, Round>>,
-    round_next: u64,
-    parked: Rare<Parked>,
-    machine: Option<Box<Machine>>,
-    /// The state machine that a snapshot replaces, kept until the installation takes effect.
-    replaced: Option<Box<Machine>>,
-    /// The applied index of a replica without a state machine: everything that could have been applied.
-    applied: Index,
-    apply_reading: bool,
-    fetches: Rare<BTreeMap<NodeId, Fetch>>,
+    writer: LogWriter,
+    replicator: Replicator,
+    applier: Applier,
+    reads: ReadQueue,
+    repairer: Rare<Repairer>,
+    retainer: Retainer,
     /// Set when the WAL refused a read. No read starts before this time, or every turn would retry at once.
     read_again_at: Option<Monotonic>,
-    /// The leader's high-water mark while it has entries above it, and the time since which it has not moved.
-    uncommitted: Option<(Index, Monotonic)>,
-    repairs: Rare<Repairs>,
-    bases: Rare<Bases>,
-    /// Peers that fetch the present snapshot.
-    fetchers: Rare<Fetchers>,
     marks: Arc<SharedMarks>,
     /// The leadership that was last published to the handles.
     shown: Option<Leadership>,
     /// A planned transfer of the leadership that has no outcome yet.
-    transfer: Option<Box<transfer::Transfer>>,
-    keep: Arc<Keep>,
-    done: Done,
+    transfer: Option<Box<Transfer>>,
     /// The entry of the newest configuration at the last check.
     configured: Option<Position>,
     /// The leader and generation after the replica's last step.
@@ -150,28 +141,16 @@ impl PartitionReplica {
         let mut new = PartitionReplica {
             id,
             replica,
-            durable: Ticket(0),
-            held: VecDeque::new(),
-            unwritten: Rare::default(),
-            waiting: WaitingList::new(),
-            rounds: Rare::default(),
-            round_next: 0,
-            parked: Rare::default(),
-            machine: machine.map(Box::new),
-            replaced: None,
-            applied,
-            apply_reading: false,
-            fetches: Rare::default(),
+            writer: LogWriter::new(),
+            replicator: Replicator::default(),
+            applier: Applier::new(machine, applied),
+            reads: ReadQueue::default(),
+            repairer: Rare::default(),
+            retainer: Retainer::new(keep, clock.now),
             read_again_at: None,
-            uncommitted: None,
-            repairs: Rare::default(),
-            bases: Rare::default(),
-            fetchers: Rare::default(),
             marks,
             shown: None,
             transfer: None,
-            keep: Arc::new(keep),
-            done: Done::since(clock.now),
             configured: None,
             bond: (None, Generation::ZERO),
             beats_heard: 0,
@@ -179,6 +158,33 @@ impl PartitionReplica {
         new.note_machine();
         new
     }
+
+    /// Answers all waiting requests when the shard fails or closes. Appends that are not committed get *unknown*, and
+    /// reads get *unavailable*.
+    pub(crate) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
+        self.forget_transfer(cx, TransferReason::Other, why);
+        self.applier.abandon(cx);
+        for origin in self.reads.abandon() {
+            cx.respond(origin, Err(RequestError::unavailable(reason, why)));
+        }
+    }
+
+    /// Ends the replica and clears the leadership that the handles see.
+    pub(crate) fn end(self) {
+        self.marks.show_leadership(None);
+    }
+
+    /// Excludes the replica, because its node is excluded.
+    pub(crate) fn bar(&mut self) {
+        self.replica.bar();
+    }
+
+    /// Returns the state machine, for reuse when the shard reopens its WAL.
+    pub(crate) fn into_machine(self) -> Option<Machine> {
+        self.applier.into_machine()
+    }
+
+    // --- state ----------------------------------------------------------------------------------------------
 
     pub(crate) fn id(&self) -> PartitionId {
         self.id
@@ -190,29 +196,46 @@ impl PartitionReplica {
 
     /// Requests that are answered soon, unless something fails. Reads that wait for others are not among them.
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.len() + if self.replica.is_leader() { self.rounds.len() } else { 0 }
+        self.applier.waiting() + if self.replica.is_leader() { self.reads.rounds() } else { 0 }
     }
 
-    /// Returns the state machine, for reuse when the shard reopens its WAL.
-    pub(crate) fn into_machine(self) -> Option<Machine> {
-        self.replaced.or(self.machine).map(|machine| *machine)
+    /// The number of messages that wait until what they assert is durable.
+    pub(crate) fn held(&self) -> usize {
+        self.writer.held()
+    }
+
+    /// The number of heartbeat rounds that reads wait for.
+    pub(crate) fn rounds(&self) -> usize {
+        self.reads.rounds()
+    }
+
+    /// The number of reads that wait for an entry or for the state machine.
+    pub(crate) fn parked(&self) -> usize {
+        self.reads.parked()
+    }
+
+    /// The number of requests that wait for the end of the transfer.
+    pub(crate) fn asked_transfers(&self) -> usize {
+        self.transfer.as_ref().map_or(0, |transfer| transfer.waiting())
     }
 
     /// The applied index of the state machine, if there is one.
     pub(crate) fn applied(&self) -> Option<Index> {
-        self.machine.as_ref().map(|_| self.marks().applied)
+        self.applier.machine().map(|_| self.marks().applied)
     }
 
     pub(crate) fn marks(&self) -> Marks {
         let m = self.replica.marks();
-        let applied = self
-            .machine
-            .as_ref()
-            .map_or(self.applied, |machine| machine.applied.min(m.high_water.min(m.durable)));
+        let applied = self.applier.applied(&self.replica);
         // A committed log start counts for readers also where entries below it are still held.
         let first_readable = self.first_readable().max(Index(1));
         let low_water = m.low_water;
         Marks { low_water, first_readable, applied, durable: m.durable, high_water: m.high_water }
+    }
+
+    /// First index that readers may see.
+    fn first_readable(&self) -> Index {
+        self.replica.log_start().max(self.replica.marks().low_water)
     }
 
     /// Publishes the marks to the handles, and checks their relation (invariants 5, 10). Returns whether the leadership
@@ -243,27 +266,16 @@ impl PartitionReplica {
         Leadership { generation: replica.generation(), leader: replica.leader(), role: replica.role() }
     }
 
-    // --- input -------------------------------------------------------------------------------------------
-
-    /// Handles the WAL's report that everything up to `ticket` is durable here.
-    pub(crate) fn durable(&mut self, cx: &mut Context<'_>, ticket: Ticket) {
-        assert!(ticket > self.durable, "tickets become durable in order");
-        self.durable = ticket;
-        self.replica.durable(cx.clock, ticket, &mut cx.scratch.effects);
-        self.settle(cx, Source::None);
-        while self.held.front().is_some_and(|(t, _)| *t <= ticket) {
-            if let Some((_, out)) = self.held.pop_front()
-                && self.replica.release(&out.message)
-            {
-                self.send_asserting(cx, out);
-            }
-        }
-        self.note_installed(cx);
-        self.apply(cx);
+    /// Whether the partition's configuration has changed since the last call.
+    pub(crate) fn has_other_members(&mut self) -> bool {
+        let now = Some(self.replica.configured_at());
+        std::mem::replace(&mut self.configured, now) != now
     }
 
+    // --- time and effects -----------------------------------------------------------------------------------
+
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
-        self.done.upkeep = cx.clock.now;
+        self.retainer.ticked(cx.clock.now);
         self.read_again_at = self.read_again_at.filter(|at| *at > cx.clock.now);
         self.replica.note_disk(cx.disk);
         self.hear_beats(cx.beats, cx.clock);
@@ -289,11 +301,10 @@ impl PartitionReplica {
     /// The time of the partition's next tick: for the protocol, for repair, or for retention.
     pub(crate) fn deadline(&self) -> Monotonic {
         let others = [
-            self.base_deadline(),
-            self.repair_deadline(),
-            self.upkeep_deadline(),
-            self.transfer_deadline(),
-            self.parked.deadline(),
+            self.repairer.deadline(&self.replica),
+            self.retainer.deadline(self.view()),
+            self.transfer.as_deref().map(Transfer::deadline),
+            self.reads.deadline(),
             self.read_again_at,
         ];
         others.into_iter().flatten().fold(self.replica.deadline(), Monotonic::min)
@@ -303,42 +314,33 @@ impl PartitionReplica {
         self.replica.paused(clock);
     }
 
-    pub(crate) fn peer_up(&mut self, clock: Clock, node: NodeId) {
-        self.fetches.remove(&node);
-        self.replica.peer_up(clock, node);
-    }
-
-    pub(crate) fn peer_down(&mut self, clock: Clock, node: NodeId) {
-        self.fetches.remove(&node);
-        self.replica.peer_down(clock, node);
-    }
-
     /// See [`Replica::postpone_campaign`].
-    pub(crate) fn postpone_campaign(&mut self, now: Monotonic, wait: core::time::Duration) {
+    pub(crate) fn postpone_campaign(&mut self, now: Monotonic, wait: Duration) {
         self.replica.postpone_campaign(now, wait);
     }
 
-    /// See [`Replica::process_ended`].
-    pub(crate) fn process_ended(&mut self, clock: Clock, node: NodeId, within: core::time::Duration) {
-        self.replica.process_ended(clock, node, within);
-    }
-
-    // --- effects -----------------------------------------------------------------------------------------
-
+    /// Carries out the effects of a step of the protocol. `source` has the bytes of the entries that it writes.
     fn settle(&mut self, cx: &mut Context<'_>, source: Source<'_>) {
         self.follow_bond(cx.beats);
         let mut effects = std::mem::take(&mut cx.scratch.effects);
         for op in effects.append.drain(..) {
-            self.write(cx, op.ticket, &op.kind, &source);
+            match op.kind {
+                LogOpKind::Cut { .. } => self.replicator.forget_all(),
+                LogOpKind::Base { start, keeps, snapshot, .. } => {
+                    self.begin_log_at(start.index.next(), keeps, snapshot)
+                }
+                _ => {}
+            }
+            self.writer.write(cx, self.id, op.ticket, &op.kind, &source);
         }
         for out in effects.send_now.drain(..) {
             self.send(cx, out.to, PeerBody::Raft(Message::Free(out.message)), vec![]);
         }
         for (ticket, out) in effects.send_when_durable.drain(..) {
-            if ticket <= self.durable {
+            if self.writer.is_durable(ticket) {
                 self.send_asserting(cx, out);
             } else {
-                self.hold(ticket, out);
+                self.writer.hold(ticket, out);
             }
         }
         for trouble in effects.trouble.drain(..) {
@@ -351,10 +353,10 @@ impl PartitionReplica {
             cx.beats.want(self.id);
         }
         if let Some(generation) = effects.deposed.take() {
-            tracing::info!(partition = %self.id, %generation, waiting = self.waiting.len(), "leadership lost");
+            tracing::info!(partition = %self.id, %generation, waiting = self.applier.waiting(), "leadership lost");
             // This must precede the new high-water mark, which may cover other entries at the awaited indexes.
-            self.abandon_appends(cx);
-            self.fetches.clear();
+            self.applier.abandon(cx);
+            self.replicator.forget_all();
         }
         if std::mem::take(&mut effects.role_changed) {
             tracing::info!(
@@ -364,70 +366,23 @@ impl PartitionReplica {
                 leader = self.replica.leader().map(NodeId::get),
                 "role"
             );
-            self.check_machine_of_new_leader(cx);
+            if let Some(error) = self.applier.check_new_leader(self.id, &self.replica) {
+                cx.outbox.fail(error);
+            }
             self.look_after_transfer(cx);
         }
         if let Some(high_water) = effects.committed.take() {
             cx.wal.note_high_water(self.id, high_water);
             self.marks.raise_high_water(high_water);
-            self.waiting.committed(high_water);
+            self.applier.committed(high_water);
             self.apply(cx);
         }
         let mut again = Vec::new();
         for (round, outcome) in effects.reads.drain(..) {
-            let waited = self.rounds.remove(&round);
-            if let Some(Round::Read(wanted)) = &waited {
-                self.parked.forget_round(round, wanted.until);
-            }
-            match (waited, outcome) {
-                (Some(Round::Read(wanted)), ReadOutcome::At(index)) => {
-                    assert!(
-                        index <= self.replica.marks().high_water,
-                        "a read round ends at the mark or below"
-                    );
-                    self.proven(cx, wanted, index);
-                }
-                // The leader has changed, possibly to this replica, so the read starts a new round.
-                (Some(Round::Read(wanted)), ReadOutcome::NotLeader)
-                    if wanted.until.is_some_and(|until| until > cx.clock.now) =>
-                {
-                    again.push(wanted);
-                }
-                (Some(Round::Refusal(origin, error)), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
-                (
-                    Some(Round::Read(PendingRead { origin, .. }) | Round::Refusal(origin, _)),
-                    ReadOutcome::NotLeader,
-                ) => {
-                    let error = cx.not_leader(self.id, self.replica.leader());
-                    cx.respond(origin, Err(error));
-                }
-                (None, _) => {}
-            }
+            again.extend(self.end_round(cx, round, outcome));
         }
         cx.scratch.effects = effects;
         again.into_iter().for_each(|wanted| self.read_round(cx, wanted));
-    }
-
-    /// The number of messages that wait until what they assert is durable.
-    pub(crate) fn held(&self) -> usize {
-        self.held.len()
-    }
-
-    /// The number of heartbeat rounds that reads wait for.
-    pub(crate) fn rounds(&self) -> usize {
-        self.rounds.len()
-    }
-
-    /// Holds a message until its ticket is durable. A newer reply to the same peer for the same ticket replaces an
-    /// older one that it supersedes. Otherwise, on a hanging disk, every heartbeat of the leader would add a message.
-    fn hold(&mut self, ticket: Ticket, out: Outgoing<Asserting>) {
-        let said = |(waits, older): &&mut (Ticket, Outgoing<Asserting>)| {
-            *waits == ticket && older.to == out.to && older.message.is_superseded_by(&out.message)
-        };
-        match self.held.iter_mut().rev().find(said) {
-            Some((_, older)) => older.message = out.message,
-            None => self.held.push_back((ticket, out)),
-        }
     }
 
     /// Logs a problem that the protocol reports, and records what the shard must do about it.
@@ -455,43 +410,377 @@ impl PartitionReplica {
         }
     }
 
-    /// Excludes the replica, because its node is excluded.
-    pub(crate) fn bar(&mut self) {
-        self.replica.bar();
+    /// Prepares for a base, after which the log begins at `first`. `keeps` says that the entries from there on stay, and
+    /// `snapshot` that a snapshot precedes them.
+    #[cold]
+    fn begin_log_at(&mut self, first: Index, keeps: bool, snapshot: bool) {
+        self.replicator.forget_all();
+        if !keeps {
+            tracing::info!(
+                partition = %self.id, %first,
+                "this replica lacks entries that its leader has removed: its log begins anew behind them"
+            );
+        }
+        let expired = self.marks.pins.begin_at(first, snapshot);
+        if expired > 0 {
+            tracing::warn!(partition = %self.id, expired, "pins were released: this replica was so far behind that its log begins later now");
+        }
     }
 
-    fn send_asserting(&self, cx: &mut Context<'_>, out: Outgoing<Asserting>) {
-        self.send(cx, out.to, PeerBody::Raft(Message::Asserting(out.message)), vec![]);
+    // --- the WAL --------------------------------------------------------------------------------------------
+
+    /// Handles the WAL's report that everything up to `ticket` is durable here.
+    pub(crate) fn durable(&mut self, cx: &mut Context<'_>, ticket: Ticket) {
+        self.writer.note_durable(ticket);
+        self.replica.durable(cx.clock, ticket, &mut cx.scratch.effects);
+        self.settle(cx, Source::None);
+        while let Some(out) = self.writer.release() {
+            if self.replica.release(&out.message) {
+                self.send_asserting(cx, out);
+            }
+        }
+        // The state machine is restored once an installed snapshot has taken effect.
+        if self.applier.has_replaced() && !self.replica.is_marking() {
+            cx.outbox.installed(self.id);
+        }
+        self.apply(cx);
     }
 
-    /// Sends a message to another replica of the partition. Returns `false` if it was dropped.
-    fn send(&self, cx: &mut Context<'_>, to: Member, message: PeerBody, records: Vec<Bytes>) -> bool {
-        // A partition's initial replicas are on the original directories of the initial members.
-        let newcomer = || self.replica.configuration().newcomer(to.node);
-        let newcomer = if to.added == Position::ZERO { None } else { newcomer() };
-        let directory = newcomer.map_or(Incarnation(0), |newcomer| newcomer.incarnation);
-        let ends = Ends { from: self.replica.member().added, to: to.added, directory };
-        let message = PeerMessage { partition: self.id, ends, message, records };
-        cx.transport.send(to.node, message)
+    /// Writes the steps that waited for room. Returns whether any still wait.
+    pub(crate) fn write_waiting(&mut self, cx: &mut Context<'_>) -> bool {
+        self.writer.write_waiting(cx, self.id)
     }
 
-    /// Ends the replica and clears the leadership that the handles see.
-    pub(crate) fn end(self) {
-        self.marks.show_leadership(None);
+    /// Handles a failed read: it found damage, or the WAL could not take it now.
+    pub(crate) fn read_failed(&mut self, cx: &mut Context<'_>, error: &ReadError) {
+        // Without a delay, entries that a peer needs and that are not readable now would be requested in every turn.
+        if matches!(error, ReadError::Busy | ReadError::NotHere { .. }) {
+            self.read_again_at = Some(cx.clock.now.after(READ_AGAIN));
+        }
+        let ReadError::Damaged { index, through, .. } = error else { return };
+        self.note_damage(&error.to_string());
+        if let Some(generation) = self.replica.generation_at(*index) {
+            self.found_damaged(cx, DamagedRange { first: *index, last: *through, generation });
+        }
     }
 
-    /// Answers all waiting requests when the shard fails or closes. Appends that are not committed get *unknown*, and
-    /// reads get *unavailable*.
-    pub(crate) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
-        self.forget_transfer(cx, TransferReason::Other, why);
-        self.abandon_appends(cx);
-        for (_, Round::Read(PendingRead { origin, .. }) | Round::Refusal(origin, _)) in
-            std::mem::take(&mut *self.rounds)
+    /// Records a description of where damage was found, unless there already is one.
+    pub(crate) fn note_damage(&mut self, place: &str) {
+        self.repairer.note_damage(place);
+    }
+
+    /// Marks a range of entries as damaged.
+    pub(crate) fn found_damaged(&mut self, cx: &mut Context<'_>, range: DamagedRange) {
+        let before = self.replica.damaged_entries();
+        self.replica.damaged(cx.clock, range, &mut cx.scratch.effects);
+        let damaged = self.replica.damaged_entries();
+        if damaged > 0 {
+            cx.outbox.damaged(self.id);
+        }
+        if damaged > before {
+            self.repairer.forget_denials();
+            tracing::error!(
+                partition = %self.id, first = %range.first, last = %range.last, generation = %range.generation, damaged,
+                "damage found; it is not served{}",
+                if self.replica.is_alone() { ", and there is no other replica to fetch it from" } else { ", and fetched from the other replicas" }
+            );
+        }
+        self.settle(cx, Source::None);
+    }
+
+    /// Reports the damage found when the WAL was opened, and lets repair start at once.
+    pub(crate) fn damage_at_opening(&mut self, clock: Clock, place: &str) {
+        if self.replica.damaged_entries() > 0 {
+            self.note_damage(place);
+            self.repairer.start_at(clock.now);
+            tracing::error!(
+                partition = %self.id,
+                damaged = self.replica.damaged_entries(),
+                suspect = self.replica.suspect_entries(),
+                first = ?self.replica.damaged_from(Index(1)),
+                place,
+                "the log has damage"
+            );
+        }
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.replica.damaged_entries() > 0
+    }
+
+    /// The first entry that keeps this replica from leading, for the status.
+    pub(crate) fn damage_status(&self) -> Option<DamageStatus> {
+        self.repairer.damage_status(&self.replica)
+    }
+
+    // --- the state machine ----------------------------------------------------------------------------------
+
+    /// Applies committed entries, as far as this turn's share allows, and resumes the appends and reads that waited.
+    pub(crate) fn apply(&mut self, cx: &mut Context<'_>) {
+        let applied = self.applier.seen_to();
+        let limit = self.replica.applicable_behind(applied);
+        while let Some((first, bytes_max)) = self.applier.next_run(limit)
+            && cx.applying.may(self.id, cx.io.moment())
         {
-            cx.respond(origin, Err(RequestError::unavailable(reason, why)));
+            match cx.wal.cached(self.id, first, limit, bytes_max) {
+                Some(run) => self.apply_run(cx, &run),
+                None if self.read_again_at.is_some() => break,
+                None => {
+                    let Some(read) = cx.reads.start(ReadFor::Apply { partition: self.id }) else { break };
+                    self.applier.set_reading(true);
+                    cx.wal.read(cx.io, read, self.id, first, limit, bytes_max);
+                }
+            }
         }
-        for wanted in self.parked.take() {
-            cx.respond_reader(wanted, Err(RequestError::unavailable(reason, why)));
+        self.applier.note_applicable(limit);
+        self.applier.answer_unapplied(&self.replica, cx);
+        self.wake_reads(cx);
+    }
+
+    /// Handles a completed read of records for the state machine. After a failed read, a later turn tries again.
+    pub(crate) fn apply_read(&mut self, cx: &mut Context<'_>, run: Option<Run>) {
+        self.applier.set_reading(false);
+        if let Some(run) = run {
+            if self.applier.is_next(&run) {
+                self.apply_run(cx, &run);
+            }
+            self.apply(cx);
         }
+    }
+
+    fn apply_run(&mut self, cx: &mut Context<'_>, run: &Run) {
+        let begun = cx.io.moment();
+        let times = (cx.clock.now, cx.applying.end_of_run(begun));
+        let mut result = std::mem::take(&mut cx.scratch.result);
+        let (bytes, failure) = self.applier.apply_run(self.id, run, times, &mut result, cx);
+        if let Some(error) = failure {
+            cx.outbox.fail(error);
+        }
+        // Drop an oversized buffer, so that one long result does not hold memory for ever.
+        if result.capacity() <= 2 * RESULT_BYTES_MAX {
+            cx.scratch.result = result;
+        }
+        self.applier.note_pace(cx.io.moment().since(begun));
+        cx.applying.took(bytes);
+    }
+
+    /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
+    pub(crate) fn core(&self) -> Option<&Core> {
+        let machine: &dyn Any = self.applier.machine()?.seen()?;
+        machine.downcast_ref::<CoreMachine>().map(CoreMachine::core)
+    }
+
+    pub(crate) fn stall(&self) -> Option<&Stall> {
+        self.applier.stall()
+    }
+
+    /// Whether the state machine is being restored, and so can neither apply entries nor be detached.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.applier.machine().is_some_and(Machine::is_away)
+    }
+
+    /// Attaches a state machine, which begins to catch up. If it needs the snapshot first, it is returned in a
+    /// `Restore` order, and [`Self::restored`] completes the attachment.
+    pub(crate) fn attach(
+        &mut self,
+        cx: &mut Context<'_>,
+        machine: Detached,
+    ) -> Result<Option<Restore>, MachineError> {
+        let snapshot_every = self.retainer.keep().snapshot_every;
+        let restore = self.applier.attach((cx.cluster, self.id), &self.replica, snapshot_every, machine)?;
+        self.note_machine();
+        if restore.is_none() {
+            self.apply(cx);
+        }
+        Ok(restore)
+    }
+
+    /// Completes a restore. `None` means that it failed, and the state machine is removed from the partition.
+    pub(crate) fn restored(&mut self, cx: &mut Context<'_>, machine: Option<Box<dyn crate::StateMachine>>) {
+        if let Some(machine) = machine {
+            self.applier.come_back(machine);
+        } else if self.applier.remove(&self.replica).is_some() {
+            self.note_machine();
+        }
+        self.apply(cx);
+    }
+
+    /// Takes the state machine off the partition. Appends that wait for its results are answered without one.
+    pub(crate) fn detach(&mut self, cx: &mut Context<'_>) -> Result<Detached, MachineRefusal> {
+        let machine = self.applier.remove(&self.replica).ok_or(MachineRefusal::Vacant(self.id))?;
+        let (applied, durable) = (machine.applied(), machine.durable());
+        tracing::info!(partition = %self.id, %applied, "the state machine is detached");
+        // Until now the log has retained the entries that a restart of the state machine would need.
+        let needed = durable.max(self.replica.snapshot().index).next();
+        let pin = self.marks.pins.take_for_machine(needed.max(self.replica.marks().low_water));
+        let machine = machine.into_inner().expect("one that is being restored is not detached");
+        self.apply(cx);
+        Ok(Detached { machine, applied, of: Some((cx.cluster, self.id)), pin })
+    }
+
+    /// Tells the replica whether a state machine needs every entry of the log. A detached one may come back as long as
+    /// its pin holds the log. The log begins above such a pin only when a peer's snapshot has replaced its beginning.
+    /// The state machine then needs the entries after that snapshot.
+    fn note_machine(&mut self) {
+        let comes_back = || self.marks.pins.carry_machines(self.replica.marks().low_water);
+        let applies = self.applier.machine().is_some() || comes_back();
+        self.replica.note_state_machine(applies);
+    }
+
+    // --- snapshots and retention ----------------------------------------------------------------------------
+
+    fn view(&self) -> View<'_> {
+        View { replica: &self.replica, applier: &self.applier, repairer: &self.repairer }
+    }
+
+    fn retainer_and_view(&mut self) -> (&mut Retainer, View<'_>) {
+        (
+            &mut self.retainer,
+            View { replica: &self.replica, applier: &self.applier, repairer: &self.repairer },
+        )
+    }
+
+    /// Whether a snapshot is due, by bytes or by time.
+    pub(crate) fn wants_snapshot(&self, now: Monotonic) -> bool {
+        self.retainer.wants_snapshot(self.view(), now)
+    }
+
+    /// Begins a snapshot of what is applied now.
+    pub(crate) fn begin_snapshot(&mut self, now: Monotonic) -> Beginning {
+        let Some(machine) = self.applier.machine() else { return Beginning::Never };
+        let (covered, last) = (machine.applied(), self.replica.snapshot());
+        let applicable = self.replica.applicable_behind(covered);
+        if covered <= last.index {
+            return Beginning::Same(last);
+        }
+        // A state machine from before the WAL was reopened may be ahead of the mark for a moment. Also, the current
+        // snapshot stays while a peer fetches it.
+        let fetched = self.retainer.is_fetched(self.view(), now) || self.lacks_snapshot().is_some();
+        if covered > applicable || fetched || self.replica.is_marking() {
+            return Beginning::Later;
+        }
+        let Some(base) = self.replica.snapshot_meta_at(covered) else { return Beginning::Later };
+        match self.applier.snapshot() {
+            None => Beginning::Never,
+            Some(Ok(view)) => {
+                self.retainer.snapshot_begun(now);
+                Beginning::From(Begun { covered: base.position(), base: base.encode(), view })
+            }
+            Some(Err(error)) => Beginning::Failed(format!("the state machine gives none: {error}")),
+        }
+    }
+
+    /// Writes the mark of a snapshot whose file is durable and verified. Returns `false` if the snapshot is obsolete.
+    pub(crate) fn snapshot_taken(&mut self, cx: &mut Context<'_>, covered: Position) -> bool {
+        if !self.replica.takes_snapshot(covered) {
+            return false;
+        }
+        self.replica.snapshot_taken(covered, &mut cx.scratch.effects);
+        self.settle(cx, Source::None);
+        true
+    }
+
+    /// See [`Retainer::snapshot_for`].
+    pub(crate) fn snapshot_for(&mut self, now: Monotonic, to: NodeId, above: Index) -> Option<Position> {
+        let (retainer, view) = self.retainer_and_view();
+        retainer.snapshot_for(view, now, to, above)
+    }
+
+    /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
+    pub(crate) fn lacks_snapshot(&self) -> Option<Index> {
+        if self.replica.is_alone() || self.replica.is_leader() || self.is_restoring() {
+            return None;
+        }
+        if self.replica.needs_snapshot() {
+            return Some(self.replica.marks().high_water.next());
+        }
+        if let Some(stall) = self.stall() {
+            return Some(stall.index());
+        }
+        // No replica has the entries that the state machine needs next.
+        let machine = self.applier.machine().filter(|_| self.is_damaged())?;
+        self.repairer
+            .hopeless(&self.replica)
+            .filter(|lost| machine.applied() < lost.last)
+            .map(|lost| lost.last)
+    }
+
+    /// Installs a snapshot from `from` that is complete on the disk, so that the log begins after it. The state machine
+    /// is restored when that is durable. Returns `false` if the snapshot is obsolete.
+    pub(crate) fn install(&mut self, cx: &mut Context<'_>, meta: &SnapshotMeta, from: NodeId) -> bool {
+        let lacks = self.lacks_snapshot().is_some();
+        if !lacks || !self.replica.install(cx.clock, meta, from, &mut cx.scratch.effects) {
+            return false;
+        }
+        self.applier.replace_if_behind(meta.position().index);
+        self.settle(cx, Source::None);
+        true
+    }
+
+    /// The state machine that is to be restored from the snapshot.
+    pub(crate) fn take_restore(&mut self) -> Option<Restore> {
+        let machine = self.applier.take_replaced()?;
+        Some(Restore { partition: self.id, covered: self.replica.snapshot(), machine })
+    }
+
+    /// Proposes a later log start if the log is too old or too long, and releases entries that are no longer needed.
+    pub(crate) fn shorten(&mut self, cx: &mut Context<'_>) {
+        let (id, now) = (self.id, cx.clock.now);
+        // A full disk is no reason to wait: a later log start makes room.
+        let may_write = !self.writer.is_blocked() && (cx.wal.is_full() || cx.wal.room() > 0);
+        let (retainer, view) = self.retainer_and_view();
+        retainer.observe_space(view.replica, now, cx.wal.is_short_of_space(), cx.wal.is_full());
+        retainer.forget_fetchers(view, now);
+        let retention = retainer.keep().retention;
+        if may_write
+            && retainer.begin_check(view, now)
+            && let Some(entry) = self.replica.retain(cx.clock, retention, &mut cx.scratch.effects)
+        {
+            tracing::info!(partition = %id, first = ?entry.log_start, "a later log start is proposed");
+            self.settle(cx, Source::None);
+        }
+        let view = View { replica: &self.replica, applier: &self.applier, repairer: &self.repairer };
+        let reader = || cx.reads.first_for_clients(id);
+        if let Some(first) = self.retainer.next_low_water(id, view, &self.marks.pins, now, reader) {
+            self.replica.raise_low_water(first, &mut cx.scratch.effects);
+            self.settle(cx, Source::None);
+        }
+    }
+
+    /// See [`Retainer::needed`].
+    pub(crate) fn needed(&self, clock: Clock, reader: Option<Index>) -> (Index, HeldBy) {
+        self.retainer.needed(self.view(), &self.marks.pins, clock.now, reader)
+    }
+
+    // --- memory ---------------------------------------------------------------------------------------------
+
+    /// Prefetches the memory that an append touches: at depth 0 the replica itself, then as
+    /// [`tidelog_consensus::Replica::prefetch`].
+    pub(crate) fn prefetch(&self, depth: usize) {
+        if depth == 0 {
+            return Processor::part(self);
+        }
+        if depth == 1 {
+            Processor::part(&*self.marks);
+            self.writer.prefetch::<Processor>();
+            self.applier.prefetch::<Processor>();
+        }
+        self.replica.prefetch::<Processor>(depth);
+    }
+
+    /// See [`tidelog_consensus::Replica::shrink`].
+    pub(crate) fn shrink(&mut self) {
+        self.writer.shrink();
+        self.replicator.shrink();
+        self.applier.shrink();
+        self.reads.shrink();
+        self.retainer.shrink();
+        self.replica.shrink();
+    }
+
+    /// See [`tidelog_consensus::Replica::share`].
+    pub(crate) fn share(&mut self, common: &mut Common, keep: &mut Option<Arc<Keep>>) {
+        self.replica.share(common);
+        self.retainer.share(keep);
     }
 }

@@ -1,20 +1,36 @@
-//! Requests to a replica: proposals, reads and refusals.
+//! A replica's side of clients' requests: appends, reads, changes of the members, and leadership transfers.
 //!
 //! A refusal that depends on the log is sent only when that part of the log can no longer change ([`Round::Refusal`]).
+//!
+//! Nothing above the high-water mark is read (R18). A read is served once this log is as fresh as its level says. Until
+//! then it is in the [`super::ReadQueue`], if it may wait. For a linearizable read, a leader proves that it still leads.
+//! Any other replica asks the leader how far its log must be committed.
 
-use super::consistent_core::Standing;
-use super::log_writes::Source;
-use super::{Asked, Context, Origin, PartitionReplica, PendingRead, Round, Waiter};
+use super::fencing::{Standing, standing};
+use super::log_writer::Source;
+use super::read_queue::{Condition, READS_WAITING_MAX, Round};
+use super::stall::Stall;
+use super::transfer::{Transfer, WAITING_MAX, reason};
+use super::{Asked, Context, PartitionReplica, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::origin::Origin;
 use crate::request::{
-    BusyReason, Conditions, InvalidReason, Level, Patience, Request, RequestError, SessionScope, Until,
+    BusyReason, Conditions, InvalidReason, Level, Patience, Records, Reply, Request, RequestError, Response,
+    SessionScope, TransferReason, UnavailableReason, Until,
 };
+use crate::services::PendingRead;
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Admitted, OWN_FENCES_MAX, Proposal, Refused, SESSIONS_MAX};
-use tidelog_types::limits::PAYLOAD_BYTES_MAX;
+use tidelog_consensus::{
+    Admitted, Change, ChangeRefused, NoTransfer, OWN_FENCES_MAX, Proposal, ReadOutcome, Refused, SESSIONS_MAX,
+};
+use tidelog_metadata::Command;
+use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use tidelog_types::record::record_bytes;
-use tidelog_types::{EntryMeta, Index, RecordKind, SessionKey, SessionRef};
+use tidelog_types::{
+    EntryMeta, Fence, Generation, Index, NodeId, Position, RecordKind, SessionKey, SessionRef, filled,
+};
+use tidelog_wal::Run;
 
 /// The longest wait of a read. It bounds how long a reader that vanished silently is remembered.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
@@ -24,7 +40,7 @@ const GRANTED_AFTER: Duration = Duration::from_millis(5);
 
 /// The answer to writers during a leadership transfer. The retry delay is the usual duration of the last part of a
 /// planned transfer.
-pub(super) const HANDING_OVER: RequestError =
+const HANDING_OVER: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::HandingOver };
 
 /// Returns a read of the whole log, for the caller to narrow down.
@@ -82,7 +98,7 @@ impl PartitionReplica {
                         limit: PAYLOAD_BYTES_MAX as u64,
                     };
                     cx.respond(origin, Err(error));
-                } else if !self.unwritten.is_empty() || payload.len() > cx.wal.room() {
+                } else if self.writer.is_blocked() || payload.len() > cx.wal.room() {
                     return Err((origin, request));
                 } else if matches!(origin, Origin::Client(_))
                     && tidelog_types::checksum(payload) != payload_crc
@@ -110,7 +126,7 @@ impl PartitionReplica {
                 }
             }
             Request::OpenSession { key, .. } => {
-                if !self.unwritten.is_empty() || cx.wal.room() == 0 {
+                if self.writer.is_blocked() || cx.wal.room() == 0 {
                     return Err((origin, request));
                 }
                 self.propose(cx, origin, (None, Some(key), Conditions::default()), &Bytes::new(), 0);
@@ -161,6 +177,8 @@ impl PartitionReplica {
         Ok(())
     }
 
+    // --- appends --------------------------------------------------------------------------------------------
+
     fn propose(
         &mut self,
         cx: &mut Context<'_>,
@@ -195,15 +213,15 @@ impl PartitionReplica {
                 if matches!(waiter.origin, Origin::Local(_)) {
                     cx.returning.came(cx.clock.now);
                 }
-                self.waiting.push(meta.position, waiter);
+                self.applier.await_new(meta.position, waiter);
                 self.settle(cx, Source::Proposal { meta, payload, payload_crc });
             }
             Ok(Admitted::Known(position)) => {
                 let high_water = self.replica.marks().high_water;
                 self.marks.raise_high_water(high_water);
-                self.waiting.committed(high_water);
-                self.waiting.attach(self.replica.generation(), position, waiter);
-                self.answer_unapplied(cx);
+                self.applier.committed(high_water);
+                self.applier.await_known(self.replica.generation(), position, waiter);
+                self.applier.answer_unapplied(&self.replica, cx);
                 self.settle(cx, Source::None);
             }
             Err(refused) => {
@@ -214,8 +232,14 @@ impl PartitionReplica {
         }
     }
 
+    /// Checks an append's fencing token against the consistent core's grants.
+    fn standing_of(&self, cx: &Context<'_>, fence: Fence) -> Standing {
+        let (known, floor) = (self.replica.newest_token(fence.resource), self.replica.token_floor());
+        standing(fence, known, floor, cx.granted.as_deref())
+    }
+
     /// Answers a proposal that was not admitted: at once, or when the reason for the refusal can no longer change.
-    pub(super) fn refuse(&mut self, cx: &mut Context<'_>, origin: Origin, refused: Refused) {
+    fn refuse(&mut self, cx: &mut Context<'_>, origin: Origin, refused: Refused) {
         let ms = Duration::from_millis;
         let error = match refused {
             Refused::NotLeader { hint } => {
@@ -248,12 +272,11 @@ impl PartitionReplica {
     }
 
     fn confirm(&mut self, cx: &mut Context<'_>, origin: Origin, error: RequestError) {
-        self.round_next += 1;
-        let round = self.round_next;
+        let round = self.reads.next_round();
         self.replica.note_next_beat(cx.beats.next_number());
         match self.replica.confirm(cx.clock, round, &mut cx.scratch.effects) {
             Ok(()) => {
-                self.rounds.insert(round, Round::Refusal(origin, error));
+                self.reads.await_round(round, Round::Refusal(origin, error));
             }
             Err(Refused::NotLeader { hint }) => {
                 let error = cx.not_leader(self.id, hint);
@@ -264,5 +287,567 @@ impl PartitionReplica {
         }
         // The effects may include the proof of an expiry.
         self.settle(cx, Source::None);
+    }
+
+    /// Returns the error for appends if this replica is a single voter with damage, which takes none.
+    fn refused_for_damage(&self) -> Option<RequestError> {
+        let first = self.replica.damaged_from(Index(1)).filter(|_| self.replica.is_alone())?;
+        Some(self.repairer.damage_error(self.id, &self.replica, first))
+    }
+
+    /// Returns the refusal of a command, if any. A stalled leader accepts only the skip of its entry, and no other
+    /// leader accepts a skip.
+    pub(crate) fn refusal_of(&self, command: &Command) -> Option<RequestError> {
+        match (self.stall(), command) {
+            _ if !self.replica.is_leader() => None,
+            (Some(stall), Command::Skip(index)) if stall.index() == *index => None,
+            (_, Command::Skip(index)) => Some(RequestError::invalid(
+                InvalidReason::NotPermitted,
+                format!(
+                    "the leader of the consistent core has not failed at entry {index}: see `tidelog status`"
+                ),
+            )),
+            (stall, _) => stall.map(Stall::refusal),
+        }
+    }
+
+    // --- reads ----------------------------------------------------------------------------------------------
+
+    /// Handles a new read, or resumes one that has waited.
+    fn read(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
+        match wanted.level {
+            Level::Local => self.reflect(cx, wanted, Index::ZERO),
+            Level::Stale(most) => match self.replica.staleness(cx.clock) {
+                Some(staleness) if staleness <= most => self.reflect(cx, wanted, self.marks().high_water),
+                _ => self.read_round(cx, wanted),
+            },
+            Level::Session(token) => {
+                let (high_water, Position { index, generation }) = (self.marks().high_water, token.position);
+                let wrong = |why| Err(RequestError::invalid(InvalidReason::Token, why));
+                if token.cluster != cx.cluster {
+                    cx.respond_reader(wanted, wrong("the token is of another cluster"));
+                } else if token.partition != self.id {
+                    let why =
+                        format!("the token is of partition {}, and not of {}", token.partition, self.id);
+                    cx.respond_reader(wanted, Err(RequestError::invalid(InvalidReason::Token, why)));
+                } else if index > high_water {
+                    self.park(cx, Condition::Token, index, wanted);
+                } else if self.replica.generation_at(index).is_some_and(|found| found != generation) {
+                    cx.respond_reader(
+                        wanted,
+                        wrong("the log has another record in the place of the token's"),
+                    );
+                } else {
+                    self.reflect(cx, wanted, index);
+                }
+            }
+            Level::Lease => {
+                self.hear_beats(cx.beats, cx.clock);
+                match self.replica.leased(cx.io.moment()) {
+                    Some(index) => self.proven(cx, wanted, index),
+                    None => self.read_round(cx, wanted),
+                }
+            }
+            _ => self.read_round(cx, wanted), // linearizable, the strictest level
+        }
+    }
+
+    /// Continues a read whose level is satisfied. The read must reflect the entry at `index`.
+    fn reflect(&mut self, cx: &mut Context<'_>, wanted: PendingRead, index: Index) {
+        let marks = self.marks();
+        match wanted.awaits {
+            Until::Applied | Until::Answered if marks.applied < index => {
+                self.park(cx, Condition::Applied, index, wanted);
+            }
+            Until::Applied | Until::Answered => self.answer_applied(cx, wanted),
+            Until::FirstRecord if wanted.from > marks.high_water => {
+                let from = wanted.from;
+                self.park(cx, Condition::First, from, wanted);
+            }
+            _ => self.serve(cx, wanted),
+        }
+    }
+
+    /// Answers a read whose required entries the state machine has applied.
+    fn answer_applied(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
+        if let Some(query) = &wanted.query {
+            let answer = self.applier.answer_query(self.id, query);
+            let is_empty = matches!(&answer, Ok(Reply::Answer { answer }) if answer.is_empty());
+            if is_empty && wanted.awaits == Until::Answered {
+                let next = self.marks().applied.next();
+                return self.park(cx, Condition::Answer, next, wanted);
+            }
+            return cx.respond_reader(wanted, answer);
+        }
+        let marks = self.marks();
+        let records = filled!(Records {
+            next: marks.applied.next(),
+            high_water: marks.high_water,
+            first_readable: marks.first_readable,
+            staleness: self.staleness_of(cx, &wanted),
+        });
+        cx.respond_reader(wanted, Ok(Reply::Records(records)));
+    }
+
+    /// Returns an upper bound on the age of the state that an answer shows now.
+    fn staleness_of(&self, cx: &Context<'_>, wanted: &PendingRead) -> Option<Duration> {
+        let fresh = self.replica.fresh_since(cx.clock).max(wanted.fresh)?;
+        Some(cx.clock.now.since(fresh))
+    }
+
+    /// Continues a read whose read index is confirmed. The entries up to `index` are all that it must reflect.
+    fn proven(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead, index: Index) {
+        wanted.fresh = Some(wanted.came);
+        self.reflect(cx, wanted, index);
+    }
+
+    /// Starts a read round, which waits for the proof that this replica leads, or for the leader's read index.
+    pub(super) fn read_round(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
+        if self.reads.rounds() >= READS_WAITING_MAX {
+            let busy = RequestError::busy(RETRY_AFTER);
+            return cx.respond_reader(wanted, Err(busy));
+        }
+        let round = self.reads.next_round();
+        self.replica.note_next_beat(cx.beats.next_number());
+        let mut asked = self.replica.read_index(cx.clock, round, &mut cx.scratch.effects);
+        if matches!(asked, Err(Refused::NotLeader { .. })) {
+            let high_water = self.marks().high_water;
+            if self.refused_for_damage().is_some() && self.replica.damaged_from(high_water.next()).is_none() {
+                // Damage keeps the only member from leading, and its mark covers all that it has acknowledged.
+                return self.reflect(cx, wanted, high_water);
+            }
+            if wanted.until.is_some() {
+                asked = self.replica.ask_read_index(round);
+            }
+        }
+        match asked {
+            Ok(()) => {
+                self.reads.await_round(round, Round::Read(wanted));
+                self.settle(cx, Source::None);
+            }
+            Err(Refused::NotLeader { .. }) if matches!(wanted.level, Level::Stale(_)) => {
+                let why = "this node does not know how old its state is: it does not lead, and the read may not wait. Let it wait, or read from the leader";
+                cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Late, why)));
+            }
+            Err(Refused::NotLeader { hint }) => {
+                let error = cx.not_leader(self.id, hint);
+                cx.respond_reader(wanted, Err(error));
+            }
+            Err(Refused::HandingOver) => cx.respond_reader(wanted, Err(HANDING_OVER)),
+            Err(_) => {
+                let busy = RequestError::busy(RETRY_AFTER);
+                cx.respond_reader(wanted, Err(busy));
+            }
+        }
+    }
+
+    /// Continues the request that waited for a read round. Returns a read that must start a new round.
+    pub(super) fn end_round(
+        &mut self,
+        cx: &mut Context<'_>,
+        round: u64,
+        outcome: ReadOutcome,
+    ) -> Option<PendingRead> {
+        match (self.reads.end_round(round), outcome) {
+            (Some(Round::Read(wanted)), ReadOutcome::At(index)) => {
+                assert!(index <= self.replica.marks().high_water, "a read round ends at the mark or below");
+                self.proven(cx, wanted, index);
+            }
+            // The leader has changed, possibly to this replica, so the read starts a new round.
+            (Some(Round::Read(wanted)), ReadOutcome::NotLeader)
+                if wanted.until.is_some_and(|until| until > cx.clock.now) =>
+            {
+                return Some(wanted);
+            }
+            (Some(Round::Refusal(origin, error)), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
+            (
+                Some(Round::Read(PendingRead { origin, .. }) | Round::Refusal(origin, _)),
+                ReadOutcome::NotLeader,
+            ) => {
+                let error = cx.not_leader(self.id, self.replica.leader());
+                cx.respond(origin, Err(error));
+            }
+            (None, _) => {}
+        }
+        None
+    }
+
+    /// Parks a read until the entry at `index` meets the condition. A read that may not wait is answered now.
+    fn park(&mut self, cx: &mut Context<'_>, condition: Condition, index: Index, wanted: PendingRead) {
+        if wanted.until.is_none_or(|until| until <= cx.clock.now) {
+            self.answer_late(cx, condition, index, wanted);
+        } else if self.reads.make_room(cx.clock.now) {
+            cx.outbox.parked(self.id);
+            self.reads.park(condition, index, wanted);
+        } else {
+            cx.respond_reader(wanted, Err(RequestError::busy(RETRY_AFTER)));
+        }
+    }
+
+    /// Resumes the reads whose entries are now committed or applied.
+    pub(super) fn wake_reads(&mut self, cx: &mut Context<'_>) {
+        if self.reads.parked() == 0 {
+            return;
+        }
+        let marks = self.marks();
+        while let Some(wanted) = self.reads.pop(Condition::Token, marks.high_water) {
+            self.read(cx, wanted);
+        }
+        while let Some(wanted) = self.reads.pop(Condition::Applied, marks.applied) {
+            self.answer_applied(cx, wanted);
+        }
+        if self.reads.may_ask_again(cx.clock.now, marks.applied) {
+            let mut queries = 0;
+            while let Some(wanted) = self.reads.pop(Condition::Answer, marks.applied) {
+                self.answer_applied(cx, wanted);
+                queries += 1;
+            }
+            self.reads.asked_again(cx.clock.now, queries);
+        }
+        while let Some(wanted) = self.reads.pop(Condition::Durable, marks.durable) {
+            self.serve(cx, wanted);
+        }
+        while let Some(wanted) = self.reads.pop_merged(marks.high_water) {
+            self.serve(cx, wanted);
+        }
+    }
+
+    /// Answers the reads whose time is up.
+    pub(super) fn end_reads(&mut self, cx: &mut Context<'_>) {
+        while let Some(((condition, index, number), wanted)) = self.reads.pop_expired(cx.clock.now) {
+            if condition == Condition::Round {
+                self.replica.forget_read(number);
+            }
+            self.answer_late(cx, condition, index, wanted);
+        }
+    }
+
+    /// Answers a read whose condition was not met in time.
+    fn answer_late(&self, cx: &mut Context<'_>, condition: Condition, index: Index, wanted: PendingRead) {
+        let marks = self.marks();
+        let late = |why: String| Err(RequestError::unavailable(UnavailableReason::Late, why));
+        let answer = match condition {
+            Condition::Round => late(format!(
+                "no leader of partition {} has confirmed in time how much the read must reflect. Its log is committed up to index {}",
+                self.id, marks.high_water
+            )),
+            Condition::Answer => {
+                self.applier.answer_query(self.id, wanted.query.as_deref().unwrap_or_default())
+            }
+            Condition::Applied => late(format!(
+                "the state machine has applied entries up to index {}, and the read must reflect those up to {index}",
+                marks.applied
+            )),
+            Condition::Durable => {
+                late(format!("entry {index} is committed, and the disk of this node has not taken it yet"))
+            }
+            Condition::Token => Err(RequestError::Ahead { asked: index, high_water: marks.high_water }),
+            Condition::First => Ok(Reply::Records(filled!(Records {
+                next: wanted.from,
+                high_water: marks.high_water,
+                first_readable: marks.first_readable,
+                staleness: self.staleness_of(cx, &wanted),
+            }))),
+        };
+        cx.respond_reader(wanted, answer);
+    }
+
+    /// Forgets the readers that are gone. Returns whether other reads still wait.
+    pub(crate) fn forget_readers(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
+        self.reads.forget(gone);
+        self.reads.parked() > 0
+    }
+
+    /// Queues a read that is ready to be answered for its share of a turn.
+    fn serve(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
+        if let Err(wanted) = cx.reads.wait(self.id, wanted) {
+            let busy = RequestError::busy(RETRY_AFTER);
+            cx.respond_reader(wanted, Err(busy));
+        }
+    }
+
+    /// Answers a read in its turn, or starts a disk read for it. Returns the bytes that this used, or the read itself
+    /// if it must wait for other disk reads.
+    #[allow(clippy::result_large_err)] // the read itself, given back
+    pub(crate) fn serve_now(
+        &mut self,
+        cx: &mut Context<'_>,
+        wanted: PendingRead,
+    ) -> Result<usize, PendingRead> {
+        let marks = self.marks();
+        let (from, high_water) = (wanted.from.max(Index(1)), marks.high_water);
+        let last = wanted.to.map_or(high_water, |to| to.min(high_water));
+        // The WAL's low-water mark may already be higher, and a stalled disk delays its becoming durable.
+        let first = self.first_readable().max(cx.wal.low_water(self.id));
+        let answer = if from < first {
+            Err(RequestError::Truncated { first })
+        } else if from > high_water.next() {
+            Err(RequestError::Ahead { asked: from, high_water })
+        } else if from > last {
+            Ok(Reply::Records(filled!(Records {
+                next: from,
+                high_water,
+                first_readable: first,
+                staleness: self.staleness_of(cx, &wanted),
+            })))
+        } else if from > cx.wal.sequenced(self.id) && wanted.until.is_some() {
+            self.park(cx, Condition::Durable, from, wanted);
+            return Ok(0);
+        } else if let Some(last) = self.readable(from, last) {
+            let bytes_max = wanted.bytes_max.clamp(1, APPEND_BYTES_MAX);
+            if let Some(run) = cx.wal.cached(self.id, from, last, bytes_max) {
+                let bytes = run.pieces.iter().map(bytes::Bytes::len).sum();
+                self.answer_read(cx, wanted, run);
+                return Ok(bytes);
+            }
+            let read = cx.reads.start_for_client(self.id, wanted)?;
+            cx.wal.read(cx.io, read, self.id, from, last, bytes_max);
+            return Ok(bytes_max);
+        } else {
+            Err(self.repairer.damage_error(self.id, &self.replica, from))
+        };
+        cx.respond_reader(wanted, answer);
+        Ok(0)
+    }
+
+    /// Returns the last index up to which entries from `from` on can be read here, or `None` if `from` is damaged.
+    fn readable(&self, from: Index, last: Index) -> Option<Index> {
+        match self.replica.damaged_from(from) {
+            Some(lost) if lost == from => None,
+            Some(lost) => Some(last.min(lost.prev())),
+            None => Some(last),
+        }
+    }
+
+    pub(crate) fn answer_read(&self, cx: &mut Context<'_>, wanted: PendingRead, run: Run) {
+        let marks = self.marks();
+        assert!(run.last <= marks.high_water, "nothing above the high-water mark reaches a reader");
+        let records = filled!(Records {
+            next: run.last.next(),
+            high_water: marks.high_water,
+            first_readable: marks.first_readable,
+            staleness: self.staleness_of(cx, &wanted),
+            records: run.pieces,
+        });
+        cx.respond_reader(wanted, Ok(Reply::Records(records)));
+    }
+
+    /// Answers a client whose disk read failed. If its entries were removed meanwhile, the answer is *truncated*.
+    pub(crate) fn refuse_read(&self, cx: &mut Context<'_>, wanted: PendingRead, error: RequestError) {
+        let first = self.first_readable();
+        let gone = wanted.from.max(Index(1)) < first;
+        let error = if gone { RequestError::Truncated { first } } else { error };
+        cx.respond_reader(wanted, Err(error));
+    }
+
+    // --- members --------------------------------------------------------------------------------------------
+
+    /// Handles a request to change the members, all of which are on known nodes.
+    fn reconfigure(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        expect: Index,
+        voters: Vec<NodeId>,
+        learners: Vec<NodeId>,
+    ) {
+        let now = self.replica.configuration();
+        let come = voters.iter().chain(&learners).filter(|node| now.member(**node).is_none());
+        let newcomers = come.filter_map(|node| cx.addresses.newcomer(*node)).collect();
+        // A refusal has already been sent as the answer.
+        _ = self.change_members(cx, origin, &Change { expect, voters, learners, newcomers, renews: false });
+    }
+
+    /// Proposes a change of the members. The answer is sent when the new configuration is committed.
+    pub(crate) fn change_members(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        change: &Change,
+    ) -> Result<(), ChangeRefused> {
+        // The peers of a quiesced partition are heard only through shard heartbeats.
+        self.hear_beats(cx.beats, cx.clock);
+        let changed = self.replica.change(cx.clock, change, &mut cx.scratch.effects);
+        match changed {
+            Ok(position) if position.index <= self.replica.marks().high_water => {
+                cx.respond(origin, Ok(Reply::Reconfigured { position }));
+            }
+            Ok(position) => {
+                tracing::info!(partition = %self.id, entry = %position.index, voters = ?change.voters, learners = ?change.learners, "the members change");
+                self.applier.await_new(position, Waiter { origin, asked: Asked::Members });
+                self.settle(cx, Source::None);
+            }
+            Err(ChangeRefused::NotLeader { hint }) => {
+                let error = cx.not_leader(self.id, hint);
+                cx.respond(origin, Err(error));
+            }
+            Err(ref refused) => {
+                let (current, again) = (self.replica.configured_at().index, refused.may_pass());
+                cx.respond(
+                    origin,
+                    Err(RequestError::MembersUnchanged { current, again, why: refused.to_string() }),
+                );
+            }
+        }
+        changed.map(drop)
+    }
+
+    /// Handles an operator's statement that this replica no longer belongs to the partition.
+    fn forget(&mut self, cx: &mut Context<'_>, origin: Origin) {
+        if self.replica.forget(cx.clock, &mut cx.scratch.effects) {
+            cx.respond(origin, Ok(Reply::Forgotten));
+            return self.settle(cx, Source::None);
+        }
+        let why = format!(
+            "node {} keeps its replica of partition {}: no other node says that it was removed, or a leader counts it as a member. \
+             `tidelog member remove` removes a member",
+            self.replica.member().node,
+            self.id
+        );
+        cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
+    }
+
+    /// Handles an operator's request to prepare for the recovery of a lost quorum at the replica on `chosen`.
+    fn prepare_recovery(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        generation: Generation,
+        chosen: NodeId,
+    ) {
+        let answer = match self.replica.prepare_recovery(
+            cx.clock,
+            generation,
+            chosen,
+            &mut cx.scratch.effects,
+        ) {
+            Ok(true) => {
+                tracing::info!(partition = %self.id, %generation, %chosen, "the replica is prepared for a recovery");
+                Ok(Reply::Prepared)
+            }
+            Ok(false) => Err(RequestError::busy(RETRY_AFTER)),
+            Err(why) => {
+                let node = self.replica.member().node;
+                let why =
+                    format!("node {node} does not prepare the recovery of partition {}: {why}", self.id);
+                Err(RequestError::invalid(InvalidReason::NotPermitted, why))
+            }
+        };
+        cx.respond(origin, answer);
+        self.settle(cx, Source::None);
+    }
+
+    /// Handles an operator's request to continue with this replica as the only voter, after the quorum was lost.
+    fn go_on_alone(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        end: Position,
+        prepared: Generation,
+        kept: &[NodeId],
+    ) {
+        let node = self.replica.member().node;
+        match self.replica.go_on_alone(cx.clock, end, prepared, kept, &mut cx.scratch.effects) {
+            Ok(position) => {
+                tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only voter");
+                cx.respond(origin, Ok(Reply::Reconfigured { position }));
+                self.settle(cx, Source::None);
+            }
+            Err(why) => {
+                let why = format!("node {node} does not go on alone with partition {}: {why}", self.id);
+                cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
+            }
+        }
+    }
+
+    // --- leadership transfers -------------------------------------------------------------------------------
+
+    /// Handles a request to transfer the leadership to `to`, or to the best-placed voter if `to` is `None`.
+    fn ask_transfer(&mut self, cx: &mut Context<'_>, origin: Origin, to: Option<NodeId>) {
+        let (leader, generation) = (self.replica.leader(), self.replica.generation());
+        if let Some(leader) = leader.filter(|node| self.replica.is_leader() && to == Some(*node)) {
+            return cx.respond(origin, Ok(Reply::Transferred { leader, generation }));
+        }
+        if self.transfer.as_ref().is_some_and(|transfer| transfer.waiting() >= WAITING_MAX) {
+            return cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
+        }
+        match self.begin_transfer(cx, to) {
+            Ok(()) => {
+                if let Some(transfer) = &mut self.transfer {
+                    transfer.wait(origin);
+                }
+            }
+            Err(NoTransfer::NotLeader { .. }) => {
+                let refused = self.replica.not_leading();
+                self.refuse(cx, origin, refused);
+            }
+            Err(why) => cx.respond(
+                origin,
+                Err(RequestError::NotTransferred { reason: reason(&why), why: why.to_string() }),
+            ),
+        }
+    }
+
+    /// Begins a transfer, or continues the ongoing one.
+    pub(crate) fn begin_transfer(
+        &mut self,
+        cx: &mut Context<'_>,
+        to: Option<NodeId>,
+    ) -> Result<(), NoTransfer> {
+        let before = self.replica.transferring_to();
+        self.replica.note_disk(cx.disk);
+        self.hear_beats(cx.beats, cx.clock);
+        let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
+        if before.is_none() {
+            self.forget_transfer(cx, TransferReason::Changing, "another transfer has begun");
+            let (partition, generation) = (self.id, self.replica.generation());
+            tracing::info!(%partition, %to, "the leadership is being handed over");
+            // Two stages of the transfer, and an election if the target fails.
+            let until = cx.clock.now.after(self.replica.election_timeout() * 5);
+            self.transfer = Some(Box::new(Transfer::new(to, generation, until)));
+        }
+        self.settle(cx, Source::None);
+        Ok(())
+    }
+
+    /// Transfers a stalled leader's leadership to the next voter in the order of ids, so that each voter gets a turn.
+    pub(super) fn hand_over_if_stalled(&mut self, cx: &mut Context<'_>) {
+        if self.replica.is_leader() && self.applier.wants_transfer(cx.clock.now) {
+            let own = self.replica.member().node;
+            let steady = |voter| self.replica.heir(cx.clock, &|node| node == voter);
+            let voters = self.replica.voters().iter().copied().filter_map(steady);
+            if let Some(to) = voters.min_by_key(|node| (*node < own, *node)) {
+                // A refused transfer is tried again.
+                _ = self.begin_transfer(cx, Some(to));
+            }
+        }
+    }
+
+    /// Handles an aborted transfer. This replica remains the leader.
+    pub(super) fn transfer_aborted(&mut self, cx: &mut Context<'_>, why: NoTransfer) {
+        tracing::warn!(partition = %self.id, %why, "the leadership was not handed over; this node leads on");
+        self.forget_transfer(cx, reason(&why), &why.to_string());
+    }
+
+    /// Answers the waiting requests if the next leader is known, or the deadline has passed.
+    pub(super) fn look_after_transfer(&mut self, cx: &mut Context<'_>) {
+        let Some(transfer) = &self.transfer else { return };
+        let (leader, generation) = (self.replica.leader(), self.replica.generation());
+        let Some(outcome) = transfer.outcome(leader, generation, cx.clock.now) else { return };
+        if let Ok(Reply::Transferred { leader, .. }) = &outcome {
+            tracing::info!(partition = %self.id, %leader, %generation, "the leadership is handed over");
+        }
+        self.end_transfer(cx, || outcome.clone());
+    }
+
+    /// Ends the transfer and answers the waiting requests with a failure.
+    pub(super) fn forget_transfer(&mut self, cx: &mut Context<'_>, reason: TransferReason, why: &str) {
+        self.end_transfer(cx, || Err(RequestError::NotTransferred { reason, why: why.to_owned() }));
+    }
+
+    fn end_transfer(&mut self, cx: &mut Context<'_>, outcome: impl Fn() -> Response) {
+        for origin in self.transfer.take().into_iter().flat_map(|transfer| transfer.into_waiting()) {
+            cx.respond(origin, outcome());
+        }
     }
 }

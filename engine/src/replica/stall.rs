@@ -10,9 +10,8 @@
 //!
 //! A node that has applied a skipped entry has another state than its peers. It stalls at the skip, and fetches a snapshot.
 
-use super::{Context, PartitionReplica};
 use crate::model::state_machine::Fatal;
-use crate::request::{InvalidReason, RequestError, UnavailableReason, WaitStatus};
+use crate::request::{RequestError, UnavailableReason, WaitStatus};
 use std::time::Duration;
 use tidelog_metadata::Command;
 use tidelog_types::{Index, Monotonic, RecordHeader, RecordKind, filled};
@@ -24,9 +23,9 @@ const TRANSFER_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::
 #[derive(Debug)]
 pub(crate) struct Stall {
     /// The entry that has failed.
-    pub(super) index: Index,
+    index: Index,
     /// The last entry that was scanned.
-    pub(super) scanned: Index,
+    scanned: Index,
     pub(crate) why: String,
     since: Monotonic,
     transfer_at: Monotonic,
@@ -38,6 +37,14 @@ impl Stall {
         tracing::error!("{}", stall.message());
         tidelog_types::Branch::CoreStalled.mark();
         stall
+    }
+
+    pub(super) fn index(&self) -> Index {
+        self.index
+    }
+
+    pub(super) fn scanned(&self) -> Index {
+        self.scanned
     }
 
     /// Scans the next entry. Returns whether it is the command that skips the failed entry.
@@ -73,47 +80,11 @@ impl Stall {
     }
 
     /// Whether the leader should try a transfer now. If so, schedules the next attempt.
-    fn transfers(&mut self, now: Monotonic) -> bool {
+    pub(super) fn transfers(&mut self, now: Monotonic) -> bool {
         let is_due = now >= self.transfer_at;
         if is_due {
             self.transfer_at = now.after(now.since(self.since).clamp(TRANSFER_PAUSE.0, TRANSFER_PAUSE.1));
         }
         is_due
-    }
-}
-
-impl PartitionReplica {
-    pub(crate) fn stall(&self) -> Option<&Stall> {
-        self.machine.as_ref()?.stall.as_deref()
-    }
-
-    /// Returns the refusal of a command, if any. A stalled leader accepts only the skip of its entry, and no other
-    /// leader accepts a skip.
-    pub(crate) fn refusal_of(&self, command: &Command) -> Option<RequestError> {
-        match (self.stall(), command) {
-            _ if !self.replica.is_leader() => None,
-            (Some(stall), Command::Skip(index)) if stall.index == *index => None,
-            (_, Command::Skip(index)) => Some(RequestError::invalid(
-                InvalidReason::NotPermitted,
-                format!(
-                    "the leader of the consistent core has not failed at entry {index}: see `tidelog status`"
-                ),
-            )),
-            (stall, _) => stall.map(Stall::refusal),
-        }
-    }
-
-    /// Transfers a stalled leader's leadership to the next voter in the order of ids, so that each voter gets a turn.
-    pub(super) fn hand_over_if_stalled(&mut self, cx: &mut Context<'_>) {
-        let stall = self.machine.as_mut().and_then(|machine| machine.stall.as_mut());
-        if stall.is_some_and(|stall| self.replica.is_leader() && stall.transfers(cx.clock.now)) {
-            let own = self.replica.member().node;
-            let steady = |voter| self.replica.heir(cx.clock, &|node| node == voter);
-            let voters = self.replica.voters().iter().copied().filter_map(steady);
-            if let Some(to) = voters.min_by_key(|node| (*node < own, *node)) {
-                // A refused transfer is tried again.
-                _ = self.begin_transfer(cx, Some(to));
-            }
-        }
     }
 }

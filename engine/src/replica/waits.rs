@@ -23,7 +23,7 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
         })
     };
     if !status.leaderless {
-        let (_, since) = local.uncommitted.filter(|(_, since)| now.since(*since) >= COMMIT_WAIT)?;
+        let since = local.replicator.uncommitted_since().filter(|since| now.since(*since) >= COMMIT_WAIT)?;
         let behind = status.followers.iter().filter(|follower| follower.confirmed <= status.high_water);
         let behind: Vec<u64> = behind.map(|follower| follower.node).collect();
         let entry = status.high_water + 1;
@@ -49,7 +49,7 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
             ),
             format!("tidelog partition forget {partition} {node}"),
         ),
-        Some(damage) if damage.generation_before.is_none() && local.is_alone() => (
+        Some(damage) if damage.generation_before.is_none() && local.replica.is_alone() => (
             "backup",
             format!(
                 "the bytes of the committed entry {}, which only a backup of the data directory has",

@@ -1,12 +1,15 @@
-//! Writing the durable steps of a replica into the shard's WAL.
+//! The durable steps of a replica on their way into the shard's WAL, and the messages that wait for them.
 //!
 //! Steps enter the WAL in the order of their tickets. A step for which the growing batch has no room waits here, and so
-//! do all later steps. Meanwhile the replica takes no bulk data.
+//! do all later steps. Meanwhile the replica takes no bulk data. A message that asserts a step is held until the
+//! ticket of that step is durable (R10).
 
-use super::{Context, PartitionReplica};
+use super::Context;
 use bytes::Bytes;
-use tidelog_consensus::LogOpKind;
+use std::collections::VecDeque;
+use tidelog_consensus::{Asserting, LogOpKind, Outgoing};
 use tidelog_types::limits::{PAGE_BYTES, PAGED_PAYLOAD_BYTES, RECORD_ALIGN};
+use tidelog_types::memory::{Prefetch, Rare};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, Ticket};
 use tidelog_wal::Wal;
 
@@ -19,7 +22,7 @@ pub(super) enum Source<'a> {
 
 /// One durable step. It owns its data, so that it can wait for room.
 #[derive(Debug)]
-pub(super) enum Write {
+enum Write {
     Promise {
         generation: Generation,
         vote: Option<NodeId>,
@@ -54,10 +57,35 @@ pub(super) enum Write {
     },
 }
 
-impl PartitionReplica {
+/// The writing side of one replica.
+#[derive(Debug)]
+pub(super) struct LogWriter {
+    durable: Ticket,
+    held: VecDeque<(Ticket, Outgoing<Asserting>)>,
+    /// Steps that the growing batch had no room for, in order.
+    unwritten: Rare<VecDeque<(Ticket, Write)>>,
+}
+
+impl LogWriter {
+    pub(super) fn new() -> LogWriter {
+        LogWriter { durable: Ticket(0), held: VecDeque::new(), unwritten: Rare::default() }
+    }
+
+    /// Whether steps wait for room in the WAL.
+    pub(super) fn is_blocked(&self) -> bool {
+        !self.unwritten.is_empty()
+    }
+
+    /// How many of the entries, and how many record bytes, may be written now. See [`fitting`].
+    pub(super) fn room_for(&self, metas: &[EntryMeta], wal: &Wal) -> (usize, usize) {
+        if self.is_blocked() { (0, 0) } else { fitting(metas, wal.room()) }
+    }
+
+    /// Hands a step to the WAL, or keeps it until there is room.
     pub(super) fn write(
         &mut self,
         cx: &mut Context<'_>,
+        id: PartitionId,
         ticket: Ticket,
         kind: &LogOpKind,
         source: &Source<'_>,
@@ -66,32 +94,20 @@ impl PartitionReplica {
             (LogOpKind::Promise { generation, vote }, _) => {
                 Write::Promise { generation: *generation, vote: *vote }
             }
-            (LogOpKind::Cut { keep }, _) => {
-                self.fetches.clear();
-                Write::Cut { keep: *keep }
-            }
+            (LogOpKind::Cut { keep }, _) => Write::Cut { keep: *keep },
             (LogOpKind::SnapshotMark { covered }, _) => Write::SnapshotMark { covered: *covered },
             (LogOpKind::LowWater { first }, _) => Write::LowWater { first: *first },
             (LogOpKind::Base { start, keeps, snapshot, base }, _) => {
-                self.fetches.clear();
-                if !keeps {
-                    tracing::info!(
-                        partition = %self.id, first = %start.index.next(),
-                        "this replica lacks entries that its leader has removed: its log begins anew behind them"
-                    );
-                }
-                self.release_pins_below(start.index.next(), *snapshot);
                 Write::Base { start: *start, keeps: *keeps, snapshot: *snapshot, base: base.clone() }
             }
-            (LogOpKind::Make(meta), _) => Write::Entry {
-                header: RecordHeader::of_meta(meta, self.id, cx.cluster),
-                payload: Bytes::new(),
-            },
+            (LogOpKind::Make(meta), _) => {
+                Write::Entry { header: RecordHeader::of_meta(meta, id, cx.cluster), payload: Bytes::new() }
+            }
             (LogOpKind::Configure { entry, payload }, _) => Write::Entry {
                 header: RecordHeader {
                     payload_len: u32::try_from(payload.len()).expect("a configuration is small"),
                     payload_crc: entry.payload_crc,
-                    ..RecordHeader::of_meta(entry, self.id, cx.cluster)
+                    ..RecordHeader::of_meta(entry, id, cx.cluster)
                 },
                 payload: Bytes::copy_from_slice(payload),
             },
@@ -100,12 +116,12 @@ impl PartitionReplica {
                 let header = RecordHeader {
                     payload_len: u32::try_from(payload.len()).expect("checked against the limit"),
                     payload_crc: *payload_crc,
-                    ..RecordHeader::of_meta(meta, self.id, cx.cluster)
+                    ..RecordHeader::of_meta(meta, id, cx.cluster)
                 };
                 Write::Entry { header, payload: Bytes::clone(payload) }
             }
             (LogOpKind::Append { first, last }, Source::Message { records, metas }) => {
-                return self.write_records(cx, ticket, *first, *last, records, metas);
+                return self.write_records(cx, id, ticket, *first, *last, records, metas);
             }
             (LogOpKind::Repair { first, last }, Source::Message { records, metas }) => {
                 let (records, metas) = part_of(records, metas, *first, *last);
@@ -113,12 +129,13 @@ impl PartitionReplica {
             }
             (LogOpKind::Append { .. } | LogOpKind::Repair { .. }, _) => panic!("entries without their bytes"),
         };
-        self.write_or_wait(cx, ticket, write);
+        self.write_or_wait(cx, id, ticket, write);
     }
 
     fn write_records(
         &mut self,
         cx: &mut Context<'_>,
+        id: PartitionId,
         ticket: Ticket,
         first: Index,
         last: Index,
@@ -128,37 +145,81 @@ impl PartitionReplica {
         let (records, metas) = part_of(records, metas, first, last);
         let written = self.unwritten.is_empty()
             && match cx.wal.is_full() {
-                false => cx.wal.append_records(ticket, self.id, &records, metas),
-                true => cx.wal.append_records_to_log_start(ticket, self.id, &records, metas),
+                false => cx.wal.append_records(ticket, id, &records, metas),
+                true => cx.wal.append_records_to_log_start(ticket, id, &records, metas),
             }
             .is_ok();
         if !written {
-            self.wait_for_room(cx, ticket, Write::Records { records, metas: metas.to_vec() });
+            self.wait_for_room(cx, id, ticket, Write::Records { records, metas: metas.to_vec() });
         }
     }
 
-    fn wait_for_room(&mut self, cx: &mut Context<'_>, ticket: Ticket, write: Write) {
+    fn wait_for_room(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: Write) {
         if self.unwritten.is_empty() {
-            cx.outbox.blocked(self.id);
+            cx.outbox.blocked(id);
         }
         self.unwritten.push_back((ticket, write));
     }
 
-    fn write_or_wait(&mut self, cx: &mut Context<'_>, ticket: Ticket, write: Write) {
-        if !self.unwritten.is_empty() || !write.try_into_log(cx.wal, ticket, self.id) {
-            self.wait_for_room(cx, ticket, write);
+    fn write_or_wait(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: Write) {
+        if !self.unwritten.is_empty() || !write.try_into_log(cx.wal, ticket, id) {
+            self.wait_for_room(cx, id, ticket, write);
         }
     }
 
     /// Writes the steps that waited for room. Returns whether any still wait.
-    pub(crate) fn write_waiting(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(super) fn write_waiting(&mut self, cx: &mut Context<'_>, id: PartitionId) -> bool {
         while let Some((ticket, write)) = self.unwritten.front() {
-            if !write.try_into_log(cx.wal, *ticket, self.id) {
+            if !write.try_into_log(cx.wal, *ticket, id) {
                 return true;
             }
             self.unwritten.pop_front();
         }
         false
+    }
+
+    /// Records that everything up to `ticket` is durable.
+    pub(super) fn note_durable(&mut self, ticket: Ticket) {
+        assert!(ticket > self.durable, "tickets become durable in order");
+        self.durable = ticket;
+    }
+
+    pub(super) fn is_durable(&self, ticket: Ticket) -> bool {
+        ticket <= self.durable
+    }
+
+    /// Holds a message until its ticket is durable. A newer reply to the same peer for the same ticket replaces an
+    /// older one that it supersedes. Otherwise, on a hanging disk, every heartbeat of the leader would add a message.
+    pub(super) fn hold(&mut self, ticket: Ticket, out: Outgoing<Asserting>) {
+        let said = |(waits, older): &&mut (Ticket, Outgoing<Asserting>)| {
+            *waits == ticket && older.to == out.to && older.message.is_superseded_by(&out.message)
+        };
+        match self.held.iter_mut().rev().find(said) {
+            Some((_, older)) => older.message = out.message,
+            None => self.held.push_back((ticket, out)),
+        }
+    }
+
+    /// Removes the oldest held message, if its ticket is durable.
+    pub(super) fn release(&mut self) -> Option<Outgoing<Asserting>> {
+        self.held.front().filter(|(ticket, _)| *ticket <= self.durable)?;
+        self.held.pop_front().map(|(_, out)| out)
+    }
+
+    /// The number of held messages.
+    pub(super) fn held(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Prefetches the memory that the next entry touches.
+    pub(super) fn prefetch<P: Prefetch>(&self) {
+        P::ends(&self.held);
+    }
+
+    /// Frees unused memory.
+    pub(super) fn shrink(&mut self) {
+        self.held.shrink_to_fit();
+        self.unwritten.shrink_if(VecDeque::is_empty);
     }
 }
 

@@ -1,45 +1,7 @@
-//! The replica of the consistent core: access to its state, and the forwarding of nodes' commands to its leader.
+//! The check of an append's fencing token against the grants of the consistent core.
 
-use super::{Context, Origin, PartitionReplica};
-use crate::model::transport::PeerBody;
-use crate::replica::core_machine::CoreMachine;
-use crate::request::Request;
-use bytes::Bytes;
-use std::any::Any;
-use tidelog_metadata::{Command, Core, Granted};
-use tidelog_types::{AppendOptions, Fence};
-
-impl PartitionReplica {
-    /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
-    pub(crate) fn core(&self) -> Option<&Core> {
-        let machine: &dyn Any = self.machine.as_ref()?.seen()?;
-        machine.downcast_ref::<CoreMachine>().map(CoreMachine::core)
-    }
-
-    /// Checks an append's fencing token against the consistent core's grants.
-    pub(super) fn standing_of(&self, cx: &Context<'_>, fence: Fence) -> Standing {
-        let (known, floor) = (self.replica.newest_token(fence.resource), self.replica.token_floor());
-        standing(fence, known, floor, cx.granted.as_deref())
-    }
-
-    /// Forwards a command of this node to the leader. It may be lost, so the sender watches the state and sends it
-    /// again.
-    pub(crate) fn pass_command(&self, cx: &mut Context<'_>, command: Bytes) {
-        let leader = self.replica.leader().and_then(|leader| self.replica.member_of(leader));
-        if let Some(leader) = leader.filter(|leader| leader.node != self.replica.member().node) {
-            self.send(cx, leader, PeerBody::Command, vec![command]);
-        }
-    }
-
-    /// Handles a command that another node has forwarded to the leader.
-    pub(super) fn hear_command(&mut self, cx: &mut Context<'_>, command: Bytes) {
-        let is_taken = |command: Command| command.is_report() && self.refusal_of(&command).is_none();
-        if Command::decode(&command).is_some_and(is_taken) && self.replica.is_leader() {
-            // If there is no room, the sender retries.
-            drop(self.request(cx, Origin::Node, Request::append(self.id, AppendOptions::new(), command)));
-        }
-    }
-}
+use tidelog_metadata::Granted;
+use tidelog_types::Fence;
 
 /// The result of checking an append's fencing token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,7 +21,7 @@ pub(super) enum Standing {
 /// tokens up to `floor`. Such a token must then be the newest one, according to a state of the core that knows all
 /// tokens up to the floor. A core that has lost the end of its log knows this only for the tokens that it granted
 /// afterwards.
-fn standing(fence: Fence, known: u64, floor: u64, granted: Option<&Granted>) -> Standing {
+pub(super) fn standing(fence: Fence, known: u64, floor: u64, granted: Option<&Granted>) -> Standing {
     let Fence { resource, token } = fence;
     let may_be_forgotten = known == 0 && token <= floor;
     let Some(granted) = granted.filter(|_| resource.is_named()) else {
@@ -87,7 +49,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
-    use tidelog_metadata::Outcome;
+    use tidelog_metadata::{Command, Core, Outcome};
     use tidelog_types::{Generation, Index, Position};
 
     /// Two nodes know the core up to different commands. The one that is behind takes the earlier holder for the present one.

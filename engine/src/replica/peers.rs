@@ -1,0 +1,741 @@
+//! A replica's exchange with the other replicas of its partition.
+//!
+//! - **Messages.** A message is checked for its addressee, its records are verified, and it is split to fit the growing
+//!   batch. On a full disk only two kinds of entries are taken: those with reserved space, and those that lead to a log
+//!   start that makes room.
+//! - **Entries** go to the peers from the tail cache, or from the disk for peers that are behind.
+//! - **Bases** go to a follower whose next entries this log has removed, or to a replica that lost entries which no
+//!   replica keeps. A base is one record, so it is verified like an entry, and it counts as bulk data in flight.
+//! - **Shard heartbeats** replace the heartbeats of the individual partition.
+
+use super::log_writer::Source;
+use super::{Context, Heard, PartitionReplica};
+use crate::mailbox::origin::Origin;
+use crate::model::transport::{Ends, PeerBody, PeerMessage, SnapshotMessage};
+use crate::request::Request;
+use crate::services::{Liveness, ReadFor};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use tidelog_consensus::{
+    Append, Asserting, Base, DamagedRange, Entries, Free, Member, Message, Outgoing, Reconfiguration, Repair,
+};
+use tidelog_metadata::{Command, Map};
+use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX};
+use tidelog_types::{
+    AppendOptions, Clock, EntryMeta, Generation, Incarnation, Index, Lsn, Monotonic, NodeId, PartitionId,
+    Position, RecordHeader, RecordKind, record,
+};
+use tidelog_wal::Run;
+
+/// The maximum number of entries with reserved space that are taken from one message.
+const RESERVED_ENTRIES_MAX: usize = 64;
+
+impl PartitionReplica {
+    pub(crate) fn peer_up(&mut self, clock: Clock, node: NodeId) {
+        self.replicator.forget(node);
+        self.replica.peer_up(clock, node);
+    }
+
+    pub(crate) fn peer_down(&mut self, clock: Clock, node: NodeId) {
+        self.replicator.forget(node);
+        self.replica.peer_down(clock, node);
+    }
+
+    /// See [`tidelog_consensus::Replica::process_ended`].
+    pub(crate) fn process_ended(&mut self, clock: Clock, node: NodeId, within: core::time::Duration) {
+        self.replica.process_ended(clock, node, within);
+    }
+
+    // --- receiving ------------------------------------------------------------------------------------------
+
+    /// Handles a peer's message. Returns the part that did not fit into the growing batch, to be passed in again later.
+    pub(crate) fn message(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: NodeId,
+        mut message: PeerMessage,
+    ) -> Option<PeerMessage> {
+        if message.ends.to != self.replica.member().added {
+            // The message is for another replica on this node. A sender that addresses an earlier one may be out of
+            // date.
+            if message.ends.to < self.replica.member().added {
+                let sender = Member { node: from, added: message.ends.from };
+                self.replica.turn_away(sender, &mut cx.scratch.effects);
+                self.settle(cx, Source::None);
+            }
+            return None;
+        }
+        if let PeerBody::Snapshot(said) = message.message {
+            let from = Member { node: from, added: message.ends.from };
+            let bytes = message.records.pop().unwrap_or_default();
+            cx.outbox.snapshot_message(Heard { partition: self.id, from, message: said, bytes });
+            return None;
+        }
+        if message.message == PeerBody::Command {
+            self.hear_command(cx, message.records.pop().unwrap_or_default());
+            return None;
+        }
+        self.replica.note_disk(cx.disk);
+        self.hear_beats(cx.beats, cx.clock);
+        let mut metas = std::mem::take(&mut cx.scratch.metas);
+        let mut changes = std::mem::take(&mut cx.scratch.changes);
+        metas.clear();
+        changes.clear();
+        let records = message.records.pop().unwrap_or_default();
+        let (sound, base) = self.metas_of(cx, from, &records, &mut metas, &mut changes);
+        let came = Entries { metas: &metas, changes: &changes, base: base.as_ref() };
+        let sender = Member { node: from, added: message.ends.from };
+        if self.replica.is_leader() {
+            self.replica.note_next_beat(cx.beats.next_number());
+        }
+        let left = match (sound, &message.message) {
+            (true, _) if cx.wal.is_full() && !metas.is_empty() => {
+                self.step_on_a_full_disk(cx, sender, message, records, came);
+                None
+            }
+            (true, PeerBody::Repair(_)) => self.on_repair(cx, sender, message, records, came),
+            (true, _) => self.step_by_room(cx, sender, message, records, came),
+            (false, _) => None,
+        };
+        cx.scratch.metas = metas;
+        cx.scratch.changes = changes;
+        if let Some(why) = self.replica.take_accusation() {
+            tracing::warn!(partition = %self.id, %from, why, "a message that no correct peer sends; dropped");
+            cx.outbox.accuse(from, self.id, why);
+        }
+        left
+    }
+
+    /// Verifies each record of an append and collects the headers. Returns whether the records are valid for this
+    /// partition, and the base if one came instead of entries.
+    fn metas_of(
+        &self,
+        cx: &Context<'_>,
+        from: NodeId,
+        records: &[u8],
+        metas: &mut Vec<EntryMeta>,
+        changes: &mut Vec<(Index, Reconfiguration)>,
+    ) -> (bool, Option<Base>) {
+        let mut base = None;
+        for record in record::records(records) {
+            match record {
+                Ok((_, header, payload)) if header.partition == self.id && header.cluster == cx.cluster => {
+                    if header.kind == RecordKind::Base {
+                        base = Base::decode(payload).ok().filter(|base| base.start() == header.position());
+                        if base.is_none() {
+                            tracing::warn!(partition = %self.id, %from, "a base that cannot be read; dropped");
+                            return (false, None);
+                        }
+                        continue;
+                    }
+                    metas.push(header.meta());
+                    if header.kind == RecordKind::Configuration {
+                        // The replica refuses the entry if its content cannot be decoded.
+                        changes.extend(
+                            Reconfiguration::decode(payload).ok().map(|change| (header.index, change)),
+                        );
+                    }
+                }
+                Ok((_, header, _)) => {
+                    tracing::warn!(partition = %self.id, %from, found = %header.partition, "append carries a record of another partition or cluster; dropped");
+                    return (false, None);
+                }
+                Err(error) => {
+                    tracing::warn!(partition = %self.id, %from, %error, "append carries a bad record; dropped");
+                    return (false, None);
+                }
+            }
+        }
+        (true, base)
+    }
+
+    /// Steps the replica with as many entries as fit into the growing batch. Returns the rest as an append of its own.
+    fn step_by_room(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: Member,
+        mut message: PeerMessage,
+        mut records: Bytes,
+        came: Entries<'_>,
+    ) -> Option<PeerMessage> {
+        let metas = came.metas;
+        let (fits, bytes) = self.writer.room_for(metas, cx.wal);
+        if fits == metas.len() {
+            let PeerBody::Raft(message) = message.message else { return None };
+            self.replica.step(cx.clock, from, message, came, &mut cx.scratch.effects);
+            self.settle(cx, Source::Message { records: &records, metas });
+            return None;
+        }
+        let PeerBody::Raft(Message::Free(Free::Append(append))) = &mut message.message else { return None };
+        if let Some((last, first_part)) = metas.get(..fits).and_then(|part| Some((part.last()?, part))) {
+            let part = Append { count: fits as u64, ..append.clone() };
+            append.prev = last.position;
+            append.count = append.count.saturating_sub(fits as u64);
+            let now = records.split_to(bytes);
+            self.replica.step(
+                cx.clock,
+                from,
+                Message::Free(Free::Append(part)),
+                Entries { metas: first_part, ..came },
+                &mut cx.scratch.effects,
+            );
+            self.settle(cx, Source::Message { records: &now, metas: first_part });
+        }
+        message.records = vec![records];
+        Some(message)
+    }
+
+    /// Steps the replica with the leading entries for which a full disk still has space. The leader sends the others
+    /// again when there is room.
+    fn step_on_a_full_disk(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: Member,
+        message: PeerMessage,
+        mut records: Bytes,
+        came: Entries<'_>,
+    ) {
+        let metas = came.metas;
+        let reserved =
+            metas.iter().take(RESERVED_ENTRIES_MAX).take_while(|meta| meta.kind.has_reserved_space());
+        let PeerBody::Raft(Message::Free(Free::Append(mut append))) = message.message else { return };
+        let room = cx.wal.room_to_log_start();
+        let count = reserved.count().max(self.retainer.up_to_log_start(self.view(), metas, room));
+        let bytes = metas.iter().take(count).map(|meta| meta.record_bytes as usize).sum();
+        // A message whose count differs from the entries that it carries is malformed, so no part of it is taken.
+        if count == 0 || self.writer.is_blocked() || append.count != metas.len() as u64 {
+            return;
+        }
+        append.count = count as u64;
+        let (metas, records) = (metas.get(..count).unwrap_or_default(), records.split_to(bytes));
+        let message = Message::Free(Free::Append(append));
+        self.replica.step(cx.clock, from, message, Entries { metas, ..came }, &mut cx.scratch.effects);
+        self.settle(cx, Source::Message { records: &records, metas });
+    }
+
+    /// Handles a command that another node has forwarded to the leader.
+    fn hear_command(&mut self, cx: &mut Context<'_>, command: Bytes) {
+        let is_taken = |command: Command| command.is_report() && self.refusal_of(&command).is_none();
+        if Command::decode(&command).is_some_and(is_taken) && self.replica.is_leader() {
+            // If there is no room, the sender retries.
+            drop(self.request(cx, Origin::Node, Request::append(self.id, AppendOptions::new(), command)));
+        }
+    }
+
+    // --- sending --------------------------------------------------------------------------------------------
+
+    /// Sends a message to another replica of the partition. Returns `false` if it was dropped.
+    pub(super) fn send(
+        &self,
+        cx: &mut Context<'_>,
+        to: Member,
+        message: PeerBody,
+        records: Vec<Bytes>,
+    ) -> bool {
+        // A partition's initial replicas are on the original directories of the initial members.
+        let newcomer = || self.replica.configuration().newcomer(to.node);
+        let newcomer = if to.added == Position::ZERO { None } else { newcomer() };
+        let directory = newcomer.map_or(Incarnation(0), |newcomer| newcomer.incarnation);
+        let ends = Ends { from: self.replica.member().added, to: to.added, directory };
+        let message = PeerMessage { partition: self.id, ends, message, records };
+        cx.transport.send(to.node, message)
+    }
+
+    pub(super) fn send_asserting(&self, cx: &mut Context<'_>, out: Outgoing<Asserting>) {
+        self.send(cx, out.to, PeerBody::Raft(Message::Asserting(out.message)), vec![]);
+    }
+
+    /// Sends each peer the entries that it lacks and that the WAL has frozen. Returns whether further entries wait only
+    /// for the WAL's next batch.
+    pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> bool {
+        // One read-index request serves all reads that came in this turn.
+        if let Some(Outgoing { to, message }) = self.replica.take_question(cx.clock) {
+            self.send(cx, to, PeerBody::Raft(Message::Free(message)), vec![]);
+        }
+        if !self.replica.is_leader() || self.replica.is_alone() {
+            self.replicator.stand_by();
+            return false;
+        }
+        let id = self.id;
+        let frozen = cx.wal.sequenced(id);
+        let marks = self.replica.marks();
+        self.replicator.observe_commits(cx.clock.now, marks.high_water, marks.last);
+        let urgent = self.lacks_majority(cx.clock.now);
+        let waits = self.read_again_at.is_some();
+        for at in 0..self.replica.peers().len() {
+            let Some(&peer) = self.replica.peers().get(at) else { break };
+            self.pump_base(cx, peer);
+            loop {
+                let mut carried: Option<Run> = None;
+                let replicator = &mut self.replicator;
+                let lost = self.replica.next_for(peer).and_then(|first| self.replica.damaged_from(first));
+                let append = self.replica.take_append(cx.clock, peer, &mut |first, last, budget| {
+                    let last = last.min(frozen);
+                    // Damaged entries are sent only after their repair.
+                    let last = lost
+                        .map_or(last, |lost| if lost <= first { Index::ZERO } else { last.min(lost.prev()) });
+                    let bytes_max = APPEND_BYTES_MAX
+                        .min(cx.transport.room(peer, self.id))
+                        .min(usize::try_from(budget).unwrap_or(usize::MAX));
+                    if first > last || bytes_max == 0 {
+                        return None;
+                    }
+                    let run = cx.wal.cached(id, first, last, bytes_max).or_else(|| {
+                        let begin = || !waits && begin_read(cx, (id, peer), (first, last), bytes_max, urgent);
+                        replicator.take_run(peer, (first, last), begin)
+                    })?;
+                    let fits = (run.last, run.bytes as u64);
+                    carried = Some(run);
+                    Some(fits)
+                });
+                let Some(append) = append else { break };
+                let records = match carried {
+                    Some(run) if append.count > 0 => {
+                        assert!(
+                            run.first == append.prev.index.next()
+                                && run.last == append.prev.index.plus(append.count),
+                            "an append names the entries that it carries"
+                        );
+                        run.pieces
+                    }
+                    _ => {
+                        assert!(append.count == 0, "entries without bytes");
+                        vec![]
+                    }
+                };
+                let Some(to) = self.replica.member_of(peer) else { break };
+                if !self.send(cx, to, PeerBody::Raft(Message::Free(Free::Append(append))), records) {
+                    // The message was dropped. The replica must not wait for the answer, and restarts with a probe.
+                    self.replica.peer_down(cx.clock, peer);
+                    self.replica.peer_up(cx.clock, peer);
+                    break;
+                }
+            }
+            self.replicator.drop_unsent(peer);
+        }
+        self.replica.marks().last > frozen
+    }
+
+    /// See [`super::Replicator::lacks_majority`].
+    pub(crate) fn lacks_majority(&self, now: Monotonic) -> bool {
+        self.replicator.lacks_majority(now)
+    }
+
+    /// Handles a completed disk read for a peer.
+    pub(crate) fn fetched(&mut self, peer: NodeId, run: Option<Run>) {
+        self.replicator.fetched(peer, run);
+    }
+
+    /// Forwards a command of this node to the leader. It may be lost, so the sender watches the state and sends it
+    /// again.
+    pub(crate) fn pass_command(&self, cx: &mut Context<'_>, command: Bytes) {
+        let leader = self.replica.leader().and_then(|leader| self.replica.member_of(leader));
+        if let Some(leader) = leader.filter(|leader| leader.node != self.replica.member().node) {
+            self.send(cx, leader, PeerBody::Command, vec![command]);
+        }
+    }
+
+    /// Asks other nodes whether this replica, which has no leader, was removed while it was down. It asks all nodes if
+    /// one has said so. Otherwise it asks the voters in the partition map, if these are newer than its own. If it
+    /// cannot reach a majority, it also asks every connected node, because the partition may have continued on a node
+    /// that this one has never heard of.
+    pub(crate) fn ask_strangers(&mut self, cx: &mut Context<'_>, map: Option<&Map>) {
+        let (effects, beats, own) = (&mut cx.scratch.effects, &*cx.beats, self.replica.member().node);
+        let reaches = |node| node == own || beats.is_connected(node, self.id);
+        let dismissed = self.replica.dismissed_by().next().is_some();
+        let mut asked = BTreeSet::new();
+        if dismissed || !self.replica.configuration().is_won(reaches) {
+            asked.extend(beats.holders(self.id));
+        }
+        if dismissed {
+            asked.extend(cx.addresses.iter().map(|(node, _)| node));
+        } else if let Some(held) = map.and_then(|map| map.held(self.id))
+            && held.members.at > self.replica.configured_at()
+        {
+            asked.extend(&held.members.voters);
+        }
+        self.replica.ask_strangers(asked.into_iter(), effects);
+        self.settle(cx, Source::None);
+    }
+
+    /// Returns the replicas to ask for a snapshot, the leader first.
+    pub(crate) fn snapshot_sources(&self) -> Vec<Member> {
+        let mut sources = self.replica.helpers();
+        let leader = self.replica.leader();
+        sources.sort_by_key(|member| Some(member.node) != leader);
+        sources
+    }
+
+    pub(crate) fn tell_of_snapshot(
+        &self,
+        cx: &mut Context<'_>,
+        to: Member,
+        message: SnapshotMessage,
+        bytes: Vec<Bytes>,
+    ) {
+        self.send(cx, to, PeerBody::Snapshot(message), bytes);
+    }
+
+    // --- repair ---------------------------------------------------------------------------------------------
+
+    /// Asks a peer for the current damaged range, unless a request is outstanding.
+    pub(crate) fn seek_repair(&mut self, cx: &mut Context<'_>) {
+        if self.is_damaged()
+            && (self.replica.is_alone() || self.repairer.hopeless(&self.replica).is_some())
+            && let Some(first) = self.replica.cut_torn_write(cx.clock, &mut cx.scratch.effects)
+        {
+            tracing::warn!(partition = %self.id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is cut before it");
+            self.settle(cx, Source::None);
+        }
+        if self.repairer.is_idle(&self.replica) {
+            return;
+        }
+        let now = cx.clock.now;
+        let Some((range, helpers)) = self.repairer.next_fetch(self.id, &self.replica, now, cx.reads) else {
+            return;
+        };
+        let DamagedRange { first, last, generation } = range;
+        let mut sent = false;
+        for helper in helpers {
+            sent |= self.say(cx, helper, Repair::Fetch { generation, first, last }, Vec::new());
+        }
+        if !sent {
+            self.repairer.end_fetch(cx.reads, now, false);
+        }
+    }
+
+    fn say(&self, cx: &mut Context<'_>, to: Member, repair: Repair, records: Vec<Bytes>) -> bool {
+        self.send(cx, to, PeerBody::Repair(repair), records)
+    }
+
+    /// Handles a peer's repair request or answer. `came` describes the verified records of the message. Returns the
+    /// message if the growing batch has no room for it, to be passed in again later.
+    fn on_repair(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: Member,
+        mut message: PeerMessage,
+        records: Bytes,
+        came: Entries<'_>,
+    ) -> Option<PeerMessage> {
+        let metas = came.metas;
+        let PeerBody::Repair(repair) = &message.message else { return None };
+        match *repair {
+            Repair::Fetch { generation, first, last } => self.give(cx, from, first, last, generation),
+            Repair::FetchBase { removed } => self.give_base(cx, from, removed),
+            Repair::Base => self.take_base(cx, from, came),
+            Repair::Missing { generation, first, damaged, promised } => {
+                tracing::debug!(partition = %self.id, %from, %first, damaged, "a peer cannot give a damaged entry back");
+                self.repairer.note_lacked(&self.replica, from.node, first);
+                let before = self.replica.damaged_entries();
+                if !damaged && self.replica.is_deciding() && promised < self.replica.generation() {
+                    // The peer's hard state is still being written, so its denial will count in a moment.
+                    self.repairer.ask_again_soon(cx.clock.now);
+                }
+                if !damaged {
+                    let entry = Position::new(first, generation);
+                    self.replica.denied(cx.clock, from, entry, promised, &mut cx.scratch.effects);
+                    self.settle(cx, Source::None);
+                }
+                if self.replica.damaged_entries() < before {
+                    tracing::warn!(
+                        partition = %self.id, %first, %generation,
+                        "no majority can ever have had this damaged entry, so it was never committed: the log is cut before it"
+                    );
+                    self.repairer.end_fetch(cx.reads, cx.clock.now, true);
+                } else if self.repairer.asked().is_some_and(|asked| asked.first == first)
+                    && !self.replica.is_deciding()
+                {
+                    self.repairer.end_fetch(cx.reads, cx.clock.now, false);
+                }
+            }
+            Repair::Fetched { generation, first, count } => {
+                let known = metas.first().is_some_and(|meta| meta.position.index == first)
+                    && metas.len() as u64 == count
+                    && metas.iter().all(|meta| meta.position.generation == generation);
+                let asked = self.repairer.asked().filter(|asked| {
+                    asked.generation == generation && asked.first <= first && first <= asked.last
+                });
+                // A late answer is still valid, because only the wanted entries are taken.
+                if !known || (asked.is_none() && self.replica.damaged_entries() == 0) {
+                    return None;
+                }
+                let (fits, bytes) = self.writer.room_for(metas, cx.wal);
+                let Some(part) = metas.get(..fits).filter(|part| !part.is_empty()) else {
+                    message.records = vec![records];
+                    return Some(message);
+                };
+                // Entries that do not fit are requested again.
+                if let Some(asked) = asked.filter(|asked| asked.first < first) {
+                    self.repairer.note_lacked(&self.replica, from.node, asked.first);
+                }
+                let now = records.slice(..bytes);
+                let part = Entries { metas: part, ..came };
+                let taken = self.replica.repair(cx.clock, part, &mut cx.scratch.effects);
+                self.settle(cx, Source::Message { records: &now, metas: part.metas });
+                if taken > 0 {
+                    tracing::info!(partition = %self.id, %from, %first, taken, "damaged entries came back");
+                }
+                if asked.is_some() {
+                    self.repairer.end_fetch(cx.reads, cx.clock.now, taken > 0);
+                }
+            }
+        }
+        None
+    }
+
+    /// Sends a peer the entries that it lost, as far as they are intact here.
+    fn give(&mut self, cx: &mut Context<'_>, to: Member, first: Index, last: Index, generation: Generation) {
+        let Some((from, last)) = self.replica.can_give_of(first, last, generation) else {
+            self.repairer.note_request(to.node, None, cx.clock.now);
+            let damaged = !self.replica.denies(Position::new(first, generation));
+            let promised = self.replica.generation_promised();
+            self.say(cx, to, Repair::Missing { generation, first, damaged, promised }, Vec::new());
+            return;
+        };
+        // Retain the entries, because the peer may not take all of them at once, or may need more.
+        self.repairer.note_request(to.node, Some(from), cx.clock.now);
+        // If there is no room now, the peer asks again, here or elsewhere.
+        let bytes_max = APPEND_BYTES_MAX.min(cx.transport.room(to.node, self.id));
+        if bytes_max == 0 {
+            return;
+        }
+        match cx.wal.cached(self.id, from, last, bytes_max) {
+            Some(run) => self.give_run(cx, to, run),
+            None => {
+                if let Some(read) = cx.reads.start(ReadFor::Repair { partition: self.id, peer: to }) {
+                    cx.wal.read(cx.io, read, self.id, from, last, bytes_max);
+                }
+            }
+        }
+    }
+
+    /// Sends a run of entries to a peer that lost them.
+    pub(crate) fn give_run(&self, cx: &mut Context<'_>, to: Member, run: Run) {
+        if let Some(generation) = self.replica.generation_at(run.first) {
+            // The receiver checks that these are the right entries by comparing each one.
+            let count = run.last.0 - run.first.0 + 1;
+            self.say(cx, to, Repair::Fetched { generation, first: run.first, count }, run.pieces);
+        }
+    }
+
+    // --- bases ----------------------------------------------------------------------------------------------
+
+    /// Sends a peer the base of this log, if it needs one.
+    fn pump_base(&mut self, cx: &mut Context<'_>, peer: NodeId) {
+        if cx.transport.room(peer, self.id) == 0 {
+            return;
+        }
+        let taken = self.replica.take_base(cx.clock, peer, bytes_max(cx));
+        let (Some((message, base)), Some(to)) = (taken, self.replica.member_of(peer)) else { return };
+        match &base {
+            Some(base) => tracing::info!(
+                partition = %self.id, %peer, first = %base.start().index.next(),
+                "a follower needs entries that this log has removed: it is to begin behind them"
+            ),
+            None => tracing::debug!(partition = %self.id, %peer, "a follower needs a snapshot"),
+        }
+        let records = base.iter().map(|base| self.record_of(cx, base)).collect();
+        if !self.send(cx, to, PeerBody::Raft(Message::Free(message)), records) {
+            self.replica.peer_down(cx.clock, peer);
+            self.replica.peer_up(cx.clock, peer);
+        }
+    }
+
+    /// Asks the next peer for a base, if one is needed.
+    pub(super) fn seek_base(&mut self, cx: &mut Context<'_>) {
+        if self.repairer.is_base_due(&self.replica, cx.clock.now)
+            && let Some(helper) = self.repairer.next_base_source(&self.replica, cx.clock.now)
+        {
+            let removed = self.replica.base_wanted().unwrap_or(Index::ZERO);
+            self.say(cx, helper, Repair::FetchBase { removed }, Vec::new());
+        }
+    }
+
+    /// Answers a peer's request for a base. A peer that gets none asks again.
+    fn give_base(&mut self, cx: &mut Context<'_>, to: Member, removed: Index) {
+        if cx.transport.room(to.node, self.id) == 0 || !self.repairer.allow_base(to.node, cx.clock.now) {
+            return;
+        }
+        if let Some(base) = self.replica.base(removed, bytes_max(cx)) {
+            let record = self.record_of(cx, &base);
+            self.send(cx, to, PeerBody::Repair(Repair::Base), vec![record]);
+        }
+    }
+
+    /// Handles a base from a peer.
+    fn take_base(&mut self, cx: &mut Context<'_>, from: Member, came: Entries<'_>) {
+        let Some(base) = came.base else { return };
+        let damaged = self.replica.damaged_entries();
+        if self.replica.recover(cx.clock, base, &mut cx.scratch.effects) {
+            tracing::warn!(
+                partition = %self.id, from = %from.node, first = %base.start().index.next(), damaged,
+                "the log begins later: no replica has the damaged entries before that any more, and readers do not see them"
+            );
+        }
+        self.settle(cx, Source::None);
+    }
+
+    fn record_of(&self, cx: &Context<'_>, base: &Base) -> Bytes {
+        let (payload, start) = (base.encode(), base.start());
+        let header = RecordHeader {
+            index: start.index,
+            generation: start.generation,
+            cluster: cx.cluster,
+            payload_len: u32::try_from(payload.len()).expect("it was made to fit"),
+            payload_crc: tidelog_types::checksum(&payload),
+            ..RecordHeader::new(RecordKind::Base, self.id)
+        };
+        let mut record = vec![0; header.record_bytes()];
+        header.encode(&mut record);
+        let from = header.head_bytes();
+        record[from..from + payload.len()].copy_from_slice(&payload);
+        Bytes::from(record)
+    }
+
+    // --- shard heartbeats -----------------------------------------------------------------------------------
+
+    /// On a leader, records which peers are connected and when they last answered a shard heartbeat. On a follower,
+    /// records the lease promise. Call this before anything that depends on the peers' state. It costs one comparison
+    /// if nothing has changed.
+    pub(crate) fn hear_beats(&mut self, beats: &Liveness, clock: Clock) {
+        if !self.replica.is_leader() {
+            self.beats_heard = 0;
+            return self.note_pledge(beats, clock);
+        }
+        if self.beats_heard == beats.version() {
+            return;
+        }
+        self.beats_heard = beats.version();
+        for at in 0..self.replica.peers().len() {
+            let Some(&node) = self.replica.peers().get(at) else { break };
+            match beats.answered(node, self.id) {
+                Some(answered) => self.replica.beat_answered(node, answered),
+                None if !beats.is_connected(node, self.id) => self.replica.note_away(clock, node),
+                None => {}
+            }
+        }
+    }
+
+    /// On a follower, records the lease promise that this shard has given to the leader's shard. Call this before
+    /// anything that may end that leadership here, or close the channel.
+    pub(crate) fn note_pledge(&mut self, beats: &Liveness, clock: Clock) {
+        if let Some(leader) = self.replica.leader()
+            && let Some(until) = beats.pledged(leader)
+        {
+            self.replica.pledge(clock.now, leader, until);
+        }
+    }
+
+    /// Quiesces a follower whose leader's shard sends shard heartbeats, so that it needs no other contact with the
+    /// leader. Called at the end of a turn that involved this replica.
+    pub(crate) fn rely_on(&mut self, beats: &Liveness, now: Monotonic) {
+        if let Some(leader) = self.replica.leader()
+            && !self.replica.is_leader()
+            && beats.vouches(leader, self.id)
+        {
+            self.replica.vouch(now);
+        }
+    }
+
+    /// Serves the reads that answered shard heartbeats have confirmed. Returns whether other reads still wait.
+    pub(crate) fn read_by_beats(&mut self, cx: &mut Context<'_>) -> bool {
+        self.hear_beats(cx.beats, cx.clock);
+        self.replica.read_by_beats(cx.clock, &mut cx.scratch.effects);
+        self.settle(cx, Source::None);
+        self.replica.awaits_proof()
+    }
+
+    /// Tells the leader, or the followers, that the role which this replica had after its last step has ended.
+    pub(crate) fn end_bond(&self, beats: &mut Liveness) {
+        match self.bond {
+            (Some(leader), generation) if leader == self.replica.member().node => {
+                beats.end_leadership(self.id, generation)
+            }
+            (Some(leader), generation) => beats.end(leader, self.id, generation),
+            (None, _) => {}
+        }
+    }
+
+    /// Whether this replica leads peers, so that its high-water mark may have to go with the next shard heartbeat.
+    pub(crate) fn tells_marks(&self) -> bool {
+        self.replica.is_leader() && !self.replica.peers().is_empty()
+    }
+
+    /// See [`tidelog_consensus::Replica::take_mark`].
+    pub(crate) fn take_marks(&mut self, mut tell: impl FnMut(NodeId, Generation, Index)) {
+        for at in 0..self.replica.peers().len() {
+            let Some(&node) = self.replica.peers().get(at) else { break };
+            if let Some((generation, mark)) = self.replica.take_mark(node) {
+                tell(node, generation, mark);
+            }
+        }
+    }
+
+    /// See [`tidelog_consensus::Replica::learn_mark`].
+    pub(crate) fn learn_mark(
+        &mut self,
+        cx: &mut Context<'_>,
+        leader: NodeId,
+        generation: Generation,
+        mark: Index,
+    ) {
+        self.replica.learn_mark(leader, generation, mark, &mut cx.scratch.effects);
+        self.settle(cx, Source::None);
+    }
+
+    /// See [`tidelog_consensus::Replica::greet_at`].
+    pub(crate) fn greet_at(&mut self, at: Monotonic) {
+        self.replica.greet_at(at);
+    }
+
+    /// See [`tidelog_consensus::Replica::unvouch`].
+    pub(crate) fn unvouch(&mut self, node: NodeId, heard: Monotonic) {
+        self.replica.unvouch(node, heard);
+    }
+
+    /// See [`tidelog_consensus::Replica::beats_unanswered`].
+    pub(crate) fn beats_unanswered(&mut self, node: NodeId) {
+        self.replica.beats_unanswered(node);
+    }
+
+    /// Handles a peer's notice that it no longer leads or follows this replica. `None` applies to every generation.
+    pub(crate) fn bond_ended(&mut self, cx: &mut Context<'_>, node: NodeId, generation: Option<Generation>) {
+        match generation {
+            Some(generation) if self.replica.unfollowed(node, generation) => {}
+            _ => self.replica.leadership_ended(cx.clock, node, generation, &mut cx.scratch.effects),
+        }
+        self.settle(cx, Source::None);
+    }
+
+    /// After a step, notifies the peers that relied on a leader or follower role that has ended.
+    pub(super) fn follow_bond(&mut self, beats: &mut Liveness) {
+        let bond = (self.replica.leader(), self.replica.generation());
+        if bond == self.bond {
+            return;
+        }
+        self.end_bond(beats);
+        self.bond = bond;
+    }
+}
+
+/// Starts a disk read for a peer. Returns `false` if the partition was queued instead. An `urgent` read waits neither
+/// for its turn nor for the rate limit.
+fn begin_read(
+    cx: &mut Context<'_>,
+    (id, peer): (PartitionId, NodeId),
+    (first, last): (Index, Index),
+    bytes_max: usize,
+    urgent: bool,
+) -> bool {
+    let position = || cx.wal.position_of(id, first).unwrap_or(Lsn(0));
+    let started = cx.reads.start_for_peer(cx.load, cx.clock.now, (id, peer), bytes_max, urgent, position);
+    let Some((read, bytes, sweep)) = started else { return false };
+    cx.wal.read_in_sweep(cx.io, read, id, first, last, bytes, sweep);
+    true
+}
+
+/// The maximum size of a base. It must fit a batch of the receiver's WAL, which is configured like this one.
+fn bytes_max(cx: &Context<'_>) -> usize {
+    PAYLOAD_BYTES_MAX.min(cx.wal.message_bytes_max())
+}

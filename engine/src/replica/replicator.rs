@@ -1,0 +1,147 @@
+//! A leader's state for sending entries: the disk reads for peers that the tail cache no longer serves, and the time
+//! for which entries have waited for a majority.
+//!
+//! The protocol decides which entries a peer gets. At most one read for each peer is in flight.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidelog_types::memory::Rare;
+use tidelog_types::{Index, Monotonic, NodeId};
+use tidelog_wal::Run;
+
+/// A partition that has a majority commits its entries within this time.
+const COMMITS_WITHIN: Duration = Duration::from_millis(100);
+
+/// A disk read for a peer that the tail cache no longer serves.
+#[derive(Debug)]
+enum Fetch {
+    Reading,
+    Ready(Run),
+}
+
+/// The sending side of one replica.
+#[derive(Debug, Default)]
+pub(super) struct Replicator {
+    fetches: Rare<BTreeMap<NodeId, Fetch>>,
+    /// The leader's high-water mark while it has entries above it, and the time since which it has not moved.
+    uncommitted: Option<(Index, Monotonic)>,
+}
+
+impl Replicator {
+    /// Returns the records that were read for a peer, if they begin at `first` and end by `last`. Otherwise, unless a
+    /// read is in flight, calls `begin_read`, which says whether it has started one.
+    pub(super) fn take_run(
+        &mut self,
+        peer: NodeId,
+        (first, last): (Index, Index),
+        begin_read: impl FnOnce() -> bool,
+    ) -> Option<Run> {
+        let is_reading = match self.fetches.remove(&peer) {
+            Some(Fetch::Ready(run)) if run.first == first && run.last <= last => return Some(run),
+            Some(Fetch::Reading) => true,
+            _ => begin_read(),
+        };
+        if is_reading {
+            self.fetches.insert(peer, Fetch::Reading);
+        }
+        None
+    }
+
+    /// Handles a completed disk read for a peer.
+    pub(super) fn fetched(&mut self, peer: NodeId, run: Option<Run>) {
+        if let Some(fetch) = self.fetches.get_mut(&peer)
+            && matches!(fetch, Fetch::Reading)
+        {
+            match run {
+                Some(run) => *fetch = Fetch::Ready(run),
+                None => {
+                    self.fetches.remove(&peer);
+                }
+            }
+        }
+    }
+
+    /// Drops records that were read for a peer but could not be sent; they are read again later. Keeping them would
+    /// cost memory for each partition and peer.
+    pub(super) fn drop_unsent(&mut self, peer: NodeId) {
+        if matches!(self.fetches.get(&peer), Some(Fetch::Ready(_))) {
+            self.fetches.remove(&peer);
+        }
+    }
+
+    /// Forgets the read for a peer whose channel has changed.
+    pub(super) fn forget(&mut self, peer: NodeId) {
+        self.fetches.remove(&peer);
+    }
+
+    /// Forgets all reads, because the log or the leadership has changed.
+    pub(super) fn forget_all(&mut self) {
+        self.fetches.clear();
+    }
+
+    /// Notes since when the high-water mark has not moved although the log goes on to `last`.
+    pub(super) fn observe_commits(&mut self, now: Monotonic, high_water: Index, last: Index) {
+        let before = self.uncommitted.filter(|(mark, _)| *mark == high_water);
+        self.uncommitted = (last > high_water).then(|| before.unwrap_or((high_water, now)));
+    }
+
+    /// Notes that this replica leads no peers, so that no entry waits for one.
+    pub(super) fn stand_by(&mut self) {
+        self.uncommitted = None;
+    }
+
+    /// The time since which entries wait for a majority without any progress.
+    pub(super) fn uncommitted_since(&self) -> Option<Monotonic> {
+        self.uncommitted.map(|(_, since)| since)
+    }
+
+    /// Whether entries have waited for a majority for long. A peer that is behind may be the one that is missing, so
+    /// its reads do not give way to the log.
+    pub(super) fn lacks_majority(&self, now: Monotonic) -> bool {
+        self.uncommitted.is_some_and(|(_, since)| now.since(since) >= COMMITS_WITHIN)
+    }
+
+    /// Frees unused memory.
+    pub(super) fn shrink(&mut self) {
+        self.fetches.shrink_if(BTreeMap::is_empty);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::run;
+
+    const PEER: NodeId = NodeId(2);
+    const WANTED: (Index, Index) = (Index(5), Index(9));
+
+    #[test]
+    fn a_peer_has_one_read_and_gets_only_the_records_that_it_wants() {
+        let mut replicator = Replicator::default();
+        assert!(replicator.take_run(PEER, WANTED, || true).is_none());
+        assert!(replicator.take_run(PEER, WANTED, || panic!("a second read")).is_none());
+        replicator.fetched(PEER, Some(run(4, 9)));
+        assert!(replicator.take_run(PEER, WANTED, || true).is_none());
+        replicator.fetched(PEER, Some(run(5, 7)));
+        assert_eq!(replicator.take_run(PEER, WANTED, || false).map(|run| run.last), Some(Index(7)));
+    }
+
+    #[test]
+    fn records_that_were_read_before_a_truncation_are_not_sent() {
+        let mut replicator = Replicator::default();
+        replicator.take_run(PEER, WANTED, || true);
+        replicator.forget_all();
+        replicator.fetched(PEER, Some(run(5, 9)));
+        assert!(replicator.take_run(PEER, WANTED, || false).is_none());
+    }
+
+    #[test]
+    fn a_majority_is_lacking_only_while_the_mark_stands_still() {
+        let (mut replicator, late) = (Replicator::default(), Monotonic(0).after(COMMITS_WITHIN));
+        replicator.observe_commits(Monotonic(0), Index(3), Index(5));
+        replicator.observe_commits(late, Index(3), Index(6));
+        assert!(replicator.lacks_majority(late));
+        replicator.observe_commits(late, Index(4), Index(6));
+        assert!(!replicator.lacks_majority(late));
+    }
+}

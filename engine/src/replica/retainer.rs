@@ -1,0 +1,531 @@
+//! Removal of old entries: when a snapshot is due, and how far the low-water mark may rise.
+//!
+//! The mark may rise over entries that a durable snapshot covers or that lie below the committed log start.
+//! Some of these are still held for a while: for the state machine, for reads in progress, for pins, and for
+//! replicas that are behind. Pins and replicas hold entries only up to a bound in bytes and time, so a
+//! replica that never returns cannot fill the disk; it needs a snapshot then. Readers see the log start at
+//! once, even if entries below it are still held.
+//!
+//! When the disk has little space, entries held for other replicas are released. A follower does not know whether any
+//! peer is behind, so it releases them as soon as space is short. Entries that a peer is known to need are released on
+//! a full disk, once the peer has confirmed nothing for [`PATIENCE`].
+//!
+//! The log is also retained for a peer that has asked for a snapshot: while the snapshot is taken, while it is sent, and
+//! until the peer has nearly caught up. This takes long for a large state, so the limits are those of a pin.
+
+use super::applier::{Applier, Machine};
+use super::log_writer::fitting;
+use super::repairer::Repairer;
+use crate::mailbox::pin::{PinFor, Pins};
+use crate::model::keep::{HeldBy, Keep};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tidelog_consensus::{DamagedRange, Replica};
+use tidelog_types::memory::Rare;
+use tidelog_types::{EntryMeta, Index, Monotonic, NodeId, PartitionId, Position};
+
+/// The interval between two checks of a log's age and size. It is `RETAIN_SOON` once `RETAIN_BYTES` have been appended
+/// since the last check, so that segments are not freed in bursts.
+const RETAIN_EVERY: Duration = Duration::from_secs(1);
+const RETAIN_SOON: Duration = Duration::from_millis(250);
+const RETAIN_BYTES: u64 = 4 << 20;
+/// The interval between two rises of the low-water mark that stop short of all removable entries.
+const RAISE_EVERY: Duration = Duration::from_secs(1);
+
+/// Longest time for which a log on a full disk waits for a replica that is behind and does not move.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The interval between two checks while there are removable entries.
+const UPKEEP_EVERY: Duration = Duration::from_millis(100);
+
+/// The time for which a snapshot is kept for a peer after its last request.
+const KEPT_FOR: Duration = Duration::from_secs(10);
+/// Entries that lead to a log start are taken only if it frees at least this multiple of their bytes.
+const GAIN: u64 = 2;
+
+/// The retention of one replica's log.
+#[derive(Debug)]
+pub(super) struct Retainer {
+    keep: Arc<Keep>,
+    /// The time of the last check for entries to apply or to remove.
+    upkeep_at: Monotonic,
+    /// The time at which the last snapshot began.
+    snapshot_at: Monotonic,
+    /// The time of the last check of the log's age and size, and the last entry then.
+    retain_at: Monotonic,
+    retained: Index,
+    /// The time of the last rise of the low-water mark.
+    raise_at: Monotonic,
+    shortage: Shortage,
+    /// The peers that have asked for a snapshot, and have not caught up since.
+    fetchers: Rare<BTreeMap<NodeId, Fetcher>>,
+}
+
+/// The other parts of a replica, as the retainer reads them.
+#[derive(Clone, Copy)]
+pub(super) struct View<'a> {
+    pub(super) replica: &'a Replica,
+    pub(super) applier: &'a Applier,
+    pub(super) repairer: &'a Repairer,
+}
+
+impl Retainer {
+    pub(super) fn new(keep: Keep, now: Monotonic) -> Retainer {
+        Retainer {
+            keep: Arc::new(keep),
+            upkeep_at: Monotonic(0),
+            snapshot_at: now,
+            retain_at: Monotonic(0),
+            retained: Index::ZERO,
+            raise_at: Monotonic(0),
+            shortage: Shortage::default(),
+            fetchers: Rare::default(),
+        }
+    }
+
+    pub(super) fn keep(&self) -> &Keep {
+        &self.keep
+    }
+
+    /// Records that the replica gets its tick.
+    pub(super) fn ticked(&mut self, now: Monotonic) {
+        self.upkeep_at = now;
+    }
+
+    /// The time of the next check for retention or for the state machine, even if nothing else happens. Most replicas
+    /// need none.
+    pub(super) fn deadline(&self, view: View<'_>) -> Option<Monotonic> {
+        let soon = self.upkeep_at.after(UPKEEP_EVERY);
+        let low_water = view.replica.marks().low_water;
+        if view.may_go() > low_water {
+            return Some(soon);
+        }
+        let Some(machine) = view.machine() else {
+            let expires =
+                self.keep.retention.is_bounded() && view.replica.is_leader() && view.replica.may_expire();
+            return expires.then(|| self.retain_at.after(self.retain_every(view)).max(soon));
+        };
+        if machine.applied() < view.replica.applicable_behind(machine.applied()) {
+            return Some(soon);
+        }
+        // The state machine's own durable index must be polled, and a periodic snapshot is due at its time.
+        let lets_go = self.keep.retention.is_bounded() || view.replica.log_start() > low_water;
+        let interval =
+            self.keep.snapshot_interval.filter(|_| machine.applied() > view.replica.snapshot().index);
+        [lets_go.then(|| self.upkeep_at.after(RAISE_EVERY)), interval.map(|max| self.snapshot_at.after(max))]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|at| at.max(soon))
+    }
+
+    /// Whether a snapshot is due, by bytes or by time.
+    pub(super) fn wants_snapshot(&self, view: View<'_>, now: Monotonic) -> bool {
+        let Some(machine) = view.machine() else { return false };
+        let news = machine.applied() > view.replica.snapshot().index;
+        // A snapshot replaces damaged entries that are applied and that no replica has.
+        if view.is_damaged() && view.hopeless().is_some_and(|lost| lost.last <= machine.applied()) {
+            return news;
+        }
+        let old = self.keep.snapshot_interval.is_some_and(|max| now.since(self.snapshot_at) >= max);
+        news && (machine.bytes() >= self.keep.snapshot_every || old)
+    }
+
+    pub(super) fn snapshot_begun(&mut self, now: Monotonic) {
+        self.snapshot_at = now;
+    }
+
+    /// Records the state of the disk: `short` if it has less space than the next segments take, `full` if it has none.
+    pub(super) fn observe_space(&mut self, replica: &Replica, now: Monotonic, short: bool, full: bool) {
+        let shortage = &mut self.shortage;
+        let confirmed = replica.followers().fold(0, |sum: u64, peer| sum.wrapping_add(peer.matched.0));
+        if std::mem::replace(&mut shortage.confirmed, confirmed) != confirmed {
+            shortage.full = None;
+        }
+        shortage.short = short;
+        shortage.full = full.then(|| shortage.full.unwrap_or(now));
+    }
+
+    /// Returns whether a leader is to check the age and size of its log now. If so, schedules the next check.
+    pub(super) fn begin_check(&mut self, view: View<'_>, now: Monotonic) -> bool {
+        let is_due = self.keep.retention.is_bounded()
+            && view.replica.is_leader()
+            && now.since(self.retain_at) >= self.retain_every(view);
+        if is_due {
+            (self.retain_at, self.retained) = (now, view.replica.marks().last);
+        }
+        is_due
+    }
+
+    fn retain_every(&self, view: View<'_>) -> Duration {
+        let come = view.replica.bytes_from(self.retained.next());
+        if come >= RETAIN_BYTES { RETAIN_SOON } else { RETAIN_EVERY }
+    }
+
+    /// Returns the index to which the low-water mark is to rise now. No pin can be taken below it afterwards. `reader`
+    /// returns the first index of a read in progress.
+    pub(super) fn next_low_water(
+        &mut self,
+        id: PartitionId,
+        view: View<'_>,
+        pins: &Pins,
+        now: Monotonic,
+        reader: impl FnOnce() -> Option<Index>,
+    ) -> Option<Index> {
+        if view.replica.is_raising() {
+            return None;
+        }
+        let low = view.replica.marks().low_water;
+        let may = view.may_go();
+        if may <= low {
+            return None;
+        }
+        let expired =
+            pins.expire(now, self.keep.pin_age, |at| view.replica.bytes_from(at) > self.keep.pin_bytes);
+        if expired > 0 {
+            tracing::warn!(partition = %id, expired, "pins held more of the log, or for a longer time, than retention.pin_bytes and retention.pin_age allow: they were released");
+        }
+        let reader = reader();
+        let (needed, _) = self.needed(view, pins, now, reader);
+        let first = needed.max(view.given_up(may, reader));
+        let whole = first == may;
+        if first <= low || !whole && now.since(self.raise_at) < RAISE_EVERY {
+            return None;
+        }
+        self.raise_at = now;
+        // A pin may just have been taken.
+        Some(pins.give_up(first)).filter(|first| *first > low)
+    }
+
+    /// Returns the first index that is needed here, and why. `reader` is the first index of a read in progress.
+    pub(super) fn needed(
+        &self,
+        view: View<'_>,
+        pins: &Pins,
+        now: Monotonic,
+        reader: Option<Index>,
+    ) -> (Index, HeldBy) {
+        let may = view.may_go();
+        let mut first = match view.replica.snapshot().index.next() {
+            _ if may <= Index(1) => (may, HeldBy::Nothing),
+            covered if covered >= may => (may, HeldBy::Snapshot),
+            _ => (may, HeldBy::LogStart),
+        };
+        let mut hold = |at: Index, by: HeldBy| {
+            if at < first.0 {
+                first = (at, by);
+            }
+        };
+        hold(view.applier.applied(view.replica).next(), HeldBy::Apply);
+        if let Some(at) = reader {
+            hold(at, HeldBy::Reader);
+        }
+        if let Some((at, purpose)) = pins.first() {
+            hold(
+                at,
+                match purpose {
+                    PinFor::Reader => HeldBy::Reader,
+                    PinFor::Backup => HeldBy::Backup,
+                    PinFor::StateMachine => HeldBy::Detached,
+                },
+            );
+        }
+        if view.replica.is_alone() {
+            return first;
+        }
+        // If an entry with an unknown effect were removed, the effect would never be known, and this replica could not
+        // lead again, even after a restart.
+        let kept = view.replica.marks().low_water.max(Index(1));
+        // Entries that no replica has are skipped; later ones may still be repaired.
+        let hopeless = view.hopeless().filter(|lost| view.replica.unknown_from(kept) == Some(lost.first));
+        let kept = hopeless.map_or(kept, |lost| lost.last.next());
+        if let Some(at) = view.replica.unknown_from(kept) {
+            hold(at, HeldBy::Repair);
+        }
+        self.hold_for_peers(view, now, &mut hold);
+        first
+    }
+
+    /// Calls `hold` with the entries that peers need or may need, as far as the settings and the disk allow.
+    fn hold_for_peers(&self, view: View<'_>, now: Monotonic, hold: &mut impl FnMut(Index, HeldBy)) {
+        let (keep, shortage) = (&self.keep, self.shortage);
+        // A peer that asks again and again is not waited for longer than others are.
+        if !shortage.outlasts(now, now) {
+            self.kept_for_fetchers(view, now).for_each(|(peer, next)| hold(next, HeldBy::Follower(peer)));
+            for (peer, at) in view.repairer.lacking(now) {
+                if view.replica.bytes_from(at) <= keep.follower_bytes {
+                    hold(at, HeldBy::Follower(peer));
+                }
+            }
+        }
+        let unknown = || {
+            let young = view.replica.first_younger_than(keep.follower_age);
+            view.replica.first_within_bytes(keep.follower_bytes).max(young)
+        };
+        if !view.replica.is_leader() {
+            if !shortage.short {
+                hold(unknown(), HeldBy::Followers);
+            }
+            return;
+        }
+        for peer in view.replica.followers().filter(|peer| !peer.needs_snapshot) {
+            let next = peer.matched.next();
+            if peer.matched == Index::ZERO {
+                // The peer has confirmed nothing yet.
+                if !shortage.short || now.since(peer.moved) < PATIENCE {
+                    hold(unknown(), HeldBy::Follower(peer.node));
+                }
+            } else if now.since(peer.moved) <= keep.follower_age
+                && view.replica.bytes_from(next) <= keep.follower_bytes
+                && !shortage.outlasts(peer.moved, now)
+            {
+                hold(next, HeldBy::Follower(peer.node));
+            }
+        }
+    }
+
+    /// Returns the snapshot for a peer that needs the entry `above` covered, or `None` if there is no usable one. A
+    /// snapshot is usable only if the log continues right after it.
+    pub(super) fn snapshot_for(
+        &mut self,
+        view: View<'_>,
+        now: Monotonic,
+        to: NodeId,
+        above: Index,
+    ) -> Option<Position> {
+        let covered = view.replica.snapshot();
+        let goes_on = covered.index.next() >= view.replica.marks().low_water;
+        if covered == Position::ZERO || covered.index < above || !goes_on {
+            // The next snapshot is usable only if the log continues right after it.
+            let waiting = self.fetchers.remove(&to).map(|fetcher| fetcher.covered);
+            let next = waiting
+                .filter(|at| *at > covered.index)
+                .or(view.machine().map(|_| view.applier.applied(view.replica)));
+            let next = next.filter(|at| *at > covered.index);
+            self.fetchers.extend(next.map(|covered| (to, Fetcher { covered, asked: now })));
+            return None;
+        }
+        self.fetchers.insert(to, Fetcher { covered: covered.index, asked: now });
+        Some(covered)
+    }
+
+    /// Whether a peer fetches the current snapshot, or is about to. A newer snapshot would restart its transfer.
+    pub(super) fn is_fetched(&self, view: View<'_>, now: Monotonic) -> bool {
+        let own = view.replica.snapshot().index;
+        let fetches = |fetcher: &Fetcher| fetcher.covered <= own && now.since(fetcher.asked) <= KEPT_FOR;
+        self.fetchers.values().any(fetches) && self.may_keep_for_fetchers(view, own.next())
+    }
+
+    /// Forgets the peers that have stopped asking and for which nothing is retained.
+    pub(super) fn forget_fetchers(&mut self, view: View<'_>, now: Monotonic) {
+        if !self.fetchers.is_empty() {
+            let kept: Vec<NodeId> = self.kept_for_fetchers(view, now).map(|(node, _)| node).collect();
+            self.fetchers.retain(|node, of| kept.contains(node) || now.since(of.asked) <= KEPT_FOR);
+        }
+    }
+
+    /// The peers that have asked for a snapshot, and the first entry that is kept for each.
+    fn kept_for_fetchers(&self, view: View<'_>, now: Monotonic) -> impl Iterator<Item = (NodeId, Index)> {
+        self.fetchers
+            .iter()
+            .filter_map(move |(node, of)| Some((*node, self.kept_for(view, *node, *of, now)?)))
+    }
+
+    /// Returns the first entry that is retained for a peer. Returns `None` if the peer is silent, too far behind, or so
+    /// close that `retention.follower_bytes` is enough. Only a leader sees its progress after its last request.
+    fn kept_for(&self, view: View<'_>, node: NodeId, fetcher: Fetcher, now: Monotonic) -> Option<Index> {
+        let (keep, peer) = (&self.keep, view.replica.followers().find(|peer| peer.node == node));
+        let patience = if peer.is_some() { KEPT_FOR.max(keep.follower_age) } else { KEPT_FOR };
+        let follows = peer.filter(|peer| peer.matched >= fetcher.covered);
+        let next = follows.map_or(fetcher.covered, |peer| peer.matched).next();
+        let moved = follows.map_or(fetcher.asked, |peer| peer.moved);
+        let is_close = follows.is_some() && view.replica.bytes_from(next) <= keep.follower_bytes;
+        (!is_close && now.since(moved) <= patience && self.may_keep_for_fetchers(view, next)).then_some(next)
+    }
+
+    /// Whether the log from `first` on still exists and is within the limits.
+    fn may_keep_for_fetchers(&self, view: View<'_>, first: Index) -> bool {
+        let pin_bytes = if self.shortage.short { 0 } else { self.keep.pin_bytes };
+        first >= view.replica.marks().low_water
+            && view.replica.bytes_from(first) <= pin_bytes.max(self.keep.follower_bytes)
+    }
+
+    /// Returns how many of a leader's entries are taken on a full disk because they lead to a log start. Either the log
+    /// start is among them, or it must follow because this log is longer than retention allows. It has to free at least
+    /// [`GAIN`] times their bytes. Without these entries, a replica that filled up while it was behind would never
+    /// receive the log start. `room` is the number of record bytes that the WAL accepts for them.
+    pub(super) fn up_to_log_start(&self, view: View<'_>, metas: &[EntryMeta], room: usize) -> usize {
+        if view.is_damaged() {
+            return 0; // repairs have no reserved space
+        }
+        let marks = view.replica.marks();
+        let kept = view.replica.bytes_from(marks.low_water);
+        let overdue = match self.keep.retention.bytes {
+            Some(bytes) if view.machine().is_none() => kept.saturating_sub(bytes),
+            _ => 0,
+        };
+        let (fits, _) = fitting(metas, room);
+        let (mut bytes, mut count) = (0, 0);
+        for (at, meta) in metas.iter().take(fits).enumerate() {
+            bytes += u64::from(meta.record_bytes);
+            let goes = meta.log_start.map_or(0, |log_start| {
+                let first = view.may_go_with(log_start).min(marks.last.next());
+                kept.saturating_sub(view.replica.bytes_from(first))
+            });
+            if goes.max(overdue) >= GAIN * bytes {
+                count = at + 1;
+            }
+        }
+        count
+    }
+
+    /// Shares the settings with the replicas before it, of which `last` has the most recent ones.
+    pub(super) fn share(&mut self, last: &mut Option<Arc<Keep>>) {
+        match last {
+            Some(same) if *same == self.keep => self.keep = Arc::clone(same),
+            _ => *last = Some(Arc::clone(&self.keep)),
+        }
+    }
+
+    /// Frees unused memory.
+    pub(super) fn shrink(&mut self) {
+        self.fetchers.shrink_if(BTreeMap::is_empty);
+    }
+}
+
+impl View<'_> {
+    fn machine(&self) -> Option<&Machine> {
+        self.applier.machine()
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.replica.damaged_entries() > 0
+    }
+
+    fn hopeless(&self) -> Option<DamagedRange> {
+        self.repairer.hopeless(self.replica)
+    }
+
+    /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
+    fn may_go(&self) -> Index {
+        self.may_go_with(self.replica.log_start())
+    }
+
+    /// Returns the index below which entries could be removed if the log start were `log_start`.
+    fn may_go_with(&self, log_start: Index) -> Index {
+        let snapshot = self.replica.snapshot().index.next();
+        match self.machine() {
+            // After a restart, the state machine needs the entries after the snapshot or after its own durable index.
+            Some(machine) => {
+                let has = machine.durable().next().max(snapshot);
+                snapshot.max(log_start.min(has))
+            }
+            None => snapshot.max(log_start),
+        }
+    }
+
+    /// Returns the first entry after damaged entries that may be removed and that no replica has any more. They are
+    /// removed with everything before them, since no replica could catch up across them from this log anyway.
+    fn given_up(&self, may: Index, reader: Option<Index>) -> Index {
+        let Some(lost) = self.hopeless().filter(|lost| lost.first < may && self.replica.knows(lost.first))
+        else {
+            return Index::ZERO;
+        };
+        let unknown = self.replica.unknown_from(lost.first).unwrap_or(may);
+        // A plain log applies nothing and skips removed entries. A state machine needs each entry that it has not
+        // applied.
+        let applied = if self.machine().is_some() { self.applier.applied(self.replica).next() } else { may };
+        lost.last.next().min(may).min(unknown).min(applied).min(reader.unwrap_or(applied))
+    }
+}
+
+/// A peer that has asked for a snapshot.
+#[derive(Clone, Copy, Debug)]
+struct Fetcher {
+    /// The last entry that the peer's snapshot covers, or a lower bound if the snapshot is still to be taken.
+    covered: Index,
+    /// The time of its last request.
+    asked: Monotonic,
+}
+
+/// The lack of disk space as of the last check.
+#[derive(Clone, Copy, Debug, Default)]
+struct Shortage {
+    /// There is less space than the next segments take.
+    short: bool,
+    /// The time since which the WAL has been full and no follower has confirmed anything new.
+    full: Option<Monotonic>,
+    /// Sum of the indexes that followers had confirmed.
+    confirmed: u64,
+}
+
+impl Shortage {
+    /// Whether a full disk no longer waits for a peer that last moved at `moved`. A peer that is
+    /// up but refuses entries seems to move each time they are sent again, so the time without
+    /// any progress counts as well.
+    fn outlasts(&self, moved: Monotonic, now: Monotonic) -> bool {
+        self.full.is_some_and(|since| now.since(moved.min(since)) >= PATIENCE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{CLOCK, ID, follower};
+    use tidelog_consensus::Retention;
+    use tidelog_types::Generation;
+
+    const NOW: Monotonic = CLOCK.now;
+
+    /// Calls `test` for a follower that has applied ten entries, of which a snapshot covers eight.
+    fn with_snapshot(follower_bytes: u64, test: impl FnOnce(Retainer, View<'_>, &Pins)) {
+        let hour = Duration::from_secs(3600);
+        let keep = Keep {
+            snapshot_every: u64::MAX,
+            snapshot_interval: None,
+            retention: Retention::default(),
+            follower_bytes,
+            follower_age: hour,
+            pin_bytes: 1 << 20,
+            pin_age: hour,
+            removed_age: hour,
+        };
+        let replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
+        let view = View {
+            replica: &replica,
+            applier: &Applier::new(None, Index(10)),
+            repairer: &Repairer::default(),
+        };
+        test(Retainer::new(keep, NOW), view, &Pins::default());
+    }
+
+    #[test]
+    fn a_follower_keeps_entries_for_its_peers_until_space_is_short() {
+        with_snapshot(1 << 20, |mut retainer, view, pins| {
+            assert_eq!(retainer.needed(view, pins, NOW, None).1, HeldBy::Followers);
+            retainer.observe_space(view.replica, NOW, true, false);
+            assert_eq!(retainer.needed(view, pins, NOW, None), (Index(9), HeldBy::Snapshot));
+        });
+    }
+
+    #[test]
+    fn the_mark_follows_a_reader_in_steps_and_rises_at_once_when_nothing_holds_it() {
+        with_snapshot(0, |mut retainer, view, pins| {
+            assert_eq!(retainer.next_low_water(ID, view, pins, NOW, || Some(Index(4))), Some(Index(4)));
+            assert_eq!(retainer.next_low_water(ID, view, pins, NOW, || Some(Index(5))), None);
+            assert_eq!(retainer.next_low_water(ID, view, pins, NOW, || None), Some(Index(9)));
+        });
+    }
+
+    #[test]
+    fn a_snapshot_stays_while_a_peer_asks_for_it() {
+        with_snapshot(0, |mut retainer, view, _| {
+            assert_eq!(retainer.snapshot_for(view, NOW, NodeId(2), Index(9)), None);
+            assert!(!retainer.is_fetched(view, NOW));
+            assert!(retainer.snapshot_for(view, NOW, NodeId(2), Index(5)).is_some());
+            assert!(retainer.is_fetched(view, NOW.after(KEPT_FOR)));
+            assert!(!retainer.is_fetched(view, NOW.after(2 * KEPT_FOR)));
+        });
+    }
+}
