@@ -9,7 +9,6 @@ use crate::model::transport::Transport;
 use crate::request::{Reply, RequestError, Response};
 use crate::services::{BatchDelay, Liveness, LogLoad, PendingRead, ReadScheduler};
 use bytes::Bytes;
-use std::sync::Arc;
 use tidelog_consensus::{Disk, Effects, Reconfiguration};
 use tidelog_io::Io;
 use tidelog_metadata::Granted;
@@ -46,7 +45,7 @@ pub(crate) struct Context<'a> {
     pub(crate) load: &'a LogLoad,
     pub(crate) applying: &'a mut Applying,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
-    pub(crate) granted: &'a Option<Arc<Granted>>,
+    pub(crate) granted: &'a Granted,
     pub(crate) outbox: &'a mut Outbox,
     pub(crate) scratch: &'a mut Scratch,
     pub(crate) clock: Clock,

@@ -21,14 +21,12 @@ pub(super) enum Standing {
 /// tokens up to `floor`. Such a token must then be the newest one, according to a state of the core that knows all
 /// tokens up to the floor. A core that has lost the end of its log knows this only for the tokens that it granted
 /// afterwards.
-pub(super) fn standing(fence: Fence, known: u64, floor: u64, granted: Option<&Granted>) -> Standing {
+pub(super) fn standing(fence: Fence, known: u64, floor: u64, granted: &Granted) -> Standing {
     let Fence { resource, token } = fence;
     let may_be_forgotten = known == 0 && token <= floor;
-    let Some(granted) = granted.filter(|_| resource.is_named()) else {
-        // Without the core, nobody can say which token is the newest.
-        let good = !resource.is_named() || !may_be_forgotten;
-        return if good { Standing::Good } else { Standing::Unheard };
-    };
+    if !resource.is_named() {
+        return Standing::Good;
+    }
     let newest = granted.newest(resource);
     let good = if may_be_forgotten {
         newest == token && token >= granted.since() && granted.last() >= floor
@@ -74,17 +72,17 @@ mod tests {
         let (other, later) = grant("printer", "a");
 
         // The log had `second`, and has forgotten it.
-        assert_eq!(standing(first, 0, second.token, Some(&behind)), Standing::Unheard);
-        assert_eq!(standing(first, 0, second.token, Some(&up_to_date)), Standing::Over);
-        assert_eq!(standing(second, 0, second.token, Some(&up_to_date)), Standing::Good);
-        assert_eq!(standing(first, 0, second.token, None), Standing::Unheard);
+        assert_eq!(standing(first, 0, second.token, &behind), Standing::Unheard);
+        assert_eq!(standing(first, 0, second.token, &up_to_date), Standing::Over);
+        assert_eq!(standing(second, 0, second.token, &up_to_date), Standing::Good);
+        assert_eq!(standing(first, 0, second.token, &Granted::default()), Standing::Unheard);
         // It has also forgotten a later token, of another resource.
-        assert_eq!(standing(second, 0, other.token, Some(&up_to_date)), Standing::Unheard);
-        assert_eq!(standing(second, 0, other.token, Some(&later)), Standing::Good);
+        assert_eq!(standing(second, 0, other.token, &up_to_date), Standing::Unheard);
+        assert_eq!(standing(second, 0, other.token, &later), Standing::Good);
         // Above the floor, and where the log knows the resource, a token has to be granted and need not be the newest.
-        assert_eq!(standing(first, 0, 0, Some(&up_to_date)), Standing::Good);
-        assert_eq!(standing(second, second.token, 0, Some(&behind)), Standing::Good);
-        assert_eq!(standing(second, 0, 0, Some(&behind)), Standing::Unheard);
+        assert_eq!(standing(first, 0, 0, &up_to_date), Standing::Good);
+        assert_eq!(standing(second, second.token, 0, &behind), Standing::Good);
+        assert_eq!(standing(second, 0, 0, &behind), Standing::Unheard);
     }
 
     /// The core has lost the grant to the later holder, whose records are in a log that has forgotten them.
@@ -103,11 +101,11 @@ mod tests {
         };
         let (earlier, then) = grant(13, 1, "disk");
         let floor = 2515; // of the later holder
-        assert_eq!(standing(earlier, 0, floor, Some(&then)), Standing::Unheard);
+        assert_eq!(standing(earlier, 0, floor, &then), Standing::Unheard);
         let (_, recovered) = grant(14, 1 + (1 << 16), "printer");
-        assert_eq!(standing(earlier, 0, floor, Some(&recovered)), Standing::Over);
+        assert_eq!(standing(earlier, 0, floor, &recovered), Standing::Over);
         let (again, now) = grant(15, 1 + (1 << 16), "scanner");
-        assert_eq!(standing(again, 0, floor, Some(&now)), Standing::Good);
+        assert_eq!(standing(again, 0, floor, &now), Standing::Good);
     }
 
     /// The states of the core, one for each command.
@@ -174,7 +172,7 @@ mod tests {
                         let fence = granted[who % granted.len()];
                         let copy = &core.0[core.0.len().saturating_sub(1 + behind)];
                         let known = tokens.get(&fence.resource).copied().unwrap_or(0);
-                        let good = standing(fence, known, floor, Some(copy.granted())) == Standing::Good;
+                        let good = standing(fence, known, floor, copy.granted()) == Standing::Good;
                         if good && fence.token >= known {
                             let last = log.insert(fence.resource, fence.token).unwrap_or(0);
                             prop_assert!(fence.token >= last, "{fence:?} behind {last}");

@@ -235,7 +235,7 @@ impl PartitionReplica {
     /// Checks an append's fencing token against the consistent core's grants.
     fn standing_of(&self, cx: &Context<'_>, fence: Fence) -> Standing {
         let (known, floor) = (self.replica.newest_token(fence.resource), self.replica.token_floor());
-        standing(fence, known, floor, cx.granted.as_deref())
+        standing(fence, known, floor, cx.granted)
     }
 
     /// Answers a proposal that was not admitted: at once, or when the reason for the refusal can no longer change.

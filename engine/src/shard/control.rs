@@ -36,7 +36,7 @@ impl Shard {
     /// Reacts to the granted tokens and the partition map in a new view of the node.
     pub(super) fn follow_core(&mut self, before: &NodeView) {
         if let Some(open) = self.state.open_mut() {
-            open.granted = Some(Arc::clone(&self.node.granted));
+            open.granted = Arc::clone(&self.node.granted);
         }
         let version = |view: &NodeView| view.map.as_ref().map(|map| map.version());
         if version(before) == version(&self.node) {

@@ -218,7 +218,7 @@ impl Shard {
             replicas.partitions.insert(id, partition);
         }
         let mut open = OpenWal::new(&self.options, cluster, founding, wal, replicas, self.disk.disk());
-        open.granted = Some(Arc::clone(&self.node.granted));
+        open.granted = Arc::clone(&self.node.granted);
         open.connect(&self.connected, clock);
         let (is_first, lacked_space) =
             (matches!(self.state, State::Unopened), self.state.lacks_space_since());

@@ -33,7 +33,7 @@ pub(super) struct OpenWal {
     load: LogLoad,
     applying: Applying,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
-    pub(super) granted: Option<Arc<Granted>>,
+    pub(super) granted: Arc<Granted>,
     pub(super) outbox: Outbox,
     scratch: Scratch,
     pub(super) replicas: Replicas,
@@ -69,7 +69,7 @@ impl OpenWal {
             beats: Liveness::new(options.heartbeat, options.election_timeout, Leases::of(options)),
             load: LogLoad::default(),
             applying: Applying::default(),
-            granted: None,
+            granted: Arc::default(),
             outbox,
             scratch: Scratch::default(),
             replicas,
