@@ -9,8 +9,10 @@
 //! `replica/mod.rs` has the state of a replica and takes every input; `effects.rs` has every output,
 //! `message.rs` the messages. Then:
 //!
-//! - `replica/` has the rules, a file for each part of the protocol.
-//! - `state/` has everything that follows from the log's records, and rebuilds it when a log is opened.
+//! - `replica/` has the rules, a file for each part of the protocol: `election`, `leader`, `admission`, `follower`,
+//!   `beats`, `transfer`, `reconfigure`, `catch_up`, `retention`, `repair` and `lost_quorum`. Its other files each have
+//!   one part of the state, such as the `ElectionTimer` or the `LeaderContact`, which knows nothing of the replica.
+//! - `state/` has the [`Log`]: everything that follows from the entries. It rebuilds that when a WAL is opened.
 //! - `membership/` counts majorities, with the arithmetic of `quorum.rs`.
 //!
 //! **A proposal**
@@ -35,7 +37,7 @@
 //! 2. The candidate's own vote counts once the hard state is durable. `membership/configuration.rs` decides whether a
 //!    majority has granted its vote.
 //! 3. `replica/leader.rs` opens the generation with a no-op. A candidate with damaged entries goes through
-//!    `replica/nack.rs` first.
+//!    `replica/repair.rs` first.
 //!
 //! **A change of the members**
 //! 1. `replica/reconfigure.rs` checks the request, and creates an entry with the next configuration.
@@ -51,8 +53,8 @@
 //! 1. An elected candidate has damaged entries: the shard asks the other voters for them
 //!    ([`Replica::repair_wanted`]).
 //! 2. A voter returns the bytes, and they are rewritten (`replica/repair.rs`). Or it denies the entry
-//!    ([`Replica::denies`]).
-//! 3. `replica/nack.rs` collects the denials. When no majority can have the entry, it is truncated, and the candidate
+//!    ([`Log::denies`]).
+//! 3. `replica/repair.rs` collects the denials. When no majority can have the entry, it is truncated, and the candidate
 //!    leads.
 //!
 //! # Words
@@ -62,7 +64,7 @@
 //! | *suspect* | damaged, and it cannot be told whether the entry was ever durable here |
 //! | *unknown* | damaged before this replica had read the entry, so that its effect on sessions is not known |
 //! | *missing* | a peer's answer: it cannot give the entry. If the entry is not in its log, the answer is a *denial* |
-//! | *lost* (of a peer) | it lacks entries that it had confirmed, and counts for nothing (`replica/amnesia.rs`) |
+//! | *lost* (of a peer) | it lacks entries that it had confirmed, and counts for nothing (`replica/leader.rs`) |
 //! | *base* | the entry before the first one that is kept, and what a replica must know to begin behind it |
 //!
 //! # Example
@@ -129,11 +131,13 @@ pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Refused};
 pub use replica::{
-    AnsweredBeat, Common, GENERATIONS_LEFT_OUT, LoadError, Marks, NoRecovery, PLEDGE_MAX, Peer, READS_MAX,
+    AnsweredBeat, Common, Environment, GENERATIONS_LEFT_OUT, Marks, NoRecovery, PLEDGE_MAX, Peer, READS_MAX,
     Replica, Retention, Role,
 };
 pub use state::base::Base;
+pub use state::checkpoint::LoadError;
 pub use state::damage::DamagedRange;
+pub use state::log::Log;
 pub use state::restored::{RestoreFault, Restored};
 pub use state::sessions::{FENCES_MAX, Fault, OWN_FENCES_MAX, RETRIES_KEPT, RUNS_MAX, SESSIONS_MAX};
 pub use state::snapshot_meta::SnapshotMeta;

@@ -21,7 +21,7 @@
 //! message and a wake-up.
 //!
 //! If lease reads are allowed, an answer is also a lease promise: the replicas here that follow the receiver help to
-//! elect no other leader for a while ([`tidelog_consensus`], `replica/lease.rs`).
+//! elect no other leader for a while ([`tidelog_consensus`], `replica/beats.rs`).
 //!
 //! Nothing here counts votes or entries.
 

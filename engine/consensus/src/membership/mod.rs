@@ -23,6 +23,8 @@ use tidelog_types::NodeId;
 pub(crate) struct Membership {
     own: Member,
     configuration: Arc<Configuration>,
+    /// The partition's initial configuration, which is in force before the first configuration entry.
+    initial: Arc<Configuration>,
     /// All members but this node. Derived from `configuration`.
     peers: Vec<NodeId>,
     /// Whether this replica is a voter. Derived from `configuration`.
@@ -30,11 +32,31 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    pub(crate) fn new(own: Member, configuration: Arc<Configuration>) -> Membership {
+    /// Creates the view of `own` in the partition's `initial` configuration.
+    pub(crate) fn new(own: Member, initial: Arc<Configuration>) -> Membership {
+        Membership::of(own, Arc::clone(&initial), initial)
+    }
+
+    fn of(own: Member, configuration: Arc<Configuration>, initial: Arc<Configuration>) -> Membership {
         let mut peers = configuration.members();
         peers.retain(|member| *member != own.node);
         let voting = configuration.is_voter(own.node) && configuration.names(own);
-        Membership { own, peers, voting, configuration }
+        Membership { own, peers, voting, configuration, initial }
+    }
+
+    /// Returns the view of `own` in another configuration of the partition.
+    pub(crate) fn changed(&self, own: Member, configuration: Arc<Configuration>) -> Membership {
+        Membership::of(own, configuration, Arc::clone(&self.initial))
+    }
+
+    /// Returns an equal view that uses `initial`, another allocation of its initial configuration.
+    pub(crate) fn sharing(&self, initial: Arc<Configuration>) -> Membership {
+        let configuration = if self.is_of(&self.initial) { &initial } else { &self.configuration };
+        Membership::of(self.own, Arc::clone(configuration), initial)
+    }
+
+    pub(crate) fn initial(&self) -> &Arc<Configuration> {
+        &self.initial
     }
 
     pub(crate) fn own(&self) -> Member {

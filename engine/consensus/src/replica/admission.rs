@@ -10,7 +10,7 @@ use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::proposal::{Admitted, Proposal, Refused};
 use crate::state::sessions::{Barred, Full, Standing};
-use tidelog_types::{Clock, Generation, Index, Position, RecordKind, ReplicatedMs, SessionId, SessionRef};
+use tidelog_types::{Clock, Generation, Index, Position, RecordKind, ReplicatedMs, SessionId};
 
 impl Replica {
     /// Admits or refuses a client's proposal. [`Admitted::New`] comes with its [`crate::effects::LogOp`].
@@ -40,7 +40,7 @@ impl Replica {
         );
         if let Some(request) = session {
             let at = self.next_stamp(clock);
-            match self.sessions.standing(request, at, payload_crc) {
+            match self.log.sessions().standing(request, at, payload_crc) {
                 Standing::Next => {}
                 Standing::At(index) => return Ok(Admitted::Known(self.position(index))),
                 Standing::Reused(index) => return Err(Refused::SequenceReused { index }),
@@ -50,7 +50,7 @@ impl Replica {
             }
         }
         // Retries were answered above. Their own first attempt could make the two checks below fail.
-        match fence.map_or(Ok(()), |fence| self.sessions.admits(fence)) {
+        match fence.map_or(Ok(()), |fence| self.log.sessions().admits(fence)) {
             Ok(()) => {}
             Err(Barred::Newer(newest)) => return Err(Refused::TokenTooOld { newest }),
             // Tokens of the consistent core can be evicted as soon as they are committed.
@@ -65,7 +65,7 @@ impl Replica {
         }
         if let Some(key) = session_key {
             let at = self.next_stamp(clock);
-            if let Some(id) = self.sessions.by_key(key, at) {
+            if let Some(id) = self.log.sessions().by_key(key, at) {
                 return Ok(Admitted::Known(self.position(Index(id.0))));
             }
             self.room_for_session(at)?;
@@ -83,22 +83,10 @@ impl Replica {
         Ok(Admitted::New(entry))
     }
 
-    /// Whether a request is the next one of its session, and so is not in the log yet.
-    pub fn is_next(&self, request: SessionRef) -> bool {
-        self.sessions.is_next(request)
-    }
-
-    /// Returns the highest evicted token of any resource of the consistent core, or 0 if there is none. If a resource
-    /// has no [newest token](Self::newest_token) here, a token up to this one may be proposed only after the core has
-    /// confirmed that it is the resource's newest.
-    pub fn token_floor(&self) -> u64 {
-        self.sessions.token_floor()
-    }
-
     /// Returns the timestamp for an entry created now.
     fn next_stamp(&mut self, clock: Clock) -> ReplicatedMs {
         let State::Leader(leader) = &mut self.state else { panic!("only a leader stamps entries") };
-        leader.stamp(clock, self.stamp, &self.membership)
+        leader.stamp(clock, self.log.newest_timestamp(), &self.membership)
     }
 
     /// Refuses a request whose session has expired at `at`. The log must contain an entry that proves the expiry.
@@ -112,7 +100,7 @@ impl Replica {
         effects: &mut Effects,
     ) -> Refused {
         tidelog_types::Branch::SessionExpired.mark();
-        if self.sessions.expires_unproven(session, at) {
+        if self.log.sessions().expires_unproven(session, at) {
             let proof = Entry::of(RecordKind::Noop);
             if self.hands_over() {
                 return Refused::HandingOver;
@@ -131,7 +119,7 @@ impl Replica {
         let State::Leader(leader) = &mut self.state else { return Ok(()) };
         // Scanning the whole table for each of many requests would delay other work.
         if at >= leader.sessions_full_until {
-            match self.sessions.room(at) {
+            match self.log.sessions().room(at) {
                 Ok(()) => return Ok(()),
                 Err(Full::ForNow) => return Err(Refused::Busy),
                 Err(Full::Until(until)) => leader.sessions_full_until = until,
@@ -157,7 +145,7 @@ impl Replica {
         if leader.refusals.is_full() {
             return Err(Refused::Busy);
         }
-        let proof = leader.next_proof(clock, &self.membership, self.next_beat);
+        let proof = leader.next_proof(clock, &self.membership, self.environment.next_shard_heartbeat);
         effects.beat_wanted |= proof.1 > 0;
         leader.refusals.push(Reader::Own(request), proof, index.max(leader.first));
         self.serve_reads(clock, effects);
@@ -167,9 +155,9 @@ impl Replica {
     /// Returns the refusal that a non-leader gives to requests for the leader. During a leadership transfer, clients
     /// are redirected to the target, which tells them to wait.
     pub fn not_leading(&self) -> Refused {
-        match self.successor {
-            Some(node) if node == self.config.node && self.leader.is_none() => Refused::HandingOver,
-            successor => Refused::NotLeader { hint: self.leader.or(successor) },
+        match self.contact.successor() {
+            Some(node) if node == self.config.node && self.contact.leader().is_none() => Refused::HandingOver,
+            successor => Refused::NotLeader { hint: self.contact.leader().or(successor) },
         }
     }
 
@@ -199,7 +187,7 @@ impl Replica {
     /// Returns the position of a session's entry. The generation is 0 if the entry is so many generations below the
     /// log's base that its own is no longer known.
     fn position(&self, index: Index) -> Position {
-        Position::new(index, self.log.remembered_generation(index).unwrap_or(Generation::ZERO))
+        Position::new(index, self.log.generations().remembered_generation(index).unwrap_or(Generation::ZERO))
     }
 }
 
@@ -309,7 +297,7 @@ mod tests {
         assert_eq!(open(&mut replica, u128::MAX), Err(Refused::SessionsFull { until_ms: 60_000 }));
         let first = Position::new(Index(2), replica.generation());
         assert_eq!(open(&mut replica, 0), Ok(Admitted::Known(first)));
-        assert_eq!(replica.sessions(), SESSIONS_MAX);
+        assert_eq!(replica.log.sessions().len(), SESSIONS_MAX);
     }
 
     #[test]
@@ -340,7 +328,7 @@ mod tests {
         for key in 0..4 * max {
             let opened = open(&mut replica, at(key), max + key);
             assert!(matches!(opened, Ok(Admitted::New(_))), "one expires every millisecond: {opened:?}");
-            assert!(replica.sessions() <= SESSIONS_MAX + 64, "what expired is let go of");
+            assert!(replica.log.sessions().len() <= SESSIONS_MAX + 64, "what expired is let go of");
         }
     }
 

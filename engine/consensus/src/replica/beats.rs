@@ -20,22 +20,29 @@
 //! and a peer that asks for votes is taken to be neither leader nor follower.
 //!
 //! This module does not know how shard heartbeats are sent, or when they are late. The shard reports that.
+//!
+//! # Leases
+//! Under a lease, a leader answers linearizable reads from its own state, without asking its peers.
+//!
+//! A shard that answers a shard heartbeat may give a *lease promise* (`pledge` in the code): for a while, its replicas
+//! help to elect no other leader. While the promises of a majority last, no other leader can have been elected. This
+//! leader's commit index then covers everything that was acknowledged. The rules are:
+//!
+//! - A promise counts from the sending of the shard heartbeat, and only if the peer followed this leadership before
+//!   that.
+//! - A replica keeps its promise even if the channel breaks or a connection is refused. Only the leader can end it
+//!   early, by reporting the end of its leadership or by naming a successor.
+//! - A leader that has begun a leadership transfer relies on no promise for the rest of its generation.
+//! - A restarted replica does not know what it had promised, so it assumes the longest possible promise.
+//!
+//! A replica compares times of one clock only. The shard takes the drift of the clocks into account.
 
 use super::leader::Leader;
-use super::progress::Progress;
-use super::replicated_time::Witness;
+use super::leader_contact::QUIET_TIMEOUTS;
 use super::{Replica, State};
 use crate::disk::{Disk, Health};
 use crate::effects::Effects;
-use crate::membership::Membership;
-use core::time::Duration;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, WallMs};
-
-/// A quiet leader still sends a heartbeat after this many election time-outs.
-const QUIET_TIMEOUTS: u32 = 100;
-/// A follower leaves the quiesced state after this many election time-outs without a heartbeat, even if shard
-/// heartbeats arrive.
-const VOUCHED_TIMEOUTS: u32 = 3 * QUIET_TIMEOUTS;
 
 /// An answered shard heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,75 +62,7 @@ pub struct AnsweredBeat {
     pub pledged: Monotonic,
 }
 
-impl Progress {
-    /// Records that the peer answered a shard heartbeat.
-    fn beat(&mut self, beat: &AnsweredBeat, last: Index, timeout: Duration) {
-        self.beats = true;
-        if self.follows && self.lost.is_none() {
-            self.evidence = self.evidence.max(beat.sent);
-            self.beat = self.beat.max(beat.number);
-            self.witness = Some(Witness::new(beat.wall, beat.answered));
-            self.disk = Some(beat.disk);
-            if beat.number >= self.follows_from {
-                self.pledged = self.pledged.max(beat.pledged);
-            }
-            self.pace_quietly(last, beat.answered, timeout);
-        }
-    }
-
-    /// Forgets the state learned from shard heartbeats, after the channel changed or the answers stopped.
-    pub(super) fn forget_beats(&mut self) {
-        (self.follows, self.beats, self.told) = (false, false, Index::ZERO);
-        self.greeted = Monotonic(0);
-    }
-
-    /// Returns whether the peer is due a partition heartbeat, and records it as sent. A peer whose shard answers shard
-    /// heartbeats is alive. It gets one only when there is news for it, and repeats are rare.
-    pub(super) fn wants_heartbeat(&mut self, last: Index, now: Monotonic, timeout: Duration) -> bool {
-        if self.lost.is_some() || !self.beats {
-            return true;
-        }
-        let due = !self.is_settled(last) && now >= self.greeted;
-        if due {
-            self.greeted = now.after(timeout / 2);
-        }
-        due
-    }
-
-    /// Whether the peer needs no messages: it has all entries up to `last`, and shard heartbeats carry the rest.
-    fn is_settled(&self, last: Index) -> bool {
-        self.beats && self.follows && self.lost.is_none() && self.has_all(last)
-    }
-}
-
-impl Leader {
-    /// Returns the newest shard heartbeat that a quorum, including the leader, answered while following this leader.
-    pub(super) fn confirmed_beat(&self, membership: &Membership) -> u64 {
-        self.agreed(membership, u64::MAX, |peer| if peer.lost.is_some() { 0 } else { peer.beat })
-    }
-
-    /// Whether the leader and the peers that answer shard heartbeats form a quorum.
-    pub(super) fn is_heard_by_beats(&self, membership: &Membership) -> bool {
-        self.agreed(membership, true, |peer| {
-            peer.beats && peer.follows && !peer.is_down() && peer.lost.is_none()
-        })
-    }
-
-    /// Returns the round and the shard heartbeat that can each prove leadership after a request that arrives now. The
-    /// second number is 0 if only the round can.
-    pub(super) fn next_proof(&self, clock: Clock, membership: &Membership, next_beat: u64) -> (u64, u64) {
-        let by_beats = !membership.peers().is_empty() && self.is_heard_by_beats(membership);
-        (self.next_round(clock), if by_beats { next_beat } else { 0 })
-    }
-}
-
 impl Replica {
-    /// Sets the number of the next shard heartbeat, which is sent after all current input. Call this before reads and
-    /// before answers to a leader.
-    pub fn note_next_beat(&mut self, number: u64) {
-        self.next_beat = number;
-    }
-
     /// Serves the reads that the reported answers to shard heartbeats have confirmed.
     pub fn read_by_beats(&mut self, clock: Clock, effects: &mut Effects) {
         self.serve_reads(clock, effects);
@@ -161,14 +100,14 @@ impl Replica {
 
     /// Returns the high-water mark to attach to the next shard heartbeat for a peer, if it was not sent yet.
     pub fn take_mark(&mut self, node: NodeId) -> Option<(Generation, Index)> {
-        let (last, mark, generation) = (self.log.last().index, self.high_water, self.generation);
+        let (last, mark, generation) = (self.log.last().index, self.log.high_water(), self.generation);
         let peer = self.progress_mut(node).filter(|peer| last == mark && peer.is_settled(last))?;
-        (core::mem::replace(&mut peer.told, mark) < mark).then_some((generation, mark))
+        peer.tell_mark(mark).then_some((generation, mark))
     }
 
     /// Handles a high-water mark that the leader attached to a shard heartbeat.
     pub fn learn_mark(&mut self, leader: NodeId, generation: Generation, mark: Index, effects: &mut Effects) {
-        let follows = matches!(self.state, State::Follower) && self.leader == Some(leader);
+        let follows = matches!(self.state, State::Follower) && self.contact.leader() == Some(leader);
         if follows && generation == self.generation && !self.barred {
             self.commit(mark.min(self.verified), effects);
             self.tell_former_members(effects);
@@ -187,26 +126,16 @@ impl Replica {
 
     /// Quiesces this follower: from now on it relies on the shard heartbeats of its leader's shard.
     pub fn vouch(&mut self, now: Monotonic) {
-        // A leader that was not heard since its channel came up may have restarted. It then no longer leads, and its
-        // shard does not know that it ever did.
-        let follows = matches!(self.state, State::Follower) && self.leader.is_some() && self.present;
-        if follows && self.generation != self.ended && !self.is_vouched() {
-            self.vouched = self.leader;
-            self.leaderless_since = super::NEVER;
-            self.heard = self.heard.max(Some(now));
+        if !self.is_leader() {
+            self.contact.quiesce(now, self.generation);
         }
     }
 
     /// Ends the quiesced state that relied on the shard of `leader`, which was last heard at `heard`.
     pub fn unvouch(&mut self, leader: NodeId, heard: Monotonic) {
-        if self.vouched != Some(leader) {
-            return;
+        if self.contact.unquiesce(leader, heard) {
+            self.timer.run_from(heard);
         }
-        if self.is_vouched() {
-            self.heard = self.heard.max(Some(heard));
-            self.election_deadline = heard.after(self.election_wait);
-        }
-        self.vouched = None;
     }
 
     /// Handles a report from the shard of `leader` that its leadership of `generation` has ended. `None` means all its
@@ -218,18 +147,12 @@ impl Replica {
         generation: Option<Generation>,
         effects: &mut Effects,
     ) {
-        // Delayed messages from that leadership must not revive it.
-        self.ended = self.ended.max(generation.unwrap_or_default());
-        let follows = self.leader == Some(leader) && matches!(self.state, State::Follower);
-        if !follows || generation.is_some_and(|ended| ended != self.generation) {
-            return;
+        if leader != self.config.node
+            && self.contact.leadership_ended(clock.now, leader, generation, self.generation)
+        {
+            self.timer.run_from(clock.now);
+            effects.role_changed = true;
         }
-        self.ended = self.generation;
-        self.pledged = Monotonic(0); // the lease promise was made to that leadership
-        (self.leader, self.vouched) = (None, None);
-        self.heard = Some(clock.now);
-        self.election_deadline = clock.now.after(self.election_wait);
-        effects.role_changed = true;
     }
 
     /// Records that a peer asked for pre-votes or votes, and so is neither a follower nor a leader.
@@ -237,9 +160,8 @@ impl Replica {
         if let Some(progress) = self.progress_mut(node) {
             progress.follows = false;
         }
-        if generation > self.generation && self.leader == Some(node) && self.is_vouched() {
-            self.ended = self.generation;
-            (self.leader, self.vouched) = (None, None);
+        if generation > self.generation && self.contact.leader() == Some(node) && self.contact.is_quiesced() {
+            self.contact.abandon(self.generation);
             self.await_leader(clock);
         }
     }
@@ -263,29 +185,16 @@ impl Replica {
         leader.heartbeat_deadline.after(whole / 2 + part)
     }
 
-    /// Returns the time at which a quiesced follower stops relying on shard heartbeats.
-    pub(super) fn vouched_until(&self) -> Monotonic {
-        self.heard.unwrap_or_default().after(self.config.election_timeout * VOUCHED_TIMEOUTS)
-    }
-
-    /// Ends the quiesced state if it has lasted too long.
-    pub(super) fn end_vouching(&mut self, clock: Clock) {
-        if self.is_vouched() && clock.now >= self.vouched_until() {
-            self.vouched = None;
-            self.await_leader(clock);
-        }
-    }
-
     /// Whether this follower is quiesced, and so expects no messages from its leader.
     pub fn is_vouched(&self) -> bool {
-        self.vouched.is_some() && self.vouched == self.leader && matches!(self.state, State::Follower)
+        self.contact.is_quiesced()
     }
 
     /// Whether this replica leads and has nothing to send.
     pub fn is_quiet(&self) -> bool {
         let State::Leader(leader) = &self.state else { return false };
         let last = self.log.last().index;
-        if last != self.high_water {
+        if last != self.log.high_water() {
             return false;
         }
         let configuration = self.membership.configuration();
@@ -294,11 +203,45 @@ impl Replica {
             && leader.refusals.is_empty()
             && leader.paused.is_none()
             && !leader.transfers.is_under_way()
-            && self.disk.health != Health::Stalled
-            && self.damage.is_empty()
-            && self.reminds.is_empty()
+            && self.environment.disk.health != Health::Stalled
+            && !self.log.is_damaged()
+            && !self.notices.owes_any()
             && !configuration.is_joint()
             && leader.progress.iter().all(|(_, peer)| peer.is_down() || peer.is_settled(last))
             && configuration.is_won(connected)
+    }
+
+    /// Returns the end of this leader's lease, or `None` if it may not serve lease reads.
+    pub fn leased_until(&self) -> Option<Monotonic> {
+        let State::Leader(leader) = &self.state else { return None };
+        // Before its first own entry is committed, it does not know what its predecessors committed.
+        let able = self.log.high_water() >= leader.first && !leader.hands_on;
+        able.then(|| leader.lease(&self.membership))
+    }
+
+    /// Returns the read index for a read that arrived before `now`, if the lease still held at `now`. Read `now` from
+    /// the clock after the read arrived. The start time of the turn is too early for a read that arrived during the
+    /// turn.
+    pub fn leased(&self, now: Monotonic) -> Option<Index> {
+        self.leased_until().filter(|until| now < *until).map(|_| self.log.high_water())
+    }
+
+    /// Records this shard's lease promise to the shard of `leader`, which lasts until `until`. Call this before
+    /// anything that may end that leadership or the channel to it.
+    ///
+    /// The promise binds this replica only if it has heard the leader over the current channel. The leader's process
+    /// may have restarted, and still exchange shard heartbeats for other partitions.
+    pub fn pledge(&mut self, now: Monotonic, leader: NodeId, until: Monotonic) {
+        if !self.is_leader() {
+            self.contact.promise_lease(now, leader, until, self.config.election_timeout);
+        }
+    }
+
+    /// Honours any lease promise that this replica may have given before its restart.
+    pub fn keep_earlier_pledges(&mut self, now: Monotonic) {
+        let always_alone = self.is_alone() && self.log.configured_at().index == Index::ZERO;
+        if self.generation > Generation::ZERO && !always_alone {
+            self.contact.assume_lease_promise(now);
+        }
     }
 }

@@ -5,7 +5,7 @@
 //! generation with its own vote. It asks for votes once that is durable.
 //!
 //! A replica votes once per generation, for a log at least as up to date as its own. It does not vote within an
-//! election time-out of hearing a leader or of its own start, or while a [lease promise](super::lease) lasts, unless
+//! election time-out of hearing a leader or of its own start, or while a [lease promise](super::beats) lasts, unless
 //! the leader has transferred leadership to the candidate. This module does not know how logs are reconciled
 //! afterwards.
 
@@ -13,17 +13,11 @@ use super::replicated_time::Witness;
 use super::{Replica, State};
 use crate::codec::NUMBER_MAX;
 use crate::disk::Health;
-use crate::effects::{Effects, Outgoing};
+use crate::effects::{Effects, Outgoing, Trouble};
 use crate::membership::Member;
-use crate::message::{Asserting, Free};
+use crate::message::{Asserting, Free, Message};
 use core::time::Duration;
-use rand_xoshiro::rand_core::RngCore;
-use tidelog_types::{Clock, Generation, Monotonic, NodeId, Position, Ticket, WallMs};
-
-/// The number of campaigns with a shortened wait after a leader's process has ended.
-const HASTY_CAMPAIGNS: u32 = 5;
-/// After its lease promise ends, a replica campaigns within the election time-out divided by this.
-const PLEDGE_JITTER: u64 = 10;
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, Ticket, WallMs};
 
 /// The voters that granted, with their wall clocks.
 #[derive(Clone, Debug, Default)]
@@ -53,39 +47,36 @@ impl Replica {
     /// Records that this node has itself seen the process of `node` end. If `node` was the leader, this replica stops
     /// withholding its vote, and campaigns `within` the given time unless another replica is faster.
     pub fn process_ended(&mut self, clock: Clock, node: NodeId, within: Duration) {
-        if self.leader != Some(node) || self.removed {
+        if self.contact.leader() != Some(node) || self.removed {
             return;
         }
-        (self.heard, self.vouched) = (None, None);
-        self.hasty = HASTY_CAMPAIGNS;
-        let jitter = self.random.next_u64() % within.as_nanos().clamp(1, 1 << 40) as u64;
-        self.election_deadline = self.election_deadline.min(clock.now.after(Duration::from_nanos(jitter)));
+        self.contact.process_ended();
+        self.timer.hasten(clock.now, within);
     }
 
     /// Whether a tick now would start a campaign.
     pub fn wants_to_campaign(&self, now: Monotonic) -> bool {
-        let waits = !self.is_leader() && !self.removed && !self.is_vouched();
-        waits && !self.is_alone() && now >= self.election_deadline
+        let waits = !self.is_leader() && !self.removed && !self.contact.is_quiesced();
+        waits && !self.is_alone() && self.timer.is_due(now)
     }
 
     /// Postpones the campaign by `wait`, because too many other replicas are campaigning.
     pub fn postpone_campaign(&mut self, now: Monotonic, wait: Duration) {
-        self.leaderless_since = self.leaderless_since.min(now);
-        self.election_deadline = now.after(wait);
+        self.contact.time_out(now);
+        self.timer.expire_at(now.after(wait));
     }
 
     /// Starts a campaign, after no leader was heard for the whole election wait.
     pub(super) fn campaign(&mut self, clock: Clock, effects: &mut Effects) {
-        self.leaderless_since = self.leaderless_since.min(clock.now);
-        if clock.now < self.pledged {
-            let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX);
-            let jitter = self.random.next_u64() % (timeout / PLEDGE_JITTER).max(1);
-            self.election_deadline = self.pledged.after(Duration::from_nanos(jitter));
+        let timeout = self.config.election_timeout;
+        self.contact.time_out(clock.now);
+        if clock.now < self.contact.promised_until() {
+            self.timer.expire_after_lease(self.contact.promised_until(), timeout);
             tidelog_types::Branch::CampaignAwaitsPledge.mark();
             return;
         }
-        self.successor = None; // the transfer's target has had its chance
-        self.dismissals.expire(clock.now, self.config.election_timeout);
+        self.contact.set_successor(None); // the transfer's target has had its chance
+        self.expire_dismissals(clock.now);
         if self.generation.0 >= NUMBER_MAX {
             return self.await_leader(clock);
         }
@@ -96,21 +87,17 @@ impl Replica {
             self.ask_pre_votes(effects); // it may have been removed, and no member knows that it still exists
             return self.await_leader(clock);
         }
-        if self.disk.health == Health::Stalled && !self.is_alone() {
+        if self.environment.disk.health == Health::Stalled && !self.is_alone() {
             return self.await_leader(clock); // it could not persist its hard state
         }
         // Undamaged replicas campaign first, because they can lead at once. Replicas with a steady disk also go before
         // those whose disk is likely to stall again.
-        let timeout = self.config.election_timeout;
-        let late = !self.damage.is_empty() || self.disk.health == Health::Behind;
-        if late && self.election_wait < timeout * 2 {
-            self.election_wait += timeout;
-            self.election_deadline = clock.now.after(timeout);
+        let late = self.log.is_damaged() || self.environment.disk.health == Health::Behind;
+        if late && self.timer.stand_back(clock.now, timeout) {
             return;
         }
         if !self.is_alone() {
-            self.await_leader(clock);
-            self.hasty = self.hasty.saturating_sub(1);
+            self.timer.begin_campaign(clock.now, timeout);
         }
         match &self.state {
             // The previous hard state is not durable yet. Another one would only queue behind it.
@@ -130,7 +117,7 @@ impl Replica {
         votes.grant(self.config.node, None);
         let won = self.membership.configuration().is_won(|node| votes.has(node));
         self.state = State::PreCandidate(votes);
-        self.leader = None;
+        self.contact.forget_leader();
         effects.role_changed = true;
         if won {
             self.stand(clock, false, effects); // the others are learners
@@ -150,11 +137,11 @@ impl Replica {
     pub(super) fn stand(&mut self, clock: Clock, handed_over: bool, effects: &mut Effects) {
         self.promise(clock, self.generation.next(), Some(self.config.node), effects);
         let ticket = self.promised;
-        self.successor = handed_over.then_some(self.config.node);
+        self.contact.set_successor(handed_over.then_some(self.config.node));
         self.state = State::Candidate { votes: Votes::default(), ticket, deciding: None };
         effects.role_changed = true;
         if self.is_alone() {
-            self.election_deadline = clock.now.after(self.config.election_timeout);
+            self.timer.expire_at(clock.now.after(self.config.election_timeout));
         } else {
             self.await_leader(clock);
         }
@@ -166,8 +153,9 @@ impl Replica {
 
     /// Whether this replica must withhold its vote, because a leader known now or before the restart may be alive.
     fn abstains(&self, clock: Clock) -> bool {
-        let silent_until = self.silent_until.max(self.pledged);
-        self.barred || self.is_leader() || clock.now < silent_until || self.is_led(clock)
+        self.barred
+            || self.is_leader()
+            || self.contact.withholds_vote(clock.now, self.config.election_timeout)
     }
 
     pub(super) fn on_pre_vote(
@@ -185,7 +173,7 @@ impl Replica {
         let granted = generation > self.generation
             && last >= self.log.last()
             && !self.abstains(clock)
-            && self.disk.health != Health::Stalled;
+            && self.environment.disk.health != Health::Stalled;
         // A refusal carries only the durable generation, so that it may be sent at once.
         let generation = if granted { generation } else { self.tickets.generation() };
         let message = Free::PreVoteReply { generation, granted };
@@ -239,14 +227,14 @@ impl Replica {
                 self.promise(clock, generation, granted.then_some(from.node), effects);
             }
             if handed_over {
-                self.heard = None;
+                self.contact.leadership_transferred();
             }
             if granted {
-                self.hasty = 0; // the candidate gets a full election wait
+                self.timer.end_haste(); // the candidate gets a full election wait
                 self.step_down(clock, effects);
                 self.await_leader(clock);
                 if handed_over {
-                    self.successor = Some(from.node);
+                    self.contact.set_successor(Some(from.node));
                 }
             }
             granted
@@ -288,6 +276,75 @@ impl Replica {
         if self.tickets.is_durable(*ticket) && self.membership.configuration().is_won(|node| votes.has(node))
         {
             self.elected(clock, effects);
+        }
+    }
+
+    /// Handles a won election.
+    pub(super) fn elected(&mut self, clock: Clock, effects: &mut Effects) {
+        let State::Candidate { votes, deciding, .. } = &mut self.state else { return };
+        // A truncation may have restored an earlier configuration, whose majority is needed too.
+        if !self.membership.configuration().is_won(|node| votes.has(node)) {
+            return;
+        }
+        if !self.log.is_damaged() && !self.log.sessions().has_unknown() {
+            let votes = core::mem::take(votes);
+            self.lead(clock, &votes, effects);
+        } else if deciding.is_none() {
+            *deciding = Some(Box::default());
+            tidelog_types::Branch::CandidateDecides.mark();
+        }
+    }
+
+    /// Whether an election could make this replica leader: all its damaged entries are above its high-water mark, and
+    /// it knows the members. A replica whose newest configuration may be lost only votes.
+    pub(super) fn may_stand(&self) -> bool {
+        if self.log.configurations().is_uncertain() {
+            return false;
+        }
+        let lost = [self.log.damaged_from(Index(1)), self.log.unknown_from(Index(1))];
+        match lost.into_iter().flatten().min() {
+            Some(first) => !self.is_alone() && first > self.log.high_water(),
+            None => true,
+        }
+    }
+
+    /// Returns the highest generation that this replica accepts now.
+    pub(super) fn generation_max(&mut self, clock: Clock) -> Generation {
+        self.generation_limit.highest(clock.now, self.generation, self.config.election_timeout)
+    }
+
+    /// Ignores a message whose generation is too high. The own generation rises as far as the bound allows, so that
+    /// replicas which are that far apart still converge.
+    pub(super) fn refuse_jump(
+        &mut self,
+        clock: Clock,
+        from: Member,
+        message: &Message,
+        effects: &mut Effects,
+    ) {
+        self.incidents.jumps += 1;
+        tidelog_types::Branch::GenerationJump.mark();
+        effects.trouble.push(Trouble::Jump { from: from.node, generation: message.generation() });
+        // These messages never change the receiver's generation.
+        let free = matches!(
+            message,
+            Message::Free(
+                Free::PreVote { .. }
+                    | Free::PreVoteReply { granted: true, .. }
+                    | Free::Removed { .. }
+                    | Free::ReadIndexReply { .. }
+            )
+        );
+        if free {
+            return;
+        }
+        let member = self.configuration().names(from).then_some(from.node);
+        let (most, asks) = self.generation_limit.exceed(clock.now, member, message.generation());
+        if most > self.generation {
+            self.promise(clock, most, None, effects);
+        }
+        if asks {
+            self.ask_pre_votes(effects); // the refusals carry the others' generations
         }
     }
 }

@@ -8,12 +8,14 @@
 
 use super::{Replica, State};
 use crate::codec::NUMBER_MAX;
-use crate::effects::{Effects, LogOpKind, Trouble};
+use crate::config::Settings;
+use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
 use crate::membership::Member;
-use crate::message::{Append, Asserting, Entries};
-use tidelog_types::memory::Rare;
+use crate::message::{Append, Asserting, Entries, Free};
+use crate::proposal::Refused;
+use core::time::Duration;
 use tidelog_types::{
-    Clock, EntryMeta, Generation, Index, NodeId, Position, RecordKind, ReplicatedMs, Ticket,
+    Clock, EntryMeta, Generation, Index, Monotonic, NodeId, Position, RecordKind, ReplicatedMs, Ticket,
 };
 
 /// The highest accepted timestamp: the end of the year 9999. No majority of clocks can show a later time, and
@@ -32,7 +34,7 @@ impl Replica {
         let entries = came.metas;
         let Append { generation, prev, round, .. } = *append;
         if !is_well_formed(append, entries) {
-            self.note_malformed("an append whose entries do not fit together");
+            self.incidents.note_malformed("an append whose entries do not fit together");
             return;
         }
         if self.barred {
@@ -52,7 +54,7 @@ impl Replica {
         let base = self.log.base();
         let fits = behind_base(prev, entries, base);
         let at = match &fits {
-            Some((prev, entries)) => self.contradiction(*prev, entries),
+            Some((prev, entries)) => self.log.contradicted_by_append(*prev, entries),
             // The append contradicts the base, which was committed here.
             None => Some(base.index),
         };
@@ -63,14 +65,15 @@ impl Replica {
         if !self.heed(clock, from.node, generation, effects) {
             return;
         }
-        if self.log.generation_at(prev.index) != Some(prev.generation) {
-            let hint = self.log.last_within(prev).unwrap_or(base);
+        if !self.log.contains(prev) {
+            let hint = self.log.generations().last_within(prev).unwrap_or(base);
             let message =
                 Asserting::AppendRefused { generation, prev: prev.index, hint, round, damaged: false };
             return self.assert_to(from, Ticket(0), message, effects);
         }
         if !self.take(clock, Entries { metas: entries, ..came }, effects) {
-            self.note_malformed("an append that this leader's own earlier ones or its sessions contradict");
+            self.incidents
+                .note_malformed("an append that this leader's own earlier ones or its sessions contradict");
             return;
         }
         let end = append.prev.index.plus(append.count).max(base.index);
@@ -83,7 +86,7 @@ impl Replica {
         let message = if matched < prev.index {
             // An earlier entry is damaged, and uncommitted entries cannot be confirmed across it. The leader must
             // resend from there, which also repairs the damage.
-            let hint = self.log.last_within(Position::new(matched, generation)).unwrap_or(base);
+            let hint = self.log.generations().last_within(Position::new(matched, generation)).unwrap_or(base);
             tidelog_types::Branch::AppendBehindDamage.mark();
             Asserting::AppendRefused { generation, prev: prev.index, hint, round, damaged: true }
         } else {
@@ -104,9 +107,10 @@ impl Replica {
         if self.barred {
             return;
         }
+        let (wall, disk) = (clock.wall, self.environment.disk);
         let message = if generation < self.generation {
-            let (generation, wall) = (self.generation, clock.wall);
-            Asserting::HeartbeatReply { generation, round: 0, matched: Index::ZERO, wall, disk: self.disk }
+            let generation = self.generation;
+            Asserting::HeartbeatReply { generation, round: 0, matched: Index::ZERO, wall, disk }
         } else {
             if !self.heed(clock, from.node, generation, effects) {
                 return;
@@ -114,7 +118,7 @@ impl Replica {
             self.commit(high_water.min(self.verified), effects);
             self.tell_former_members(effects);
             let matched = self.verified.min(self.counted());
-            Asserting::HeartbeatReply { generation, round, matched, wall: clock.wall, disk: self.disk }
+            Asserting::HeartbeatReply { generation, round, matched, wall, disk }
         };
         self.assert_to(from, Ticket(0), message, effects);
     }
@@ -131,24 +135,22 @@ impl Replica {
         if generation > self.generation {
             self.promise(clock, generation, None, effects);
         }
-        if self.leader.is_some_and(|leader| leader != from) {
-            self.note_malformed("a second leader of one generation");
+        if self.contact.leader().is_some_and(|leader| leader != from) {
+            self.incidents.note_malformed("a second leader of one generation");
             return false;
         }
-        self.hasty = 0;
+        self.timer.end_haste();
         if !matches!(self.state, State::Follower) {
             self.step_down(clock, effects);
         }
-        if self.leader.is_none() {
-            self.leader = Some(from);
+        if self.contact.hear(from, clock.now) {
             effects.role_changed = true;
             self.await_leader(clock);
         }
-        self.heard = Some(clock.now);
-        self.leaderless_since = super::NEVER;
-        self.present = true;
-        self.dismissals = Rare::default();
-        self.election_deadline = clock.now.after(self.election_wait);
+        self.timer.run_from(clock.now);
+        if let Some(notices) = self.notices.used() {
+            notices.clear_reports();
+        }
         true
     }
 
@@ -156,63 +158,27 @@ impl Replica {
     /// appends the rest. Returns false, and appends nothing, if no correct leader would send them.
     fn take(&mut self, clock: Clock, came: Entries<'_>, effects: &mut Effects) -> bool {
         let entries = came.metas;
-        let known = |entry: &&EntryMeta| {
-            self.log.generation_at(entry.position.index) == Some(entry.position.generation)
-        };
+        let known = |entry: &&EntryMeta| self.log.contains(entry.position);
         let (old, new) = entries.split_at(entries.iter().take_while(known).count());
-        if !self.damage.is_empty() {
+        if self.log.is_damaged() {
             self.repair(clock, Entries { metas: old, ..came }, effects);
         }
         let Some(first) = new.first().map(|entry| entry.position.index) else { return true };
         if first <= self.verified {
             return false; // within one generation a leader only appends (invariant 3)
         }
-        if new.first().map(|entry| entry.timestamp) < self.sessions.time_at(first.prev()) {
+        if new.first().map(|entry| entry.timestamp) < self.log.sessions().time_at(first.prev()) {
             return false; // replicated time must not go back between messages either
         }
         if first <= self.log.last().index {
             self.cut(clock, first.prev(), effects);
         }
-        for entry in new {
-            if self.sessions.apply(entry, self.high_water).is_err() || !self.take_change(entry, came) {
-                self.sessions.cut(first.prev());
-                self.configurations.cut(first.prev());
-                return false;
-            }
-        }
-        for entry in new {
-            self.log.push(entry.position);
-            self.log_starts.push(entry);
-            self.log_size.push(entry);
-            self.stamp = self.stamp.max(entry.timestamp);
+        if !self.log.append_all(new, |index| came.change_at(index), self.membership.initial()) {
+            return false;
         }
         self.order(LogOpKind::Append { first, last: self.log.last().index }, effects);
         self.follow_configuration(clock.now);
         true
-    }
-
-    /// Records the entry's configuration, if it has one. Returns false if no correct leader would create it.
-    fn take_change(&mut self, entry: &EntryMeta, came: Entries<'_>) -> bool {
-        let Some(change) = came.change_at(entry.position.index) else {
-            return entry.kind != RecordKind::Configuration;
-        };
-        let fits = entry.kind == RecordKind::Configuration
-            && self.configurations.fits(change, Some(&self.formed))
-            && self.configurations.newest_at().index < entry.position.index;
-        if fits {
-            self.configurations.push(entry.position, change.configuration.clone());
-        }
-        fits
-    }
-
-    /// Returns the first index at which an append, including its `prev`, differs from the entries committed here.
-    fn contradiction(&self, prev: Position, entries: &[EntryMeta]) -> Option<Index> {
-        let all = core::iter::once(prev).chain(entries.iter().map(|entry| entry.position));
-        let committed = all.take_while(|at| at.index <= self.high_water);
-        let differs = |at: &Position| {
-            self.log.generation_at(at.index).is_some_and(|generation| generation != at.generation)
-        };
-        committed.into_iter().find(differs).map(|at| at.index)
     }
 
     /// Reports a leader that lacks committed entries, which means that some replica has violated invariant 8. The local
@@ -226,38 +192,133 @@ impl Replica {
     ) {
         if self.incidents.contradicted != Some(generation) {
             self.incidents.contradicted = Some(generation);
-            let high_water = self.high_water;
+            let high_water = self.log.high_water();
             effects.trouble.push(Trouble::Contradicted { leader, generation, index, high_water });
         }
-    }
-
-    /// Whether the leader of this generation contradicts what is committed here.
-    pub fn is_contradicted(&self) -> bool {
-        self.incidents.contradicted.is_some_and(|generation| generation >= self.generation)
     }
 
     pub(super) fn cut(&mut self, clock: Clock, keep: Index, effects: &mut Effects) {
         // Invariant 8. An append was compared with the committed entries before.
         assert!(
-            keep >= self.high_water,
+            keep >= self.log.high_water(),
             "partition {}: in generation {} the log is to be cut at {}, at or below the high-water mark {}",
             self.partition,
             self.generation,
             keep.next(),
-            self.high_water,
+            self.log.high_water(),
         );
         tidelog_types::Branch::LogCut.mark();
-        tidelog_types::Branch::ConfigurationCut.mark_if(self.configured_at().index > keep);
+        tidelog_types::Branch::ConfigurationCut.mark_if(self.log.configured_at().index > keep);
         let generation = self.log.generation_at(keep).expect("a cut keeps an entry of the log");
-        self.log.cut(keep);
-        self.sessions.cut(keep);
-        self.damage.cut(keep);
+        self.log.truncate(keep);
         self.tickets.cut(keep);
-        self.log_starts.cut(keep);
-        self.log_size.cut(keep);
-        self.configurations.cut(keep);
         self.follow_configuration(clock.now);
         self.order(LogOpKind::Cut { keep: Position::new(keep, generation) }, effects);
+    }
+
+    /// Handles the leader's report that this replica lost a confirmed entry.
+    pub(super) fn on_lost(
+        &mut self,
+        from: NodeId,
+        generation: Generation,
+        confirmed: Position,
+        effects: &mut Effects,
+    ) {
+        // Believe only the current leader, and only if the entry is really missing here.
+        let leads = generation == self.generation && self.contact.leader() == Some(from);
+        if !leads || self.barred || confirmed.generation > generation || !self.log.denies(confirmed) {
+            return;
+        }
+        self.bar();
+        effects.trouble.push(Trouble::Barred { confirmed });
+        tidelog_types::Branch::ReplicaBarred.mark();
+    }
+
+    /// Excludes this replica: it no longer votes, campaigns or confirms entries.
+    pub fn bar(&mut self) {
+        self.barred = true;
+    }
+
+    /// Starts a linearizable read at a non-leader. The answer appears in [`Effects::reads`] under the caller's number,
+    /// which must be higher than all earlier ones. If this replica becomes leader meanwhile, the answer is
+    /// [`crate::ReadOutcome::NotLeader`], and the caller uses [`Replica::read_index`] instead.
+    ///
+    /// # Errors
+    /// If too many reads are pending.
+    pub fn ask_read_index(&mut self, request: u64) -> Result<(), Refused> {
+        assert!(!self.is_leader(), "a leader asks nobody");
+        self.follower_reads.push(request)
+    }
+
+    /// Cancels a pending read.
+    pub fn forget_read(&mut self, request: u64) {
+        self.follower_reads.cancel(request);
+    }
+
+    /// Returns the leader to ask, if reads are waiting and the leader is known.
+    fn answerer(&self) -> Option<Member> {
+        let asks = self.follower_reads.wants_index() && matches!(self.state, State::Follower);
+        self.contact.leader().filter(|_| asks && !self.barred).and_then(|leader| self.member_of(leader))
+    }
+
+    /// Returns the time at which the next request is due.
+    pub(super) fn question_deadline(&self) -> Monotonic {
+        self.answerer().map_or(Monotonic(u64::MAX), |_| self.follower_reads.deadline())
+    }
+
+    /// Returns the read-index request that is due now, if any. Call this at the end of a turn, so that the request
+    /// serves all reads of the turn.
+    pub fn take_question(&mut self, clock: Clock) -> Option<Outgoing<Free>> {
+        let to = self.answerer()?;
+        let Settings { heartbeat, election_timeout, .. } = *self.config;
+        let number =
+            self.follower_reads.ask(clock.now, to.node, self.generation, heartbeat, election_timeout)?;
+        Some(Outgoing { to, message: Free::ReadIndex { life: self.life, number } })
+    }
+
+    /// Handles the answer to a read-index request.
+    pub(super) fn on_read_index_reply(
+        &mut self,
+        clock: Clock,
+        from: Member,
+        (life, number): (u64, u64),
+        (generation, index): (Generation, Index),
+        effects: &mut Effects,
+    ) {
+        if life != self.life
+            || !self.follower_reads.answer(clock.now, from.node, number, index, self.config.heartbeat)
+        {
+            return;
+        }
+        // The leader has committed everything up to `index`, so the verified entries up to it are committed.
+        let follows = matches!(self.state, State::Follower) && self.contact.leader() == Some(from.node);
+        if follows && generation == self.generation && !self.barred {
+            self.commit(index.min(self.verified), effects);
+        }
+        self.serve_follower_reads(effects);
+    }
+
+    /// Answers the reads whose index is committed here.
+    pub(super) fn serve_follower_reads(&mut self, effects: &mut Effects) {
+        if !self.pending.has_base() && !self.follower_reads.is_empty() {
+            self.follower_reads.reach(self.log.high_water(), effects);
+        }
+    }
+
+    /// Returns a time such that the entries committed here cover everything acknowledged before it, or `None` if no
+    /// such time is known. A follower relies only on answers to its own requests, because an unsolicited message may
+    /// come from a deposed leader.
+    pub fn fresh_since(&self, clock: Clock) -> Option<Monotonic> {
+        match &self.state {
+            State::Leader(leader) if self.log.high_water() < leader.first => None,
+            State::Leader(leader) => Some(leader.evidence(clock.now, &self.membership)),
+            _ => self.follower_reads.fresh(),
+        }
+    }
+
+    /// Returns the maximum staleness of this replica's log. See [`Self::fresh_since`].
+    pub fn staleness(&self, clock: Clock) -> Option<Duration> {
+        self.fresh_since(clock).map(|since| clock.now.since(since))
     }
 }
 

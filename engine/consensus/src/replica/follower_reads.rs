@@ -10,18 +10,15 @@
 //! be older than the state that a read must reflect.
 //!
 //! Requests and answers may be lost, and leaders change. So the request is repeated as long as a read waits. The caller
-//! cancels a read with [`Replica::forget_read`].
+//! cancels a read with [`crate::Replica::forget_read`].
 
-use super::{Replica, State};
-use crate::effects::{Effects, Outgoing, ReadOutcome};
-use crate::membership::Member;
-use crate::message::Free;
+use crate::effects::{Effects, ReadOutcome};
 use crate::proposal::Refused;
 use crate::replica::READS_MAX;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::memory::Unused;
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
+use tidelog_types::{Generation, Index, Monotonic, NodeId};
 
 /// The most requests that await an answer. Beyond it, the oldest are dropped.
 const QUESTIONS_MAX: usize = 32;
@@ -72,8 +69,103 @@ impl Unused for FollowerReads {
 }
 
 impl FollowerReads {
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.answered.is_empty()
+    }
+
+    /// Whether a read waits for a read index.
+    pub(super) fn wants_index(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// The time of the next request, if a read still waits then.
+    pub(super) fn deadline(&self) -> Monotonic {
+        self.again
+    }
+
+    pub(super) fn fresh(&self) -> Option<Monotonic> {
+        self.fresh
+    }
+
+    /// Records that the entries committed here cover everything acknowledged before `time`.
+    pub(super) fn note_fresh(&mut self, time: Option<Monotonic>) {
+        self.fresh = self.fresh.max(time);
+    }
+
+    /// Queues a read under the caller's number, unless too many are pending.
+    pub(super) fn push(&mut self, request: u64) -> Result<(), Refused> {
+        if self.waiting.len() + self.answered.len() >= READS_MAX {
+            return Err(Refused::Busy);
+        }
+        if self.waiting.last_key_value().is_none_or(|(_, question)| *question <= self.asked) {
+            self.again = self.free_at;
+        }
+        self.waiting.insert(request, self.asked + 1);
+        Ok(())
+    }
+
+    pub(super) fn cancel(&mut self, request: u64) {
+        if self.waiting.remove(&request).is_none() {
+            self.answered.retain(|(_, answered, _)| *answered != request);
+        }
+    }
+
+    /// Returns the number of a new request to the `leader` of `generation`, if one is due.
+    pub(super) fn ask(
+        &mut self,
+        now: Monotonic,
+        leader: NodeId,
+        generation: Generation,
+        heartbeat: Duration,
+        election_timeout: Duration,
+    ) -> Option<u64> {
+        let leadership = (Some(leader), generation);
+        if now < self.again && self.leadership == leadership {
+            return None;
+        }
+        let pause = heartbeat.max(election_timeout / ASKS_IN_TIMEOUT);
+        (self.leadership, self.again) = (leadership, now.after(pause));
+        self.asked += 1;
+        if self.questions.len() >= QUESTIONS_MAX {
+            self.questions.pop_front();
+        }
+        self.questions.push_back(Question { number: self.asked, to: leader, sent: now });
+        self.free_at = now.after(heartbeat / ASKS_IN_HEARTBEAT);
+        Some(self.asked)
+    }
+
+    /// Handles the answer of `from` to the request `number`. Returns true if `index` is a read index for that request.
+    pub(super) fn answer(
+        &mut self,
+        now: Monotonic,
+        from: NodeId,
+        number: u64,
+        index: Index,
+        heartbeat: Duration,
+    ) -> bool {
+        let known = |question: &&Question| question.number == number && question.to == from;
+        let Some(question) = self.questions.iter().find(known).copied() else { return false };
+        if index == Index::ZERO {
+            // The responder is not the leader. The new leader will be known soon.
+            self.questions.retain(|question| question.number != number);
+            self.again = self.again.min(now.after(heartbeat));
+            return false;
+        }
+        self.questions.retain(|question| question.number > number);
+        if number == self.asked {
+            (self.free_at, self.again) = (Monotonic(0), Monotonic(0)); // reads that arrived since need not wait
+        }
+        let served: Vec<u64> = self
+            .waiting
+            .iter()
+            .take_while(|(_, first)| **first <= number)
+            .map(|(request, _)| *request)
+            .collect();
+        for request in served {
+            self.waiting.remove(&request);
+            self.answered.insert((index, request, question.sent));
+        }
+        true
     }
 
     /// Repeats the request at once, because the channel to the leader changed and messages may be lost.
@@ -100,135 +192,30 @@ impl FollowerReads {
     }
 }
 
-impl Replica {
-    /// Starts a linearizable read at a non-leader. The answer appears in [`Effects::reads`] under the caller's number,
-    /// which must be higher than all earlier ones. If this replica becomes leader meanwhile, the answer is
-    /// [`ReadOutcome::NotLeader`], and the caller uses [`Replica::read_index`] instead.
-    ///
-    /// # Errors
-    /// If too many reads are pending.
-    pub fn ask_read_index(&mut self, request: u64) -> Result<(), Refused> {
-        assert!(!self.is_leader(), "a leader asks nobody");
-        let reads = &mut *self.follower_reads;
-        if reads.waiting.len() + reads.answered.len() >= READS_MAX {
-            return Err(Refused::Busy);
-        }
-        if reads.waiting.last_key_value().is_none_or(|(_, question)| *question <= reads.asked) {
-            reads.again = reads.free_at;
-        }
-        reads.waiting.insert(request, reads.asked + 1);
-        Ok(())
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEADER: NodeId = NodeId(2);
+    const HEARTBEAT: Duration = Duration::from_nanos(80);
+
+    fn ask(reads: &mut FollowerReads, now: u64) -> Option<u64> {
+        reads.ask(Monotonic(now), LEADER, Generation(1), HEARTBEAT, HEARTBEAT * 10)
     }
 
-    /// Cancels a pending read.
-    pub fn forget_read(&mut self, request: u64) {
-        let reads = &mut self.follower_reads;
-        if reads.waiting.remove(&request).is_none() {
-            reads.answered.retain(|(_, answered, _)| *answered != request);
-        }
-    }
-
-    /// Returns the leader to ask, if reads are waiting and the leader is known.
-    fn answerer(&self) -> Option<Member> {
-        let asks = !self.follower_reads.waiting.is_empty() && matches!(self.state, State::Follower);
-        self.leader.filter(|_| asks && !self.barred).and_then(|leader| self.member_of(leader))
-    }
-
-    /// Returns the time at which the next request is due.
-    pub(super) fn question_deadline(&self) -> Monotonic {
-        self.answerer().map_or(Monotonic(u64::MAX), |_| self.follower_reads.again)
-    }
-
-    /// Returns the read-index request that is due now, if any. Call this at the end of a turn, so that the request
-    /// serves all reads of the turn.
-    pub fn take_question(&mut self, clock: Clock) -> Option<Outgoing<Free>> {
-        let to = self.answerer()?;
-        let leadership = (self.leader, self.generation);
-        let reads = &mut self.follower_reads;
-        if clock.now < reads.again && reads.leadership == leadership {
-            return None;
-        }
-        let pause = self.config.heartbeat.max(self.config.election_timeout / ASKS_IN_TIMEOUT);
-        (reads.leadership, reads.again) = (leadership, clock.now.after(pause));
-        reads.asked += 1;
-        if reads.questions.len() >= QUESTIONS_MAX {
-            reads.questions.pop_front();
-        }
-        let (life, number) = (self.life, reads.asked);
-        reads.questions.push_back(Question { number, to: to.node, sent: clock.now });
-        reads.free_at = clock.now.after(self.config.heartbeat / ASKS_IN_HEARTBEAT);
-        Some(Outgoing { to, message: Free::ReadIndex { life, number } })
-    }
-
-    /// Handles the answer to a read-index request.
-    pub(super) fn on_read_index_reply(
-        &mut self,
-        clock: Clock,
-        from: Member,
-        (life, number): (u64, u64),
-        (generation, index): (Generation, Index),
-        effects: &mut Effects,
-    ) {
-        let reads = &mut self.follower_reads;
-        let known = |question: &&Question| question.number == number && question.to == from.node;
-        let Some(question) = reads.questions.iter().find(known).copied().filter(|_| life == self.life) else {
-            return;
-        };
-        if index == Index::ZERO {
-            // The responder is not the leader. The new leader will be known soon.
-            reads.questions.retain(|question| question.number != number);
-            reads.again = reads.again.min(clock.now.after(self.config.heartbeat));
-            return;
-        }
-        reads.questions.retain(|question| question.number > number);
-        if number == reads.asked {
-            (reads.free_at, reads.again) = (Monotonic(0), Monotonic(0)); // reads that arrived since need not wait
-        }
-        let served: Vec<u64> = reads
-            .waiting
-            .iter()
-            .take_while(|(_, first)| **first <= number)
-            .map(|(request, _)| *request)
-            .collect();
-        for request in served {
-            reads.waiting.remove(&request);
-            reads.answered.insert((index, request, question.sent));
-        }
-        // The leader has committed everything up to `index`, so the verified entries up to it are committed.
-        let follows = matches!(self.state, State::Follower) && self.leader == Some(from.node);
-        if follows && generation == self.generation && !self.barred {
-            self.commit(index.min(self.verified), effects);
-        }
-        self.serve_follower_reads(effects);
-    }
-
-    /// Answers the reads whose index is committed here.
-    pub(super) fn serve_follower_reads(&mut self, effects: &mut Effects) {
-        if self.beginning.is_none() && !self.follower_reads.is_empty() {
-            self.follower_reads.reach(self.high_water, effects);
-        }
-    }
-
-    /// Returns a time such that the entries committed here cover everything acknowledged before it, or `None` if no
-    /// such time is known. A follower relies only on answers to its own requests, because an unsolicited message may
-    /// come from a deposed leader.
-    pub fn fresh_since(&self, clock: Clock) -> Option<Monotonic> {
-        match &self.state {
-            State::Leader(leader) if self.high_water < leader.first => None,
-            State::Leader(leader) => Some(leader.evidence(clock.now, &self.membership)),
-            _ => self.follower_reads.fresh,
-        }
-    }
-
-    /// Keeps the freshness that this replica had as leader, when its leadership ends.
-    pub(super) fn keep_freshness(&mut self, clock: Clock) {
-        if self.is_leader() {
-            self.follower_reads.fresh = self.follower_reads.fresh.max(self.fresh_since(clock));
-        }
-    }
-
-    /// Returns the maximum staleness of this replica's log. See [`Self::fresh_since`].
-    pub fn staleness(&self, clock: Clock) -> Option<Duration> {
-        self.fresh_since(clock).map(|since| clock.now.since(since))
+    #[test]
+    fn an_answer_serves_only_the_reads_that_arrived_before_its_request() {
+        let (mut reads, mut effects) = (FollowerReads::default(), Effects::default());
+        reads.push(1).unwrap();
+        assert_eq!(ask(&mut reads, 5), Some(1));
+        reads.push(2).unwrap();
+        assert_eq!(ask(&mut reads, 6), None, "the second read waits for the first answer");
+        assert!(!reads.answer(Monotonic(7), NodeId(3), 1, Index(4), HEARTBEAT), "that node was not asked");
+        assert!(reads.answer(Monotonic(7), LEADER, 1, Index(4), HEARTBEAT));
+        reads.reach(Index(3), &mut effects);
+        assert!(effects.reads.is_empty());
+        reads.reach(Index(9), &mut effects);
+        assert_eq!(effects.reads, [(1, ReadOutcome::At(Index(4)))]);
+        assert_eq!((reads.fresh(), ask(&mut reads, 7)), (Some(Monotonic(5)), Some(2)));
     }
 }

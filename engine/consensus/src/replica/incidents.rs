@@ -1,6 +1,5 @@
 //! Faults that a replica has noticed between itself and its peers. Most replicas never have one.
 
-use super::Replica;
 use crate::membership::Member;
 use tidelog_types::Generation;
 use tidelog_types::memory::Unused;
@@ -32,32 +31,18 @@ impl Unused for Incidents {
     };
 }
 
-impl Replica {
-    /// Returns the number of received messages that no correct peer sends.
-    pub fn malformed(&self) -> u64 {
-        self.incidents.malformed
-    }
-
-    /// Returns the number of received messages with a generation that no election explains.
-    pub fn jumps(&self) -> u64 {
-        self.incidents.jumps
+impl Incidents {
+    pub(super) fn malformed(&self) -> u64 {
+        self.malformed
     }
 
     /// Counts a message that no correct peer sends.
     pub(super) fn note_malformed(&mut self, why: &'static str) {
-        self.incidents.malformed += 1;
-        self.incidents.accusation = Some(why);
+        self.malformed += 1;
+        self.accusation = Some(why);
     }
 
-    /// Takes the reason why the message just stepped was malformed. Returns `None` if it was not.
-    pub fn take_accusation(&mut self) -> Option<&'static str> {
-        self.incidents.used()?.accusation.take()
-    }
-
-    /// Records that the log can continue without a peer's snapshot.
-    pub(super) fn need_no_snapshot(&mut self) {
-        if let Some(incidents) = self.incidents.used() {
-            incidents.needs_snapshot = None;
-        }
+    pub(super) fn take_accusation(&mut self) -> Option<&'static str> {
+        self.accusation.take()
     }
 }

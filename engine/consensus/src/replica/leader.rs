@@ -6,15 +6,27 @@
 //! assigned names one entry for ever. A leader does not know the entries' bytes, or which of them the shard can send at
 //! the moment; the shard says so when it asks for messages. [`super::admission`] describes how a proposal enters the
 //! log.
+//!
+//! # Peers that lost confirmed entries
+//! A peer can lose entries which it had confirmed. The causes are a data directory that was rolled back or copied, or a
+//! disk that lost writes which it had reported as durable.
+//!
+//! A follower confirms only durable entries, and within one generation a leader's log only grows. Suppose that a
+//! follower refuses an append, had confirmed the preceding entry to this same leader, and reports no damage. It has
+//! then lost entries, and perhaps its hard state too, so it may contradict its earlier messages. The same holds in a
+//! later leadership of the same process, for entries that were committed when they were confirmed. The leader stops
+//! counting such a peer and tells it so. A follower that indeed lacks the entry excludes itself.
+//!
+//! Entries that may legitimately be absent (damaged, truncated by a later leader, or below a base) never count as lost.
+//! The leader does not know about confirmations to other leaders or to an earlier process.
 
 use super::election::Votes;
-use super::hand_over::HandOver;
 use super::progress::{Bounds, Progress, Turn};
 use super::read_index::{Reader, Reads};
 use super::replicated_time::{Stamps, Witness};
-use super::transfer::Transfers;
+use super::transfer::{HandOver, Transfers};
 use super::{Replica, State};
-use crate::effects::{Effects, LogOpKind};
+use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
 use crate::membership::{Member, Membership, PerNode};
 use crate::message::{Append, Asserting, Free};
 use crate::proposal::Refused;
@@ -92,7 +104,7 @@ pub(super) struct Leader {
     pub(super) settled: Option<Index>,
     /// The planned leadership transfers.
     pub(super) transfers: Transfers,
-    /// Whether a leadership transfer was ever begun in this generation. If so, no [lease](super::lease) is valid.
+    /// Whether a leadership transfer was ever begun in this generation. If so, no [lease](super::beats) is valid.
     pub(super) hands_on: bool,
 }
 
@@ -109,7 +121,10 @@ impl Replica {
 
     /// Enters the leader state. The caller must append an entry of the new generation at once.
     pub(super) fn begin_leading(&mut self, clock: Clock, votes: &Votes, effects: &mut Effects) {
-        assert!(self.damage.is_empty() && !self.sessions.has_unknown(), "a damaged replica does not lead");
+        assert!(
+            !self.log.is_damaged() && !self.log.sessions().has_unknown(),
+            "a damaged replica does not lead"
+        );
         let last = self.log.last().index;
         let progress = PerNode::new(self.membership.members(), |peer| {
             let mut progress = Progress::new(last, clock.now, votes.witness(peer.node));
@@ -139,9 +154,7 @@ impl Replica {
             transfers: Transfers::default(),
             hands_on: false,
         }));
-        (self.leader, self.successor) = (Some(self.config.node), None);
-        self.heard = None;
-        self.leaderless_since = super::NEVER;
+        self.contact.lead(self.config.node);
         if let Some(reads) = self.follower_reads.used() {
             reads.refuse_all(effects);
         }
@@ -153,7 +166,7 @@ impl Replica {
         self.stir(clock);
         let State::Leader(leader) = &mut self.state else { panic!("only a leader makes entries") };
         let Entry { kind, session, fence, session_key, log_start, record_bytes, payload_crc } = entry;
-        let expiry = self.sessions.life_of_next(self.config.session_expiry);
+        let expiry = self.log.sessions().life_of_next(self.config.session_expiry);
         let last = self.log.last();
         let entry = EntryMeta {
             position: Position::new(last.index.next(), self.generation),
@@ -164,16 +177,12 @@ impl Replica {
             session_key,
             session_expiry_ms: if session_key.is_some() { expiry } else { 0 },
             log_start,
-            timestamp: leader.stamp(clock, self.stamp, &self.membership),
+            timestamp: leader.stamp(clock, self.log.newest_timestamp(), &self.membership),
             record_bytes,
             payload_crc,
         };
-        let applied = self.sessions.apply(&entry, self.high_water);
+        let applied = self.log.append(&entry);
         assert!(applied.is_ok(), "admitted against the end of the log (invariant 12): {applied:?}");
-        self.log.push(entry.position);
-        self.log_starts.push(&entry);
-        self.log_size.push(&entry);
-        self.stamp = entry.timestamp;
         leader.uncommitted.push_back(record_bytes);
         leader.uncommitted_bytes += u64::from(record_bytes);
         entry
@@ -217,7 +226,7 @@ impl Replica {
             generation: self.generation,
             prev: Position::new(prev, generation),
             count,
-            high_water: self.high_water,
+            high_water: self.log.high_water(),
             round: leader.round,
         })
     }
@@ -232,7 +241,7 @@ impl Replica {
 
     /// The channel to `node` broke: messages in flight are lost.
     pub fn peer_down(&mut self, _clock: Clock, node: NodeId) {
-        self.present &= self.leader != Some(node);
+        self.contact.channel_changed(node);
         if let Some(progress) = self.progress_mut(node) {
             progress.channel_down();
         }
@@ -243,8 +252,8 @@ impl Replica {
 
     /// Records that a channel to `node` is up. It may be a new one.
     pub fn peer_up(&mut self, _clock: Clock, node: NodeId) {
-        self.present &= self.leader != Some(node);
-        if let Some(reads) = self.follower_reads.used().filter(|_| self.leader == Some(node)) {
+        self.contact.channel_changed(node);
+        if let Some(reads) = self.follower_reads.used().filter(|_| self.contact.leader() == Some(node)) {
             reads.ask_again();
         }
         if let Some(progress) = self.progress_mut(node) {
@@ -310,8 +319,8 @@ impl Replica {
 
     fn push_read(&mut self, clock: Clock, reader: Reader, effects: &mut Effects) {
         let State::Leader(leader) = &mut self.state else { return };
-        let index = self.high_water.max(leader.first);
-        let proof = leader.next_proof(clock, &self.membership, self.next_beat);
+        let index = self.log.high_water().max(leader.first);
+        let proof = leader.next_proof(clock, &self.membership, self.environment.next_shard_heartbeat);
         effects.beat_wanted |= proof.1 > 0;
         leader.reads.push(reader, proof, index);
         self.serve_reads(clock, effects);
@@ -334,10 +343,11 @@ impl Replica {
             self.begin_round(clock, true, effects);
         }
         let State::Leader(leader) = &mut self.state else { return };
-        leader.answer((self.generation, self.high_water), &self.membership, effects);
+        leader.answer((self.generation, self.log.high_water()), &self.membership, effects);
     }
 
-    /// Begins a new round of heartbeats, to `all` peers or only to those that shard heartbeats do not cover.
+    /// Begins a new round of heartbeats, to `all` peers or only to those that shard heartbeats do not cover. A peer
+    /// that lost confirmed entries gets `Lost` instead.
     fn begin_round(&mut self, clock: Clock, all: bool, effects: &mut Effects) {
         let State::Leader(leader) = &mut self.state else { return };
         leader.round += 1;
@@ -354,10 +364,17 @@ impl Replica {
             leader.samples.push_back((leader.round, clock.now));
         }
         let generation = self.generation;
-        let beat = Free::Heartbeat { generation, high_water: self.high_water, round: leader.round };
+        let beat = Free::Heartbeat { generation, high_water: self.log.high_water(), round: leader.round };
         let (last, timeout) = (self.log.last().index, self.config.election_timeout);
-        let wants = |peer: &mut Progress| peer.wants_heartbeat(last, clock.now, timeout) || all;
-        Replica::beat_or_tell(generation, leader, &beat, wants, effects);
+        for (to, peer) in leader.progress.iter_mut() {
+            if peer.wants_heartbeat(last, clock.now, timeout) || all {
+                let message = match peer.lost {
+                    Some(confirmed) => Free::Lost { generation, confirmed },
+                    None => beat.clone(),
+                };
+                effects.send_now.push(Outgoing { to, message });
+            }
+        }
     }
 
     /// Runs the leader's timers.
@@ -382,7 +399,7 @@ impl Replica {
         let by_beats = |peer: &Progress| peer.is_down() || peer.beats;
         let asked = !leader.reads.is_empty() || !leader.refusals.is_empty();
         let idle =
-            last == self.high_water && !asked && leader.progress.iter().all(|(_, peer)| by_beats(peer));
+            last == self.log.high_water() && !asked && leader.progress.iter().all(|(_, peer)| by_beats(peer));
         // An idle leader only has to send heartbeats to peers that have come back.
         let pause = if idle { timeout / 4 } else { self.config.heartbeat };
         leader.heartbeat_deadline = clock.now.after(pause.max(self.config.heartbeat));
@@ -419,6 +436,7 @@ impl Replica {
         }
         if round > leader.round || matched > last {
             return self
+                .incidents
                 .note_malformed("an answer to a round that was not begun, or of entries that were not sent");
         }
         if let Some(lost) = progress.lost {
@@ -429,7 +447,7 @@ impl Replica {
             // The peer's original data directory was restored.
             progress.lost = None;
         }
-        progress.follow(self.next_beat);
+        progress.follow(self.environment.next_shard_heartbeat);
         if round > progress.round {
             progress.round = round;
             let sample = leader.samples.partition_point(|(sampled, _)| *sampled <= round).checked_sub(1);
@@ -439,7 +457,7 @@ impl Replica {
         }
         let news = match reply {
             Asserting::AppendRefused { prev, hint, damaged, .. } => {
-                let agree = self.log.last_within(hint).map(|at| at.index);
+                let agree = self.log.generations().last_within(hint).map(|at| at.index);
                 let most = agree.unwrap_or(hint.index);
                 if !damaged && self.is_amnesia(from, round, most) {
                     return self.lose_peer(from, most, effects);
@@ -464,7 +482,7 @@ impl Replica {
                 progress.pace(last, clock.now, self.config.election_timeout);
             }
             // A confirmation of committed entries alone cannot move the high-water mark.
-            if matched > self.high_water {
+            if matched > self.log.high_water() {
                 self.advance(clock, effects);
             }
         }
@@ -481,18 +499,51 @@ impl Replica {
         let agreed = leader.agreed(&self.membership, own, Progress::counted);
         // An entry of an earlier generation may be on a quorum and still be replaced by a later leader; one
         // of the own generation cannot, and commits all before it (Raft 5.4.2, figure 8).
-        if agreed < leader.first || agreed <= self.high_water {
+        if agreed < leader.first || agreed <= self.log.high_water() {
             return;
         }
-        let committed = agreed.0 - self.high_water.0.max(leader.first.prev().0);
+        let committed = agreed.0 - self.log.high_water().0.max(leader.first.prev().0);
         for _ in 0..committed {
             let bytes = leader.uncommitted.pop_front().expect("each own entry was counted when appended");
             leader.uncommitted_bytes -= u64::from(bytes);
         }
         self.commit(agreed, effects);
         let State::Leader(leader) = &mut self.state else { return };
-        leader.answer((self.generation, self.high_water), &self.membership, effects);
+        leader.answer((self.generation, self.log.high_water()), &self.membership, effects);
         self.settle_configuration(clock, effects);
+    }
+
+    /// Whether a refusal shows that `from` lost entries which it had confirmed. The refused append was of round
+    /// `round`, and the logs agree at most up to `agree`.
+    pub(super) fn is_amnesia(&self, from: NodeId, round: u64, agree: Index) -> bool {
+        let State::Leader(leader) = &self.state else { return false };
+        let Some(progress) = leader.progress.get(from) else { return false };
+        // If the round began after the confirmation arrived, the refusal is newer than the confirmation. An entry that
+        // was committed when it was confirmed to an earlier leadership must stay in every log.
+        agree < progress.floor || agree < progress.matched() && round > progress.confirmed_in
+    }
+
+    /// Records, when this leadership ends, the committed entries that each follower confirmed and must keep.
+    pub(super) fn remember_confirmed(&mut self, leader: &Leader) {
+        let none = || Box::new(PerNode::new(self.membership.members(), |_| Index::ZERO));
+        for (peer, confirmed) in self.confirmed.get_or_insert_with(none).iter_mut() {
+            if let Some(progress) = leader.progress.get(peer.node).filter(|progress| progress.lost.is_none())
+            {
+                *confirmed = progress.matched().min(self.log.high_water()).max(*confirmed);
+            }
+        }
+    }
+
+    /// Stops counting `node`, because it lost confirmed entries.
+    pub(super) fn lose_peer(&mut self, node: NodeId, end: Index, effects: &mut Effects) {
+        let State::Leader(leader) = &mut self.state else { return };
+        let Some(progress) = leader.progress.get_mut(node) else { return };
+        let index = progress.matched().max(progress.floor);
+        let Some(generation) = self.log.generations().remembered_generation(index) else { return };
+        let confirmed = Position::new(index, generation);
+        progress.lost = Some(confirmed);
+        effects.trouble.push(Trouble::PeerLost { node, confirmed, end });
+        tidelog_types::Branch::PeerLostEntries.mark();
     }
 }
 
@@ -520,7 +571,7 @@ impl Leader {
 
     /// Returns the first round that is sent after the current input. Messages are sent at the end of a turn, so a round
     /// begun in this turn qualifies.
-    pub(super) fn next_round(&self, clock: Clock) -> u64 {
+    fn next_round(&self, clock: Clock) -> u64 {
         if self.round_begun == Some(clock.now) { self.round } else { self.round + 1 }
     }
 
@@ -554,5 +605,29 @@ impl Leader {
     /// the messages that the quorum answered.
     pub(super) fn evidence(&self, now: Monotonic, membership: &Membership) -> Monotonic {
         self.agreed(membership, now, Progress::counted_evidence)
+    }
+
+    /// Returns the newest shard heartbeat that a quorum, including the leader, answered while following this leader.
+    fn confirmed_beat(&self, membership: &Membership) -> u64 {
+        self.agreed(membership, u64::MAX, |peer| if peer.lost.is_some() { 0 } else { peer.beat })
+    }
+
+    /// Whether the leader and the peers that answer shard heartbeats form a quorum.
+    fn is_heard_by_beats(&self, membership: &Membership) -> bool {
+        self.agreed(membership, true, |peer| {
+            peer.beats && peer.follows && !peer.is_down() && peer.lost.is_none()
+        })
+    }
+
+    /// Returns the round and the shard heartbeat that can each prove leadership after a request that arrives now. The
+    /// second number is 0 if only the round can.
+    pub(super) fn next_proof(&self, clock: Clock, membership: &Membership, next_beat: u64) -> (u64, u64) {
+        let by_beats = !membership.peers().is_empty() && self.is_heard_by_beats(membership);
+        (self.next_round(clock), if by_beats { next_beat } else { 0 })
+    }
+
+    /// Returns the time until which the lease promises of a quorum last.
+    pub(super) fn lease(&self, membership: &Membership) -> Monotonic {
+        self.agreed(membership, Monotonic(u64::MAX), Progress::pledged)
     }
 }

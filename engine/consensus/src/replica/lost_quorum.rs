@@ -31,7 +31,7 @@ use super::election::Votes;
 use super::{Replica, State};
 use crate::codec::NUMBER_MAX;
 use crate::effects::{Effects, Outgoing};
-use crate::membership::{Member, Membership, Reconfiguration};
+use crate::membership::{Member, Reconfiguration};
 use crate::message::{Free, Message};
 use core::time::Duration;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ pub enum NoRecovery {
 impl Replica {
     /// Returns how long this replica has been without a leader, at most since its start.
     pub fn leaderless_for(&self, now: Monotonic) -> Duration {
-        now.since(self.leaderless_since.min(now))
+        self.contact.leaderless_for(now)
     }
 
     /// Whether it has had no leader for longer than elections take.
@@ -82,7 +82,7 @@ impl Replica {
     }
 
     fn may_recover(&self, clock: Clock, generation: Generation) -> Result<(), NoRecovery> {
-        match self.leader.filter(|_| self.is_leader() || self.is_led(clock)) {
+        match self.contact.leader().filter(|_| self.is_leader() || self.is_led(clock)) {
             Some(leader) => Err(NoRecovery::Led(leader)),
             None if self.removed || self.barred || generation.0 > NUMBER_MAX => Err(NoRecovery::Barred),
             None if !self.is_long_leaderless(clock.now) => {
@@ -90,23 +90,6 @@ impl Replica {
             }
             None => Ok(()),
         }
-    }
-
-    /// Returns the first entry that keeps this replica from leading, because it is damaged or its effect is unknown.
-    pub fn first_unusable(&self) -> Option<Index> {
-        let configuration = self.configurations.unknown_from(self.configured_at().index.next());
-        [self.damage.first_from(Index(1)), self.unknown_from(Index(1)), configuration]
-            .into_iter()
-            .flatten()
-            .min()
-    }
-
-    /// Returns the last entry that a recovery on this replica would keep, or `None` if it would have to drop entries
-    /// that are known to be committed.
-    pub fn recoverable_end(&self) -> Option<Position> {
-        let Some(first) = self.first_unusable() else { return Some(self.log.last()) };
-        let generation = self.log.generation_at(first.prev()).filter(|_| first > self.high_water)?;
-        Some(Position::new(first.prev(), generation))
     }
 
     /// Persists `generation` in preparation for a recovery on the node `chosen`. Returns whether the hard state is
@@ -149,7 +132,7 @@ impl Replica {
     }
 
     /// Makes this replica the only voter, because an operator knows that the majority is lost. `end` is the
-    /// [end](Self::recoverable_end) for which the operator chose this replica, and `prepared` is the generation that
+    /// [end](crate::Log::recoverable_end) for which the operator chose this replica, and `prepared` is the generation that
     /// all have persisted. The members in `kept` stay as learners; their logs must not be newer.
     ///
     /// Returns the position of the new configuration entry. The partition is available again when that entry is
@@ -167,12 +150,12 @@ impl Replica {
     ) -> Result<Position, NoRecovery> {
         let generation = Generation(prepared.0.saturating_add(GENERATIONS_LEFT_OUT));
         self.may_recover(clock, generation)?;
-        let kept_to = self.recoverable_end().ok_or(NoRecovery::Damaged)?;
-        if kept_to != end || self.beginning.is_some() {
+        let kept_to = self.log.recoverable_end().ok_or(NoRecovery::Damaged)?;
+        if kept_to != end || self.pending.has_base() {
             return Err(NoRecovery::Moved(kept_to));
         }
         let entry = Position::new(end.index.next(), generation);
-        let (_, members) = self.configurations.at(end.index, &self.formed).ok_or(NoRecovery::Damaged)?;
+        let (_, members) = self.configuration_at(end.index).ok_or(NoRecovery::Damaged)?;
         if !members.recovered(entry, self.config.node, kept).is_readable() {
             return Err(NoRecovery::TooMany);
         }
@@ -197,10 +180,13 @@ impl Replica {
         let at = Position::new(self.log.last().index.next(), self.generation);
         let configuration = self.configuration().recovered(at, node, kept);
         // Only this node counts from here on.
-        self.membership = Membership::new(Member { node, added: at }, Arc::new(configuration.clone())).into();
-        self.dismissals.clear();
+        self.membership =
+            self.membership.changed(Member { node, added: at }, Arc::new(configuration.clone())).into();
+        if let Some(notices) = self.notices.used() {
+            notices.clear_reports();
+        }
         self.begin_leading(clock, &Votes::default(), effects);
-        let replaces = self.configurations.newest_at();
+        let replaces = self.log.configured_at();
         let content = Reconfiguration { replaces, configuration, recovers: true };
         self.enter(clock, content, effects);
     }
@@ -223,9 +209,12 @@ impl Replica {
             return given;
         }
         let index = Index(given.in_log().0);
-        let here = SessionId::of(Position::new(index, self.log.generation_at_most(index)));
-        let is_same =
-            if self.log.remembered_generation(index).is_some() { given == here } else { given >= here };
+        let here = SessionId::of(Position::new(index, self.log.generations().generation_at_most(index)));
+        let is_same = if self.log.generations().remembered_generation(index).is_some() {
+            given == here
+        } else {
+            given >= here
+        };
         if is_same { given.in_log() } else { SessionId(u64::MAX) }
     }
 

@@ -7,41 +7,40 @@
 //! know the entries' bytes, files, sockets or clocks. Peers' messages are not trusted: one that no correct peer sends
 //! is dropped and counted. A violation of our own invariants stops the process by an assertion.
 //!
-//! This file has the state and the parts that all roles share: hard state, tickets and the election timer. Each file
-//! beside it has one part of the protocol; the crate's documentation lists them.
+//! This file has the state and the rules that all roles share: the hard state, log steps and the high-water mark. The
+//! files beside it have either the rules of one part of the protocol, or one part of the state with private fields. The
+//! crate's documentation lists them.
 
 mod admission;
-mod amnesia;
 mod beats;
 mod catch_up;
-mod checkpoint;
-mod dismissals;
 mod election;
+mod election_timer;
+mod environment;
 mod follower;
 mod follower_reads;
-mod generation_step;
-mod hand_over;
+mod generation_limit;
 mod incidents;
 mod leader;
-mod lease;
+mod leader_contact;
 mod lost_quorum;
 mod marks;
 mod memory;
-mod nack;
+mod pending_marks;
 mod progress;
 mod read_index;
 mod reconfigure;
+mod removal_notices;
 mod repair;
 mod replicated_time;
 mod retention;
+mod status;
 mod tickets;
 mod transfer;
 
 pub use beats::AnsweredBeat;
-pub use checkpoint::LoadError;
-use dismissals::Dismissals;
-use generation_step::Step;
-pub use lease::PLEDGE_MAX;
+pub use environment::Environment;
+pub use leader_contact::PLEDGE_MAX;
 pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
 pub use marks::Marks;
 pub use memory::Common;
@@ -50,41 +49,33 @@ pub use retention::{Peer, Retention};
 
 use crate::codec::NUMBER_MAX;
 use crate::config::{Config, Settings};
-use crate::disk::Disk;
 use crate::effects::{Effects, LogOp, LogOpKind, Outgoing};
-use crate::membership::{Configuration, Member, Membership, PerNode};
+use crate::membership::{Member, Membership, PerNode};
 use crate::message::{Asserting, Entries, Free, Message};
-use crate::state::configurations::Configurations;
-use crate::state::damage::Damage;
+use crate::state::checkpoint::Checkpoint;
 use crate::state::log::Log;
-use crate::state::log_size::LogSize;
-use crate::state::log_start::LogStarts;
 use crate::state::restored::Restored;
-use crate::state::sessions::Sessions;
-use catch_up::Beginning;
 use core::time::Duration;
 use election::Votes;
+use election_timer::ElectionTimer;
 use follower_reads::FollowerReads;
+use generation_limit::GenerationLimit;
 use incidents::Incidents;
 use leader::Leader;
-use nack::Deciding;
+use leader_contact::LeaderContact;
+use pending_marks::PendingMarks;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
-use retention::Ordered;
+use removal_notices::RemovalNotices;
+use repair::Deciding;
 use std::sync::Arc;
 use tickets::Tickets;
-use tidelog_types::memory::Rare;
-use tidelog_types::{
-    Clock, Generation, Index, Monotonic, NodeId, PartitionId, Position, ReplicatedMs, Ticket,
-};
+use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, Ticket};
 
 /// The most hard-state writes that may be pending at once. On a hung disk, each new generation of the peers would
 /// otherwise add one.
 const PROMISES_MAX: usize = 8;
-/// The election wait is divided by this after the leader's process has ended.
-const HASTE: u64 = 5;
-/// A time that is never reached.
-const NEVER: Monotonic = Monotonic(u64::MAX);
 
 /// The role of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -131,20 +122,8 @@ enum State {
 pub struct Replica {
     config: Arc<Settings>,
     partition: PartitionId,
-    /// The newest configuration, which this replica uses. Derived from `configurations`.
-    membership: Arc<Membership>,
-    /// The configurations created by entries of `log`.
-    configurations: Configurations,
-    /// The partition's initial configuration.
-    formed: Arc<Configuration>,
-    /// Whether this replica was removed from the partition.
-    removed: bool,
-    /// Reports that this replica was removed, while they are too few to believe.
-    dismissals: Rare<Dismissals>,
-    /// Former members that must be told of their removal.
-    reminds: Rare<Vec<Member>>,
-    /// The configuration whose former members this follower has notified.
-    reminded: Position,
+    environment: Environment,
+    state: State,
 
     /// The current generation. It never falls, and is above [`Tickets::generation`] until its hard state is durable.
     generation: Generation,
@@ -152,72 +131,31 @@ pub struct Replica {
     vote: Option<NodeId>,
     /// The ticket of the newest hard state. Messages that assert `generation` wait at least for it.
     promised: Ticket,
+    generation_limit: GenerationLimit,
+
     log: Log,
-    sessions: Sessions,
-    /// Damaged entries of `log`.
-    damage: Rare<Damage>,
     tickets: Tickets,
-    /// The log starts set by entries of the log.
-    log_starts: LogStarts,
-    /// The age and size of the log.
-    log_size: LogSize,
-    /// The last entry that a durable snapshot of this node covers.
-    snapshot: Position,
-    /// Snapshot and low-water marks that are not durable yet.
-    ordered: Rare<Ordered>,
-    /// Set while the log begins after a base that is not durable yet.
-    beginning: Option<Box<Beginning>>,
-    /// The partition has a state machine here, which needs every entry or a snapshot.
-    applies: bool,
-    /// An upper bound on the timestamp of every entry that was ever in this log.
-    stamp: ReplicatedMs,
-    /// The commit index, at most `log.last()`. It never falls while the process runs.
-    high_water: Index,
+    pending: Rare<PendingMarks>,
     /// The last index known to match the leader of `generation`. It is 0 until an append of that leader matches.
     verified: Index,
 
-    /// The leader of `generation`, if known.
-    leader: Option<NodeId>,
-    /// The target of the last leader's transfer, while no leader of `generation` is known.
-    successor: Option<NodeId>,
-    /// The time at which a leader was last heard. While that is recent, this node votes for no other.
-    heard: Option<Monotonic>,
-    /// The time since which this replica has had no leader, or [`NEVER`] while it has one.
-    leaderless_since: Monotonic,
-    /// The leader on whose shard heartbeats this quiesced follower relies. See [`beats`].
-    vouched: Option<NodeId>,
-    /// The number of the next shard heartbeat.
-    next_beat: u64,
-    /// The leader was heard over the present channel to its node.
-    present: bool,
-    /// The last generation whose leader reported the end of its leadership.
-    ended: Generation,
-    /// No votes are given before this time, because a leader may have been heard just before the restart.
-    silent_until: Monotonic,
-    /// The end of the lease promise. Until then this replica helps to elect no one, not even itself. See [`lease`].
-    pledged: Monotonic,
-    election_deadline: Monotonic,
-    /// The length of the current election wait, drawn from [1, 2) election time-outs.
-    election_wait: Duration,
-    random: SplitMix64,
-    /// The remaining campaigns with a shortened wait, after the leader's process has ended.
-    hasty: u32,
-    /// The state of the WAL's disk, as last reported by the shard.
-    disk: Disk,
-    /// The end of the last process pause that restarted the election wait.
-    excused: Option<Monotonic>,
-    state: State,
-    incidents: Rare<Incidents>,
-    /// The state of the bound on generations per election time-out ([`generation_step`]).
-    step: Step,
+    contact: LeaderContact,
+    timer: ElectionTimer,
+
+    /// The view of the log's newest configuration.
+    membership: Arc<Membership>,
+    notices: Rare<RemovalNotices>,
+    /// Whether this replica was removed from the partition.
+    removed: bool,
+    /// Whether this node lost entries that it had confirmed: see [`leader`].
+    barred: bool,
     /// The last committed entry that each peer had confirmed to earlier leaderships of this process.
     confirmed: Option<Box<PerNode<Index>>>,
-    /// This node lost entries that it had confirmed: see [`amnesia`].
-    barred: bool,
-    /// Follower reads that wait for a read index.
+
     follower_reads: Rare<FollowerReads>,
     /// Identifies this run of the replica in its read-index requests.
     life: u64,
+    incidents: Rare<Incidents>,
 }
 
 impl Replica {
@@ -231,84 +169,42 @@ impl Replica {
         assert!(config.heartbeat < config.election_timeout, "a follower must hear beats before it gives up");
         assert!(config.in_flight_messages_max > 0 && config.in_flight_bytes_max > 0, "something must go out");
 
-        let formed = Arc::new(config.configuration.clone());
+        let Restored { mut log, generation, vote, added, removed, ticket, .. } = restored;
+        log.finish_replay();
         let seed = config.seed ^ config.node.0.rotate_left(32) ^ config.partition.0;
-        let Restored {
-            log,
-            sessions,
-            damage,
-            stamp,
-            generation,
-            vote,
-            high_water,
-            mut log_starts,
-            log_size,
-            snapshot,
-            configurations,
-            added,
-            removed,
-            ticket,
-            ..
-        } = restored;
-        let newest = configurations.newest().map_or(&formed, |(_, configuration)| configuration);
-        let membership = Membership::new(Member { node: config.node, added }, Arc::clone(newest));
-        log_starts.commit(high_water);
         let silence = if generation > Generation::ZERO { config.election_timeout } else { Duration::ZERO };
+        let settings = Arc::new(Settings::of(&config));
+        let membership = Membership::new(Member { node: config.node, added }, Arc::new(config.configuration));
         let mut replica = Replica {
-            confirmed: None,
-            membership: Arc::new(membership),
-            configurations,
-            formed,
-            removed,
-            dismissals: Rare::default(),
-            reminds: Rare::default(),
-            reminded: Position::ZERO,
-            tickets: Tickets::new(log.last().index, generation, ticket),
+            config: settings,
+            partition: config.partition,
+            environment: Environment::default(),
+            state: State::Follower,
             generation,
             vote,
             promised: ticket,
+            generation_limit: GenerationLimit::new(generation, clock.now),
+            tickets: Tickets::new(log.last().index, generation, ticket),
             log,
-            sessions,
-            log_starts,
-            log_size,
-            snapshot,
-            ordered: Rare::default(),
-            beginning: None,
-            applies: false,
-            damage: if damage.is_empty() { Rare::default() } else { damage.into() },
-            stamp,
-            high_water,
+            pending: Rare::NONE,
             verified: Index::ZERO,
-            leader: None,
-            successor: None,
-            heard: None,
-            leaderless_since: clock.now,
-            vouched: None,
-            next_beat: 0,
-            present: false,
-            ended: Generation::ZERO,
-            hasty: 0,
-            silent_until: clock.now.after(silence),
-            pledged: Monotonic(0),
-            election_deadline: clock.now,
-            election_wait: Duration::ZERO,
-            random: SplitMix64::seed_from_u64(seed),
-            follower_reads: Rare::default(),
-            life: SplitMix64::seed_from_u64(seed.rotate_left(17)).next_u64(),
-            disk: Disk::default(),
-            excused: None,
-            state: State::Follower,
-            incidents: Rare::default(),
-            step: Step::new(generation, clock.now),
+            contact: LeaderContact::new(clock.now, silence),
+            timer: ElectionTimer::new(seed, clock.now),
+            membership: Arc::new(membership),
+            notices: Rare::NONE,
+            removed,
             barred: false,
-            partition: config.partition,
-            config: Arc::new(Settings::of(&config)),
+            confirmed: None,
+            follower_reads: Rare::NONE,
+            life: SplitMix64::seed_from_u64(seed.rotate_left(17)).next_u64(),
+            incidents: Rare::NONE,
         };
-        if !replica.is_alone() || !replica.damage.is_empty() {
+        replica.follow_configuration(clock.now);
+        if !replica.is_alone() || replica.log.is_damaged() {
             replica.await_leader(clock); // a sole member need not wait for a leader
         }
-        if replica.is_alone() && !replica.damage.is_empty() {
-            replica.high_water = replica.committed_alone();
+        if replica.is_alone() && replica.log.is_damaged() {
+            replica.log.raise_high_water(replica.committed_alone());
         }
         replica
     }
@@ -327,9 +223,9 @@ impl Replica {
         effects: &mut Effects,
     ) {
         if from.node == self.config.node {
-            return self.note_malformed("it comes from this node's own id");
+            return self.incidents.note_malformed("it comes from this node's own id");
         }
-        if !self.damage.is_empty() && self.configurations.is_uncertain() {
+        if self.log.is_damaged() && self.log.configurations().is_uncertain() {
             self.incidents.informant = Some(from);
         }
         if self.removed || message.is_counted() && !self.membership.configuration().names(from) {
@@ -342,13 +238,13 @@ impl Replica {
             return self.turn_away(from, effects);
         }
         if message.generation().0 > NUMBER_MAX {
-            return self.note_malformed("its generation is one that no partition reaches");
+            return self.incidents.note_malformed("its generation is one that no partition reaches");
         }
         self.end_turn_of_round();
         if self.adopts(&message) && self.tickets.promises() >= PROMISES_MAX {
             return; // the disk is far behind, and ignoring yet another generation is harmless
         }
-        if self.is_jump(clock, message.generation()) {
+        if message.generation() > self.generation_max(clock) {
             return self.refuse_jump(clock, from, &message, effects);
         }
         match message {
@@ -394,9 +290,12 @@ impl Replica {
     /// Handles the WAL's report that `ticket` and all earlier tickets are durable.
     pub fn durable(&mut self, clock: Clock, ticket: Ticket, effects: &mut Effects) {
         self.tickets.report(ticket);
-        self.settle_marks();
-        self.settle_base(effects);
-        self.repairs_durable(ticket);
+        if let Some(pending) = self.pending.used()
+            && pending.settle(&mut self.log, |ticket| self.tickets.is_durable(ticket))
+        {
+            self.announce_commit(effects); // the log after a base is visible from now on
+        }
+        self.log.finish_repairs(ticket);
         self.end_turn_of_round();
         match &self.state {
             State::Candidate { ticket, .. } if self.tickets.is_durable(*ticket) => {
@@ -415,11 +314,13 @@ impl Replica {
 
     /// Runs the timers. Call it at [`Self::deadline`]; calls at other times are harmless.
     pub fn tick(&mut self, clock: Clock, effects: &mut Effects) {
-        self.end_vouching(clock);
+        if self.contact.unquiesce_if_due(clock.now, self.config.election_timeout) {
+            self.await_leader(clock);
+        }
         if matches!(self.state, State::Leader(_)) {
             self.go_on_transferring(clock, effects);
             self.lead_on(clock, effects);
-        } else if !self.removed && !self.is_vouched() && clock.now >= self.election_deadline {
+        } else if !self.removed && !self.contact.is_quiesced() && self.timer.is_due(clock.now) {
             self.campaign(clock, effects);
         }
     }
@@ -432,8 +333,10 @@ impl Replica {
             State::Leader(leader) if self.is_quiet() => self.quiet_until(leader),
             State::Leader(leader) => leader.heartbeat_deadline.min(self.transfer_deadline()),
             _ if self.removed => Monotonic(u64::MAX),
-            _ if self.is_vouched() => self.vouched_until().min(self.question_deadline()),
-            _ => self.election_deadline.min(self.question_deadline()),
+            _ if self.contact.is_quiesced() => {
+                self.contact.quiesced_until(self.config.election_timeout).min(self.question_deadline())
+            }
+            _ => self.timer.deadline().min(self.question_deadline()),
         }
     }
 
@@ -443,18 +346,14 @@ impl Replica {
     pub fn paused(&mut self, clock: Clock) {
         if let State::Leader(leader) = &mut self.state {
             leader.paused = Some(clock.now);
-        } else if !self.is_alone()
-            && !self.is_vouched()
-            && self.excused.is_none_or(|before| self.heard.is_some_and(|heard| heard >= before))
-        {
-            self.excused = Some(clock.now);
-            self.await_leader(clock);
+        } else if !self.is_alone() && !self.contact.is_quiesced() {
+            self.timer.excuse_pause(clock.now, self.contact.heard(), self.config.election_timeout);
         }
     }
 
-    /// Records the state of the WAL's disk. If it has changed, call this before a message or a tick.
-    pub fn note_disk(&mut self, disk: Disk) {
-        self.disk = disk;
+    /// The facts that the shard keeps up to date for this replica.
+    pub fn environment_mut(&mut self) -> &mut Environment {
+        &mut self.environment
     }
 
     /// Whether the message would make this replica adopt a higher generation.
@@ -498,17 +397,9 @@ impl Replica {
         matches!(self.state, State::Leader(_))
     }
 
-    /// Returns the time at which this replica became leader, if it leads.
-    pub fn leading_since(&self) -> Option<Monotonic> {
-        match &self.state {
-            State::Leader(leader) => Some(leader.since),
-            _ => None,
-        }
-    }
-
     /// The leader of the current generation, as far as known; this node if it leads.
     pub fn leader(&self) -> Option<NodeId> {
-        self.leader
+        self.contact.leader()
     }
 
     /// The newest generation adopted.
@@ -516,48 +407,141 @@ impl Replica {
         self.generation
     }
 
-    /// The newest generation whose hard state is durable here.
-    pub fn generation_promised(&self) -> Generation {
-        self.tickets.generation()
-    }
-
-    /// The vote given in the current generation.
-    pub fn vote(&self) -> Option<NodeId> {
-        self.vote
-    }
-
-    /// The log's last entry.
-    pub fn last(&self) -> Position {
-        self.log.last()
-    }
-
-    /// Returns the highest token of a resource in the log, or 0 if there is none.
-    pub fn newest_token(&self, resource: tidelog_types::ResourceId) -> u64 {
-        self.sessions.newest_token(resource)
-    }
-
-    /// Returns the generation of the entry at `index`, or `None` if that entry is neither kept nor the log's base.
-    pub fn generation_at(&self, index: Index) -> Option<Generation> {
-        self.log.generation_at(index)
-    }
-
-    /// The number of sessions in the session table.
-    pub fn sessions(&self) -> usize {
-        self.sessions.len()
-    }
-
     /// Whether it is known to be the only member. A later configuration whose entry is damaged may name others.
     pub fn is_alone(&self) -> bool {
-        self.membership.is_alone() && !self.configurations.is_uncertain()
+        self.membership.is_alone() && !self.log.configurations().is_uncertain()
     }
 
-    /// Restarts the election timer. The wait is a fifth as long if the last leader is known to be gone.
+    /// The log, without the entries' bytes. It includes entries that are not durable yet.
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
+    /// The marks. An entry may be applied once it is at or below [`Marks::applicable`].
+    pub fn marks(&self) -> Marks {
+        let last = self.log.last().index;
+        if let Some(replaced) = self.pending.replaced_log() {
+            return Marks { last, whole: replaced.marks.whole.min(last), ..replaced.marks };
+        }
+        Marks {
+            low_water: self.log.base().index.next(),
+            durable: self.counted(),
+            last,
+            high_water: self.log.high_water(),
+            whole: self.log.damaged_from(Index(1)).map_or(last, Index::prev),
+        }
+    }
+
+    /// Takes the reason why the message just stepped was malformed. Returns `None` if it was not.
+    pub fn take_accusation(&mut self) -> Option<&'static str> {
+        self.incidents.used()?.take_accusation()
+    }
+
+    /// Whether a message whose ticket is now durable may still be sent. Its assertions must still be true.
+    pub fn release(&self, message: &Asserting) -> bool {
+        // The leader takes an answer as a sign that this replica follows it, until it hears otherwise. A refusal to an
+        // earlier leader has round 0.
+        let follows = |round: u64| round == 0 || self.contact.leader().is_some();
+        // The confirmed entries may have been damaged while the message waited.
+        let is_whole = |matched: Index| {
+            self.log.damaged_from(self.log.high_water().next()).is_none_or(|lost| matched < lost)
+        };
+        message.generation() == self.generation
+            && !self.barred
+            && !self.removed
+            && match *message {
+                Asserting::Vote { .. } => matches!(self.state, State::Candidate { .. }),
+                Asserting::VoteReply { .. } => true,
+                Asserting::AppendReply { matched, round, .. }
+                | Asserting::HeartbeatReply { matched, round, .. } => follows(round) && is_whole(matched),
+                Asserting::AppendRefused { round, .. } => follows(round),
+            }
+    }
+
+    /// The election time-out that this replica was given.
+    pub fn election_timeout(&self) -> Duration {
+        self.config.election_timeout
+    }
+
+    /// Appends the replica's persistent state: generation, vote, the log's base, end and generations, sessions, log
+    /// starts, marks and replicated time. The state assumes that every step emitted so far is durable, so all these
+    /// steps must precede the checkpoint in the WAL.
+    pub fn save(&self, out: &mut Vec<u8>) {
+        let checkpoint = Checkpoint {
+            generation: self.generation,
+            vote: self.vote,
+            log: &self.log,
+            snapshot: self.pending.snapshot().unwrap_or(self.log.snapshot()),
+            base: self.pending.low_water().map_or(self.log.base().index, Index::prev),
+            added: self.member().added,
+            removed: self.removed,
+        };
+        checkpoint.encode(out);
+    }
+
+    /// Shares the settings, the initial configuration and the membership with other replicas that have equal ones.
+    pub fn share(&mut self, common: &mut Common) {
+        common.share(&mut self.config, &mut self.membership);
+    }
+
+    /// Frees the unused memory of queues. Meant for a replica that has been idle for a while.
+    pub fn shrink(&mut self) {
+        self.tickets.shrink();
+        self.log.shrink();
+        self.notices.shrink_if(RemovalNotices::is_empty);
+        self.pending.shrink_if(PendingMarks::is_empty);
+        if let State::Leader(leader) = &mut self.state {
+            leader.uncommitted.shrink_to_fit();
+            leader.samples.shrink_to_fit();
+            leader.progress.iter_mut().for_each(|(_, peer)| peer.shrink());
+        }
+    }
+
+    /// Prefetches the memory that an append touches, `depth` pointers away from the replica: 1 to 3. Each depth reads
+    /// the memory of the one before.
+    pub fn prefetch<P: Prefetch>(&self, depth: usize) {
+        if depth == 1 {
+            self.tickets.prefetch::<P>();
+            self.log.prefetch::<P>();
+        }
+        let State::Leader(leader) = &self.state else { return };
+        match depth {
+            1 => P::part(&**leader),
+            2 => {
+                P::part(leader.progress.as_slice());
+                P::ends(&leader.uncommitted);
+                P::ends(&leader.samples);
+            }
+            _ => leader.progress.iter().for_each(|(_, peer)| peer.prefetch::<P>()),
+        }
+    }
+
+    /// Restarts the election timer.
     fn await_leader(&mut self, clock: Clock) {
-        let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX / 2);
-        let timeout = if self.hasty > 0 { timeout / HASTE } else { timeout };
-        let jitter = self.random.next_u64() % timeout.max(1);
-        self.election_wait = Duration::from_nanos(timeout.saturating_add(jitter));
-        self.election_deadline = clock.now.after(self.election_wait);
+        self.timer.restart(clock.now, self.config.election_timeout);
+    }
+
+    /// Whether a leader was heard recently, or this follower is quiesced.
+    fn is_led(&self, clock: Clock) -> bool {
+        self.contact.is_led(clock.now, self.config.election_timeout)
+    }
+
+    /// Raises the high-water mark.
+    fn commit(&mut self, mark: Index, effects: &mut Effects) {
+        if mark > self.log.high_water() {
+            assert!(mark <= self.log.last().index, "only what is in the log can be committed here");
+            self.log.commit(mark);
+            self.log.forget_tokens(self.config.fences_kept);
+            if !self.pending.has_base() {
+                self.announce_commit(effects);
+            }
+        }
+    }
+
+    /// Reports the high-water mark to the shard, and answers the follower reads that waited for it.
+    fn announce_commit(&mut self, effects: &mut Effects) {
+        effects.committed = Some(self.log.high_water());
+        self.serve_follower_reads(effects);
     }
 
     /// Emits a log step. Its ticket stands for the current end of the log and the current generation.
@@ -575,7 +559,7 @@ impl Replica {
         if generation > self.generation {
             self.step_down(clock, effects);
             self.verified = Index::ZERO;
-            (self.leader, self.successor) = (None, None);
+            self.contact.begin_generation();
             effects.role_changed = true;
         } else {
             assert!(generation == self.generation, "a generation never goes back");
@@ -588,7 +572,10 @@ impl Replica {
 
     /// Becomes a follower without a leader, in the same generation. Requests that wait here are answered.
     fn step_down(&mut self, clock: Clock, effects: &mut Effects) {
-        self.keep_freshness(clock);
+        if self.is_leader() {
+            let fresh = self.fresh_since(clock);
+            self.follower_reads.note_fresh(fresh);
+        }
         match core::mem::replace(&mut self.state, State::Follower) {
             State::Follower => return,
             State::Leader(mut leader) => {
@@ -596,7 +583,7 @@ impl Replica {
                 leader.refusals.refuse_all(effects);
                 self.remember_confirmed(&leader);
                 effects.deposed = Some(self.generation);
-                self.leader = None;
+                self.contact.forget_leader();
                 self.await_leader(clock);
             }
             State::PreCandidate(_) | State::Candidate { .. } | State::GoesOnAlone(..) => {}

@@ -6,8 +6,9 @@
 //! goes on behind the last entry that the peer has confirmed. `matched` only grows; a message that arrives
 //! late or twice at worst causes something to be sent again. This module does not know the log's contents.
 
+use super::AnsweredBeat;
 use super::replicated_time::Witness;
-use crate::disk::Disk;
+use crate::disk::{Disk, Health};
 use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_types::memory::Prefetch;
@@ -85,15 +86,15 @@ pub(super) struct Progress {
     /// Whether the peer has answered a message of this leadership on the current channel.
     pub(super) follows: bool,
     /// The first shard heartbeat that was sent after the peer began to follow.
-    pub(super) follows_from: u64,
+    follows_from: u64,
     /// The end of the lease promise that the peer's shard gave for a shard heartbeat from `follows_from` on.
-    pub(super) pledged: Monotonic,
+    pledged: Monotonic,
     /// Whether the peer's shard answers shard heartbeats.
     pub(super) beats: bool,
     /// The high-water mark last sent to the peer with a shard heartbeat, on the current channel.
-    pub(super) told: Index,
+    told: Index,
     /// The earliest time of the next partition heartbeat, while the peer's shard answers shard heartbeats.
-    pub(super) greeted: Monotonic,
+    greeted: Monotonic,
     /// The newest shard heartbeat that the peer answered while following this leader.
     pub(super) beat: u64,
     /// The peer's wall clock.
@@ -386,6 +387,73 @@ impl Progress {
     /// Frees unused memory.
     pub(super) fn shrink(&mut self) {
         self.flights.shrink_to_fit();
+    }
+
+    /// Records that the peer answered a shard heartbeat.
+    pub(super) fn beat(&mut self, beat: &AnsweredBeat, last: Index, timeout: Duration) {
+        self.beats = true;
+        if self.follows && self.lost.is_none() {
+            self.evidence = self.evidence.max(beat.sent);
+            self.beat = self.beat.max(beat.number);
+            self.witness = Some(Witness::new(beat.wall, beat.answered));
+            self.disk = Some(beat.disk);
+            if beat.number >= self.follows_from {
+                self.pledged = self.pledged.max(beat.pledged);
+            }
+            self.pace_quietly(last, beat.answered, timeout);
+        }
+    }
+
+    /// Forgets the state learned from shard heartbeats, after the channel changed or the answers stopped.
+    pub(super) fn forget_beats(&mut self) {
+        (self.follows, self.beats, self.told) = (false, false, Index::ZERO);
+        self.greeted = Monotonic(0);
+    }
+
+    /// Returns whether the peer is due a partition heartbeat, and records it as sent. A peer whose shard answers shard
+    /// heartbeats is alive. It gets one only when there is news for it, and repeats are rare.
+    pub(super) fn wants_heartbeat(&mut self, last: Index, now: Monotonic, timeout: Duration) -> bool {
+        if self.lost.is_some() || !self.beats {
+            return true;
+        }
+        let due = !self.is_settled(last) && now >= self.greeted;
+        if due {
+            self.greeted = now.after(timeout / 2);
+        }
+        due
+    }
+
+    /// Whether the peer needs no messages: it has all entries up to `last`, and shard heartbeats carry the rest.
+    pub(super) fn is_settled(&self, last: Index) -> bool {
+        self.beats && self.follows && self.lost.is_none() && self.has_all(last)
+    }
+
+    /// Records that the peer answered a message of this leadership. Shard heartbeats from `next_beat` on are sent after
+    /// that.
+    pub(super) fn follow(&mut self, next_beat: u64) {
+        if !core::mem::replace(&mut self.follows, true) {
+            self.follows_from = next_beat;
+        }
+    }
+
+    /// Returns the end of the peer's lease promise.
+    pub(super) fn pledged(&self) -> Monotonic {
+        if self.follows && self.lost.is_none() { self.pledged } else { Monotonic(0) }
+    }
+
+    /// Whether the peer answered something sent within `timeout`, and its disk takes writes.
+    pub(super) fn is_steady(&self, now: Monotonic, timeout: Duration, oldest_max: Duration) -> bool {
+        self.lost.is_none()
+            && self.round > 0
+            && now.since(self.evidence) < timeout
+            && self.disk.is_some_and(|disk| {
+                disk.health != Health::Stalled && Duration::from_millis(disk.oldest_ms) < oldest_max
+            })
+    }
+
+    /// Records that `mark` is sent with a shard heartbeat. Returns false if the peer was sent that mark before.
+    pub(super) fn tell_mark(&mut self, mark: Index) -> bool {
+        core::mem::replace(&mut self.told, mark) < mark
     }
 }
 

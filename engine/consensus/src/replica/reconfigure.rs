@@ -14,9 +14,9 @@ use super::leader::Entry;
 use super::progress::Progress;
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
-use crate::membership::{Change, ChangeRefused, Configuration, Member, Membership, Reconfiguration};
+use crate::membership::{Change, ChangeRefused, Configuration, Member, Reconfiguration};
 use crate::message::Free;
-use crate::state::configurations::Configurations;
+use crate::state::configurations::Placed;
 use core::cmp::Reverse;
 use std::sync::Arc;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
@@ -29,10 +29,9 @@ impl Replica {
         self.membership.configuration()
     }
 
-    /// Returns the entry of the configuration in force, or [`Position::ZERO`] for the initial one. Its index is the
-    /// configuration's id.
-    pub fn configured_at(&self) -> Position {
-        self.configurations.newest_at()
+    /// Returns the configuration in force at `index`, or `None` if it is unknown or forgotten.
+    pub(super) fn configuration_at(&self, index: Index) -> Option<Placed> {
+        self.log.configurations().at(index, self.membership.initial())
     }
 
     /// This replica, as a member.
@@ -45,36 +44,35 @@ impl Replica {
         self.membership.configuration().member(node)
     }
 
-    /// Whether this replica was removed from its partition. It is then inactive, and its data may be deleted.
-    pub fn is_removed(&self) -> bool {
-        self.removed
-    }
-
     /// Whether this replica campaigns. A voter does. So does a former voter, until the configuration that demotes it is
     /// known to be committed: it may be the only replica with that entry, and then no other can be elected. Its own
     /// vote does not count, and it steps down when the entry is committed.
     pub(super) fn stands(&self) -> bool {
-        if self.log.last().index < self.sessions.told_to() {
+        if self.log.last().index < self.log.sessions().told_to() {
             return false; // it lacks entries that it knows to be committed
         }
         if self.awaits_recovery() {
             return false;
         }
-        let at = self.configurations.newest_at();
-        let before = || self.configurations.at(at.index.prev(), &self.formed);
+        let at = self.log.configured_at();
+        let before = || self.configuration_at(at.index.prev());
         let was_voter =
             |before: &Configuration| before.is_voter(self.config.node) && before.names(self.member());
         self.membership.is_voting()
-            || at.index > self.high_water && before().is_some_and(|(_, before)| was_voter(&before))
+            || at.index > self.log.high_water() && before().is_some_and(|(_, before)| was_voter(&before))
     }
 
     /// Switches to the log's newest configuration, after the log has changed.
     pub(super) fn follow_configuration(&mut self, now: Monotonic) {
-        let newest = self.configurations.newest().map_or(&self.formed, |(_, configuration)| configuration);
+        let newest = self
+            .log
+            .configurations()
+            .newest()
+            .map_or(self.membership.initial(), |(_, configuration)| configuration);
         if self.membership.is_of(newest) {
             return;
         }
-        self.membership = Membership::new(self.membership.own(), Arc::clone(newest)).into();
+        self.membership = self.membership.changed(self.membership.own(), Arc::clone(newest)).into();
         if let Some(confirmed) = &mut self.confirmed {
             confirmed.follow(self.membership.members(), |_| Index::ZERO);
         }
@@ -85,7 +83,7 @@ impl Replica {
     }
 
     /// Proposes a membership change and returns its entry. The change is done when that entry is committed, and, if it
-    /// is joint, also the entry that ends it ([`Replica::configured_at`]). If the members are already as requested, the
+    /// is joint, also the entry that ends it ([`crate::Log::configured_at`]). If the members are already as requested, the
     /// current configuration's entry is returned.
     ///
     /// # Errors
@@ -98,14 +96,14 @@ impl Replica {
     ) -> Result<Position, ChangeRefused> {
         let Change { expect, ref voters, ref learners, ref newcomers, renews } = *change;
         let State::Leader(leader) = &self.state else {
-            return Err(ChangeRefused::NotLeader { hint: self.leader });
+            return Err(ChangeRefused::NotLeader { hint: self.contact.leader() });
         };
-        if self.high_water < leader.first {
+        if self.log.high_water() < leader.first {
             return Err(ChangeRefused::TooEarly);
         }
-        let at = self.configurations.newest_at();
+        let at = self.log.configured_at();
         let now = self.membership.configuration();
-        if at.index > self.high_water || now.is_joint() {
+        if at.index > self.log.high_water() || now.is_joint() {
             return Err(ChangeRefused::Underway { index: at.index });
         }
         let next = Position::new(self.log.last().index.next(), self.generation);
@@ -122,7 +120,7 @@ impl Replica {
         if leader.transfers.is_under_way() {
             return Err(ChangeRefused::HandingOver); // the target could not be elected without the new entry
         }
-        if !self.damage.is_empty() {
+        if self.log.is_damaged() {
             return Err(ChangeRefused::Damaged);
         }
         if expect != at.index {
@@ -155,7 +153,7 @@ impl Replica {
 
     /// Appends the entry for `configuration`, which takes effect at once.
     fn configure(&mut self, clock: Clock, configuration: Configuration, effects: &mut Effects) -> Position {
-        let replaces = self.configurations.newest_at();
+        let replaces = self.log.configured_at();
         self.enter(clock, Reconfiguration { replaces, configuration, recovers: false }, effects)
     }
 
@@ -174,7 +172,7 @@ impl Replica {
             ..Entry::of(RecordKind::Configuration)
         };
         let entry = self.extend(clock, entry);
-        self.configurations.push(entry.position, content.configuration);
+        self.log.configure(entry.position, content.configuration);
         self.follow_configuration(clock.now);
         self.order(LogOpKind::Configure { entry, payload }, effects);
         effects.role_changed = true;
@@ -184,9 +182,12 @@ impl Replica {
     /// Does the leader's follow-up work once its configuration is committed: ends a joint configuration, notifies
     /// removed members, and steps down if it is no longer a voter.
     pub(super) fn settle_configuration(&mut self, clock: Clock, effects: &mut Effects) {
-        let at = self.configurations.newest_at();
+        let at = self.log.configured_at();
         let State::Leader(leader) = &mut self.state else { return };
-        if at.index > self.high_water || self.high_water < leader.first || leader.settled == Some(at.index) {
+        if at.index > self.log.high_water()
+            || self.log.high_water() < leader.first
+            || leader.settled == Some(at.index)
+        {
             return;
         }
         leader.settled = Some(at.index);
@@ -204,19 +205,10 @@ impl Replica {
         }
     }
 
-    /// Returns the log's known configurations, oldest first, without the initial one.
-    pub fn configurations(&self) -> impl Iterator<Item = &Configuration> {
-        self.configurations.known()
-    }
-
-    pub(crate) fn known_configurations(&self) -> &Configurations {
-        &self.configurations
-    }
-
     /// Returns the replicas on other nodes that are in a known earlier configuration, but not in the current one.
     fn former_members(&self) -> Vec<Member> {
         let now = self.membership.configuration();
-        let all = core::iter::once(&*self.formed).chain(self.configurations.known());
+        let all = core::iter::once(&**self.membership.initial()).chain(self.log.configurations().known());
         let members = all.flat_map(|then| then.members().into_iter().filter_map(|node| then.member(node)));
         let mut former: Vec<Member> =
             members.filter(|member| !now.names(*member) && member.node != self.config.node).collect();
@@ -227,35 +219,32 @@ impl Replica {
 
     /// Queues a removal notice if `node`, whose channel came up, is a former member. It may have missed its removal.
     pub(super) fn remind(&mut self, node: NodeId) {
-        if self.configurations.newest_at() == Position::ZERO {
+        if self.log.configured_at() == Position::ZERO {
             return; // the initial members have never changed
         }
         let former = self.former_members().into_iter().filter(|member| member.node == node);
-        self.reminds.extend(former.collect::<Vec<Member>>());
-        self.reminds.sort_unstable();
-        self.reminds.dedup();
+        self.notices.owe(former);
     }
 
     /// Sends removal notices to former members that have reconnected, or that this follower has not notified yet.
     /// Called when a heartbeat is due at the leader or arrives at a follower.
     pub(super) fn tell_former_members(&mut self, effects: &mut Effects) {
-        let at = self.configurations.newest_at();
-        if at == Position::ZERO || at.index > self.high_water || self.membership.configuration().is_joint() {
+        let at = self.log.configured_at();
+        if at == Position::ZERO
+            || at.index > self.log.high_water()
+            || self.membership.configuration().is_joint()
+        {
             return;
         }
-        if self.reminded != at && !self.is_leader() {
-            self.reminded = at;
-            *self.reminds = self.former_members();
+        if !self.notices.is_announced(at) && !self.is_leader() {
+            let former = self.former_members();
+            self.notices.announce(at, former);
         }
+        let Some(notices) = self.notices.used() else { return };
         // Some were queued under a configuration that has since been truncated, and may be members again.
         let now = self.membership.configuration();
-        let reminds = self
-            .reminds
-            .used()
-            .into_iter()
-            .flat_map(|all| all.drain(..))
-            .filter(|member| !now.names(*member));
-        effects.send_now.extend(reminds.map(|to| Outgoing { to, message: Free::Removed { by: at } }));
+        let owed = notices.take_owed().filter(|member| !now.names(*member));
+        effects.send_now.extend(owed.map(|to| Outgoing { to, message: Free::Removed { by: at } }));
     }
 
     /// Steps down, because a configuration in which this leader is no voter is committed. The most up-to-date voter is
@@ -277,8 +266,8 @@ impl Replica {
     /// Returns the last committed entry if its configuration lacks `member`. A member that was added after that entry
     /// does not count as removed. A member whose entry was truncated does.
     pub(super) fn removal_of(&self, member: Member) -> Option<Position> {
-        let (_, configuration) = self.configurations.at(self.high_water, &self.formed)?;
-        let at = Position::new(self.high_water, self.log.generation_at(self.high_water)?);
+        let (_, configuration) = self.configuration_at(self.log.high_water())?;
+        let at = Position::new(self.log.high_water(), self.log.generation_at(self.log.high_water())?);
         (at > member.added && !configuration.names(member)).then_some(at)
     }
 
@@ -289,40 +278,32 @@ impl Replica {
     /// leader counts this replica as a member, only that leader is believed.
     pub(super) fn on_removed(&mut self, clock: Clock, from: Member, by: Position, effects: &mut Effects) {
         // The notice is void if this replica was added after `by`, or has committed another entry there.
-        let contradicts = by.index <= self.high_water
+        let contradicts = by.index <= self.log.high_water()
             && (self.log.generation_at(by.index).is_some_and(|generation| generation != by.generation)
-                || self
-                    .configurations
-                    .at(by.index, &self.formed)
-                    .is_some_and(|(_, at)| at.names(self.member())));
+                || self.configuration_at(by.index).is_some_and(|(_, at)| at.names(self.member())));
         if self.is_leader() || by <= self.member().added || contradicts {
             return;
         }
-        self.dismissals.expire(clock.now, self.config.election_timeout);
-        let leader_agrees = |leader| leader == from.node || self.dismissals.has(leader);
-        if self.is_led(clock) && !self.leader.is_some_and(leader_agrees) {
+        self.expire_dismissals(clock.now);
+        let leader_agrees =
+            |leader| leader == from.node || self.notices.reporters().any(|node| node == leader);
+        if self.is_led(clock) && !self.contact.leader().is_some_and(leader_agrees) {
             return;
         }
-        self.dismissals.note(clock.now, from.node, by);
-        if self.dismissals.nodes().len() >= self.dismissals_needed() {
+        self.notices.report(clock.now, from.node, by);
+        if self.notices.reporters().len() >= self.dismissals_needed() {
             tidelog_types::Branch::ReplicaDismissed.mark();
             self.leave(by, effects);
-        } else if self.leader == Some(from.node) {
+        } else if self.contact.leader() == Some(from.node) {
             // This replica has no leader now, whatever the shard heartbeats say. It asks the others, which confirm the
             // removal.
             self.leadership_ended(clock, from.node, Some(self.generation), effects);
         }
     }
 
-    /// Whether a leader was heard recently, or this follower is quiesced.
-    pub(super) fn is_led(&self, clock: Clock) -> bool {
-        self.is_vouched()
-            || self.heard.is_some_and(|heard| clock.now.since(heard) < self.config.election_timeout)
-    }
-
     /// Returns the nodes that report this replica's removal, while they are too few for it to leave.
     pub fn dismissed_by(&self) -> impl Iterator<Item = NodeId> {
-        self.dismissals.nodes().filter(|_| !self.is_leader())
+        self.notices.reporters().filter(|_| !self.is_leader())
     }
 
     /// Asks nodes outside its configuration whether this replica is still a member. The members that it knows may also
@@ -345,12 +326,19 @@ impl Replica {
     /// Removes this replica, after an operator has confirmed a single node's removal notice. Returns false if there is
     /// no current notice, or if a leader counts the replica as a member.
     pub fn forget(&mut self, clock: Clock, effects: &mut Effects) -> bool {
-        self.dismissals.expire(clock.now, self.config.election_timeout);
+        self.expire_dismissals(clock.now);
         let told = self.dismissed_by().next().is_some() && !self.is_led(clock);
         if told {
-            self.leave(self.dismissals.by, effects);
+            self.leave(self.notices.removed_by(), effects);
         }
         told
+    }
+
+    /// Drops old reports of this replica's removal.
+    pub(super) fn expire_dismissals(&mut self, now: Monotonic) {
+        if let Some(notices) = self.notices.used() {
+            notices.expire_reports(now, self.config.election_timeout);
+        }
     }
 
     /// Returns how many nodes must report this replica's removal.

@@ -2,14 +2,35 @@
 //!
 //! The shard finds and reports the damage, and fetches the bytes. A repair is a log step with a ticket like any other.
 //! Entries count as undamaged when it is durable, and entries that were truncated meanwhile stay truncated.
-//! `replica/nack.rs` handles entries that no peer has.
+//!
+//! # Denials: how a candidate with damaged entries becomes leader
+//! Damaged entries at or below the high-water mark are committed, so the replica waits for their bytes. Damaged entries
+//! above it may be in no other log. Then no peer can supply them, and a replica with a shorter log does not get this
+//! replica's vote. So a damaged replica campaigns too, one election time-out later than the others. Once elected, it
+//! leads only when its log has no damage. Either the bytes are repaired, or so many voters deny the entry that no
+//! majority can ever have held it, and it is truncated ([`Replica::denied`]). If neither happens, the replica waits and
+//! campaigns again.
+//!
+//! No entry that was or can be committed is truncated. A denial counts only from a voter whose durable hard state has
+//! the candidate's generation, because that voter accepts no more entries from earlier leaders. The shard asks the
+//! voters, and this module counts. (The rule is that of Alagappan et al., "Protocol-Aware Recovery for Consensus-Based
+//! Storage", FAST 2018.)
 
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::membership::Member;
 use crate::message::Entries;
 use crate::state::damage::DamagedRange;
-use tidelog_types::{Clock, EntryMeta, Generation, Index, Position, RecordKind, Ticket};
+use tidelog_types::{Clock, EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
+
+/// The denials that an elected candidate with damage has collected.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Deciding {
+    /// The damaged entry that was denied.
+    at: Index,
+    /// The voters that denied it.
+    by: Vec<NodeId>,
+}
 
 impl Replica {
     /// Marks entries as damaged. Entries that are not in the log are ignored.
@@ -17,13 +38,13 @@ impl Replica {
         let DamagedRange { first, last, generation } = range;
         // Entries that are not kept any more cannot be damaged.
         let first = first.max(self.log.base().index.next());
-        let Some(last) = self.log.last_within(Position::new(last, generation)) else { return };
+        let Some(last) = self.log.generations().last_within(Position::new(last, generation)) else { return };
         let last = last.index;
         let there = self.log.generation_at(first) == Some(generation);
         if !there || first > last {
             return;
         }
-        self.damage.insert(first, last);
+        self.log.mark_damaged(first, last);
         tidelog_types::Branch::LeaderDamaged.mark_if(self.is_leader());
         // A leader stays in office. It does not count itself for damaged entries, and fetches them from peers. A sole
         // member has no peer to fetch from.
@@ -38,8 +59,8 @@ impl Replica {
     /// Returns the high-water mark of a sole member that cannot lead because of damage. Its durable entries are
     /// committed, and no peer can tell it so. Suspect entries may never have been durable.
     pub(super) fn committed_alone(&self) -> Index {
-        let suspect = self.damage.suspect_from(self.high_water.next());
-        suspect.map_or(self.tickets.index(), Index::prev).max(self.high_water)
+        let suspect = self.log.damage().suspect_from(self.log.high_water().next());
+        suspect.map_or(self.tickets.index(), Index::prev).max(self.log.high_water())
     }
 
     /// Takes verified entries from a peer. The ones that are damaged here become [`LogOpKind::Repair`] steps, for which
@@ -61,15 +82,15 @@ impl Replica {
             }
             let fits = these.iter().take_while(|entry| self.heal_meta(entry, came)).count();
             let Some(last) = fits.checked_sub(1).and_then(|at| these.get(at)) else {
-                self.note_malformed("an entry that contradicts the log around it");
+                self.incidents.note_malformed("an entry that contradicts the log around it");
                 continue;
             };
             if fits < these.len() {
-                self.note_malformed("an entry that contradicts the log around it");
+                self.incidents.note_malformed("an entry that contradicts the log around it");
             }
             let (first, last) = (first.position.index, last.position.index);
             let ticket = self.order(LogOpKind::Repair { first, last }, effects);
-            self.damage.repair(ticket, first, last);
+            self.log.begin_repair(ticket, first, last);
             taken += fits;
             tidelog_types::Branch::EntriesRepaired.mark();
         }
@@ -80,7 +101,7 @@ impl Replica {
     fn is_wanted_as(&self, entry: &EntryMeta) -> bool {
         let Position { index, generation } = entry.position;
         index >= self.kept_from()
-            && self.damage.is_wanted(index)
+            && self.log.damage().is_wanted(index)
             && self.log.generation_at(index) == Some(generation)
             && self.log.generation_at(index.prev()) == Some(entry.prev_generation)
     }
@@ -92,15 +113,10 @@ impl Replica {
             return false;
         }
         let index = entry.position.index;
-        let unknown = self.sessions.is_unknown(index) || self.configurations.is_unknown(index);
-        let fits = self.sessions.patch(entry, self.high_water).is_ok();
-        if fits {
-            self.stamp = self.stamp.max(entry.timestamp);
-            self.log_starts.push(entry);
-            self.log_starts.commit(self.high_water);
-            if let Some(change) = change.filter(|_| unknown) {
-                self.configurations.find(entry.position, change.configuration.clone());
-            }
+        let unknown = !self.log.knows(index) || self.log.configurations().is_unknown(index);
+        let fits = self.log.patch(entry).is_ok();
+        if let Some(change) = change.filter(|_| fits && unknown) {
+            self.log.patch_configuration(entry.position, change.configuration.clone());
         }
         fits
     }
@@ -108,7 +124,7 @@ impl Replica {
     /// Returns the first index that is kept after the pending low-water mark. Entries below it would be gone by the
     /// time a new repair is written.
     fn kept_from(&self) -> Index {
-        self.ordered.marks().1.unwrap_or(Index(1))
+        self.pending.low_water().unwrap_or(Index(1))
     }
 
     /// Returns the first damaged range for which no repair is in progress.
@@ -118,10 +134,10 @@ impl Replica {
 
     /// Like `repair_wanted`, from index `from` on. Used when no peer has the earlier entries.
     pub fn repair_wanted_from(&self, from: Index) -> Option<DamagedRange> {
-        let (first, last) = self.damage.wanted_from(from.max(self.kept_from()))?;
+        let (first, last) = self.log.damage().wanted_from(from.max(self.kept_from()))?;
         let generation = self.log.generation_at(first)?;
         // A request names only one generation.
-        let last = self.log.last_within(Position::new(last, generation))?.index;
+        let last = self.log.generations().last_within(Position::new(last, generation))?.index;
         Some(DamagedRange { first, last, generation })
     }
 
@@ -130,7 +146,7 @@ impl Replica {
     pub fn helpers(&self) -> Vec<Member> {
         let mut helpers: Vec<Member> = self.membership.members().collect();
         helpers.sort_unstable();
-        let first = self.repair_wanted().and_then(|lost| self.configurations.at(lost.first, &self.formed));
+        let first = self.repair_wanted().and_then(|lost| self.configuration_at(lost.first));
         for then in
             first.iter().flat_map(|(_, then)| then.voters().iter().filter_map(|node| then.member(*node)))
         {
@@ -139,7 +155,7 @@ impl Replica {
             }
         }
         // The configuration that names these may be damaged here, or may not be in this log yet.
-        let informant = self.incidents.informant.filter(|_| self.configurations.is_uncertain());
+        let informant = self.incidents.informant.filter(|_| self.log.configurations().is_uncertain());
         for other in informant.into_iter().chain(self.incidents.needs_snapshot) {
             helpers.retain(|member| member.node != other.node);
             helpers.push(other);
@@ -147,36 +163,11 @@ impl Replica {
         helpers
     }
 
-    /// How many entries are damaged.
-    pub fn damaged_entries(&self) -> u64 {
-        self.damage.count()
-    }
-
-    /// The number of damaged entries that are suspect.
-    pub fn suspect_entries(&self) -> u64 {
-        self.damage.suspects()
-    }
-
-    /// Whether the entry's effects are known, because it was read before it was damaged or has been repaired.
-    pub fn knows(&self, index: Index) -> bool {
-        !self.sessions.is_unknown(index)
-    }
-
-    /// Returns the first entry at or after `from` whose effects are unknown.
-    pub fn unknown_from(&self, from: Index) -> Option<Index> {
-        self.sessions.unknown().first_from(from).map(|(first, _)| first)
-    }
-
     /// Returns the last entry that a state machine at `applied` may apply: committed, durable here, and with no damage
     /// in between. Damage to entries that are already applied does not matter.
     pub fn applicable_behind(&self, applied: Index) -> Index {
-        let end = self.high_water.min(self.counted());
-        self.damage.first_from(applied.next()).map_or(end, |lost| end.min(lost.prev()))
-    }
-
-    /// Returns the first damaged entry at or after `from`.
-    pub fn damaged_from(&self, from: Index) -> Option<Index> {
-        self.damage.first_from(from)
+        let end = self.log.high_water().min(self.counted());
+        self.log.damaged_from(applied.next()).map_or(end, |lost| end.min(lost.prev()))
     }
 
     /// Returns the last index up to which this replica can supply the requested entries, which must be durable,
@@ -185,8 +176,8 @@ impl Replica {
         if self.log.generation_at(first) != Some(generation) || first <= self.log.base().index {
             return None;
         }
-        let whole = self.damage.first_from(first).map_or(Index(u64::MAX), Index::prev);
-        let last = self.log.last_within(Position::new(last, generation))?.index;
+        let whole = self.log.damaged_from(first).map_or(Index(u64::MAX), Index::prev);
+        let last = self.log.generations().last_within(Position::new(last, generation))?.index;
         let last = last.min(whole).min(self.tickets.index());
         (first <= last).then_some(last)
     }
@@ -195,7 +186,7 @@ impl Replica {
     /// entries that are removed or damaged here are skipped, because the peer needs the later ones too.
     pub fn can_give_of(&self, first: Index, last: Index, generation: Generation) -> Option<(Index, Index)> {
         let mut from = first.max(self.log.base().index.next());
-        if let Some((_, end)) = self.damage.run_from(from).filter(|(lost, _)| *lost == from) {
+        if let Some((_, end)) = self.log.damage().run_from(from).filter(|(lost, _)| *lost == from) {
             from = end.next();
         }
         self.can_give(from, last, generation).map(|last| (from, last))
@@ -204,29 +195,85 @@ impl Replica {
     /// The last index that this replica may count as durable here: damage above the high-water mark holds it
     /// back.
     pub(super) fn counted(&self) -> Index {
-        let held = self.damage.first_from(self.high_water.next());
+        let held = self.log.damaged_from(self.log.high_water().next());
         held.map_or(self.tickets.index(), |first| self.tickets.index().min(first.prev()))
     }
 
     /// The last entry up to `end` that may be confirmed, and the ticket to wait for.
     pub(super) fn confirmable(&self, end: Index) -> (Index, Ticket) {
-        let above = self.high_water.next();
-        let end = self.damage.wanted_from(above).map_or(end, |(first, _)| end.min(first.prev()));
-        (end, self.tickets.covering(end).max(self.damage.covering(above, end)))
-    }
-
-    /// Completes the repairs whose tickets are durable.
-    pub(super) fn repairs_durable(&mut self, ticket: Ticket) {
-        if let Some(damage) = self.damage.used() {
-            damage.report(ticket);
-        }
+        let above = self.log.high_water().next();
+        let end = self.log.damage().wanted_from(above).map_or(end, |(first, _)| end.min(first.prev()));
+        (end, self.tickets.covering(end).max(self.log.damage().covering(above, end)))
     }
 
     /// Whether a leader has had unrepaired damage above its high-water mark for an election time-out. Nothing after the
     /// damage can be sent or committed, so another replica should lead, with or without these entries.
     pub(super) fn is_crippled(&mut self, clock: Clock) -> bool {
-        let since =
-            self.damage.used().and_then(|damage| damage.lasts_from(self.high_water.next(), clock.now));
+        let since = self.log.blocked_since(clock.now);
         since.is_some_and(|since| clock.now.since(since) >= self.config.election_timeout)
+    }
+
+    /// Whether this replica is elected, but cannot lead until its damaged entries are repaired or denied. The shard
+    /// must ask all other voters for them at once ([`Replica::repair_wanted`]).
+    pub fn is_deciding(&self) -> bool {
+        matches!(&self.state, State::Candidate { deciding: Some(_), .. })
+    }
+
+    /// Handles a denial of `entry` by `from` ([`crate::Log::denies`]), whose durable generation is `promised`.
+    pub fn denied(
+        &mut self,
+        clock: Clock,
+        from: Member,
+        entry: Position,
+        promised: Generation,
+        effects: &mut Effects,
+    ) {
+        let wanted = entry.index > self.log.high_water()
+            && self.log.damage().is_wanted(entry.index)
+            && self.log.contains(entry);
+        if !wanted || promised != self.generation || self.log.configurations().is_uncertain() {
+            return;
+        }
+        // Only the members at that entry count, not those that were added later.
+        let Some((_, configuration)) = self.configuration_at(entry.index) else { return };
+        if !configuration.names(from) {
+            return;
+        }
+        let State::Candidate { deciding: Some(deciding), .. } = &mut self.state else { return };
+        if deciding.at != entry.index {
+            **deciding = Deciding { at: entry.index, by: Vec::new() };
+        }
+        if !deciding.by.contains(&from.node) {
+            deciding.by.push(from.node);
+        }
+        if configuration.is_denied(|node| deciding.by.contains(&node)) {
+            self.cut(clock, entry.index.prev(), effects);
+            self.elected(clock, effects);
+            tidelog_types::Branch::CutByDenials.mark();
+        }
+    }
+
+    /// Truncates, at the only voter, a write that was torn when its previous run ended. No other voter can have the
+    /// entries, and the caller knows that no learner has them. Returns the first truncated index.
+    ///
+    /// The write may have been complete, and damaged later. So a new era begins.
+    pub fn cut_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
+        let first = self
+            .log
+            .damage()
+            .torn
+            .filter(|first| *first > self.log.high_water() && self.log.damage().is_wanted(*first))?;
+        let now = self.configuration();
+        let is_only_voter = self.membership.is_voting() && now.voters().len() == 1 && !now.is_joint();
+        if !is_only_voter
+            || self.log.configurations().is_uncertain()
+            || self.log.configured_at().index >= first
+        {
+            return None;
+        }
+        self.promise(clock, self.generation.plus_eras(1), None, effects);
+        self.cut(clock, first.prev(), effects);
+        self.timer.expire_at(clock.now);
+        Some(first)
     }
 }

@@ -10,14 +10,12 @@
 //! log without clients' entries is never shortened by age, because each log start would sooner or later cause the next
 //! one.
 
-use super::catch_up::Beginning;
 use super::leader::Entry;
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
-use tidelog_types::memory::Unused;
-use tidelog_types::{Clock, EntryMeta, Index, Monotonic, NodeId, Position, RecordKind, ReplicatedMs, Ticket};
+use tidelog_types::{Clock, EntryMeta, Index, Monotonic, NodeId, Position, RecordKind, ReplicatedMs};
 
 /// The retention limits of a log that needs no snapshot. Without a limit, everything is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -49,45 +47,23 @@ pub struct Peer {
     pub needs_snapshot: bool,
 }
 
-/// This node's marks that are not durable yet.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Ordered {
-    pub(super) snapshot: Option<(Ticket, Position)>,
-    pub(super) low_water: Option<(Ticket, Index)>,
-}
-
-impl Unused for Ordered {
-    const UNUSED: &Ordered = &Ordered { snapshot: None, low_water: None };
-}
-
-impl Ordered {
-    /// Returns the pending snapshot mark and the pending low-water mark.
-    pub(super) fn marks(&self) -> (Option<Position>, Option<Index>) {
-        (self.snapshot.map(|(_, covered)| covered), self.low_water.map(|(_, first)| first))
-    }
-}
-
 impl Replica {
     /// Returns the first index that readers may see: the committed log start, or 1 if there is none. The low-water mark
     /// may be higher (a snapshot covers the rest) or lower (something still needs the bytes).
     pub fn log_start(&self) -> Index {
-        let start = self.beginning.as_deref().map_or(self.log_starts.committed(), Beginning::log_start);
+        let start =
+            self.pending.replaced_log().map_or(self.log.starts().committed(), |replaced| replaced.log_start);
         start.max(Index(1))
-    }
-
-    /// The last entry that this node's durable snapshot covers; [`Position::ZERO`] if there is none.
-    pub fn snapshot(&self) -> Position {
-        self.snapshot
     }
 
     /// Whether a snapshot mark or a base is not durable yet.
     pub fn is_marking(&self) -> bool {
-        self.ordered.snapshot.is_some() || self.beginning.is_some()
+        self.pending.snapshot().is_some() || self.pending.has_base()
     }
 
     /// Whether a low-water mark or a base is not durable yet.
     pub fn is_raising(&self) -> bool {
-        self.ordered.low_water.is_some() || self.beginning.is_some()
+        self.pending.low_water().is_some() || self.pending.has_base()
     }
 
     /// Returns the protocol's part of a snapshot up to `covered`. Returns `None` if the sessions or the members at that
@@ -96,43 +72,26 @@ impl Replica {
     /// # Panics
     /// If `covered` is not an entry that may be applied here.
     pub fn snapshot_meta_at(&self, covered: Index) -> Option<SnapshotMeta> {
-        let applicable = self.high_water.min(self.counted());
+        let applicable = self.log.high_water().min(self.counted());
         assert!(covered <= applicable, "a snapshot covers what may be applied: {covered}");
-        self.meta_at(covered)
+        self.log.meta_at(covered, self.membership.initial())
     }
 
-    /// Like `snapshot_meta_at`, for any entry of the log.
-    pub(super) fn meta_at(&self, covered: Index) -> Option<SnapshotMeta> {
-        Some(SnapshotMeta {
-            position: Position::new(covered, self.log.generation_at(covered)?),
-            stamp: self.stamp,
-            log_start: self.log_starts.committed().min(covered),
-            configuration: self.configurations.at(covered, &self.formed)?,
-            runs: self.log.runs_to(covered),
-            sessions: self.sessions.as_of(covered)?,
-        })
-    }
-
-    /// Restores the effects of unknown entries from this node's durable snapshot, which covers them. Returns false, and
-    /// changes nothing, if the snapshot is of another log.
+    /// Restores the effects of unknown entries from this node's durable snapshot, which covers them. Call it before the
+    /// first input. Returns false, and changes nothing, if the snapshot is of another log.
     pub fn recall(&mut self, meta: &SnapshotMeta) -> bool {
-        let end = meta.position();
-        if end != self.snapshot || !self.sessions.recall(&meta.sessions, end.index, self.high_water) {
-            return false;
+        let fits = self.log.recall_snapshot(meta);
+        if fits {
+            self.follow_configuration(Monotonic(0)); // only a leader needs the time
         }
-        self.log.recall(&meta.runs);
-        self.stamp = self.stamp.max(meta.stamp);
-        self.log_starts.raise(meta.log_start);
-        self.configurations.recall(&meta.configuration, end.index);
-        self.follow_configuration(self.silent_until);
-        true
+        fits
     }
 
     /// Whether a snapshot up to `covered` can be marked: this log has that entry and will keep it. A pending low-water
     /// mark counts, because it reaches the WAL before the snapshot mark.
     pub fn takes_snapshot(&self, covered: Position) -> bool {
-        let kept = self.ordered.low_water.is_none_or(|(_, first)| covered.index >= first.prev());
-        kept && self.log.generation_at(covered.index) == Some(covered.generation)
+        let kept = self.pending.low_water().is_none_or(|first| covered.index >= first.prev());
+        kept && self.log.contains(covered)
     }
 
     /// Emits the mark for a snapshot up to `covered`, which the shard has made durable and read back. The snapshot is
@@ -142,13 +101,13 @@ impl Replica {
     /// If it covers no more than the last snapshot, or more than is committed, or another mark is pending, or
     /// [`Self::takes_snapshot`] returns false.
     pub fn snapshot_taken(&mut self, covered: Position, effects: &mut Effects) {
-        assert!(self.ordered.snapshot.is_none(), "one snapshot mark at a time");
-        assert!(covered.index > self.snapshot.index, "a snapshot covers more than the one before");
+        assert!(self.pending.snapshot().is_none(), "one snapshot mark at a time");
+        assert!(covered.index > self.log.snapshot().index, "a snapshot covers more than the one before");
         // The snapshot is of applied entries, so later damage to them does not matter.
-        assert!(covered.index <= self.high_water, "a snapshot covers what is committed");
+        assert!(covered.index <= self.log.high_water(), "a snapshot covers what is committed");
         assert!(self.takes_snapshot(covered), "a snapshot is of this log: {covered:?}");
         let ticket = self.order(LogOpKind::SnapshotMark { covered }, effects);
-        self.ordered.snapshot = Some((ticket, covered));
+        self.pending.set_snapshot(ticket, covered);
     }
 
     /// Raises the low-water mark, because entries below `first` are no longer needed here. The mark takes effect when
@@ -158,53 +117,29 @@ impl Replica {
     /// If the mark does not rise, another one is pending, or neither the durable snapshot nor the committed log start
     /// covers the removed entries (invariants 2, 10).
     pub fn raise_low_water(&mut self, first: Index, effects: &mut Effects) {
-        assert!(self.ordered.low_water.is_none(), "one low-water mark at a time");
+        assert!(self.pending.low_water().is_none(), "one low-water mark at a time");
         let marks = self.marks();
         assert!(first > marks.low_water, "a low-water mark never goes back (invariant 2)");
-        let covered = self.snapshot.index.next().max(self.log_starts.committed());
+        let covered = self.log.snapshot().index.next().max(self.log.starts().committed());
         assert!(first <= covered, "entries below {first} are not covered: {covered} (invariant 10)");
         assert!(first.prev() <= marks.high_water, "what is not committed is kept");
         let ticket = self.order(LogOpKind::LowWater { first }, effects);
-        self.ordered.low_water = Some((ticket, first));
-    }
-
-    /// Applies the pending marks whose tickets are durable.
-    pub(super) fn settle_marks(&mut self) {
-        if let Some((ticket, covered)) = self.ordered.snapshot
-            && self.tickets.is_durable(ticket)
-        {
-            self.ordered.snapshot = None;
-            self.snapshot = covered;
-        }
-        if let Some((ticket, first)) = self.ordered.low_water
-            && self.tickets.is_durable(ticket)
-        {
-            self.ordered.low_water = None;
-            self.log.begin_behind(first.prev());
-            self.log_size.begin_at(first);
-            if let Some(damage) = self.damage.used() {
-                damage.let_go(first);
-            }
-            self.configurations.forget(first.prev(), self.high_water);
-        }
+        self.pending.set_low_water(ticket, first);
     }
 
     /// Proposes a later log start if `retention` requires one. Its log step is among the effects. Only a leader
     /// proposes, one log start at a time, only over committed entries, and only if the log has clients' entries.
     pub fn retain(&mut self, clock: Clock, retention: Retention, effects: &mut Effects) -> Option<EntryMeta> {
         let now = self.agreed_time(clock)?;
-        if self.log_starts.is_pending() || self.is_full(0) || self.hands_over() {
+        if self.log.starts().is_pending() || self.is_full(0) || self.hands_over() {
             return None;
         }
-        let by_bytes = retention.bytes.map(|bytes| self.log_size.first_within_bytes(bytes));
-        let by_age = retention.age.map(|age| {
-            let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-            now.0.checked_sub(age).map_or(Index::ZERO, |time| self.log_size.first_after(ReplicatedMs(time)))
-        });
+        let by_bytes = retention.bytes.map(|bytes| self.log.first_within_bytes(bytes));
+        let by_age = retention.age.map(|age| self.log.first_younger_at(now, age));
         let wanted = by_bytes.unwrap_or(Index::ZERO).max(by_age.unwrap_or(Index::ZERO));
-        let first = wanted.min(self.high_water.next());
+        let first = wanted.min(self.log.high_water().next());
         let begin = self.log_start().max(self.marks().low_water);
-        if first <= begin || !self.log_size.has_clients_from(begin) {
+        if first <= begin || !self.log.size().has_clients_from(begin) {
             return None;
         }
         let entry = self.extend(clock, Entry { log_start: Some(first), ..Entry::of(RecordKind::LogStart) });
@@ -214,18 +149,13 @@ impl Replica {
 
     /// Whether the log has clients' entries that a later log start could release.
     pub fn may_expire(&self) -> bool {
-        self.log_size.has_clients_from(self.log_start().max(self.log.base().index.next()))
-    }
-
-    /// The newest timestamp that this log has had.
-    pub fn newest_timestamp(&self) -> ReplicatedMs {
-        self.stamp
+        self.log.size().has_clients_from(self.log_start().max(self.log.base().index.next()))
     }
 
     /// Returns the current replicated time, or `None` if this replica does not lead.
     fn agreed_time(&mut self, clock: Clock) -> Option<ReplicatedMs> {
         let State::Leader(leader) = &mut self.state else { return None };
-        Some(leader.stamp(clock, self.stamp, &self.membership))
+        Some(leader.stamp(clock, self.log.newest_timestamp(), &self.membership))
     }
 
     /// The peers as this leader sees them; none if it does not lead.
@@ -236,30 +166,6 @@ impl Replica {
             moved: progress.moved(),
             needs_snapshot: progress.is_short() && !self.gives_base(),
         })
-    }
-
-    /// Bytes of the log from `first` to its end, or a little more.
-    pub fn bytes_from(&self, first: Index) -> u64 {
-        self.log_size.bytes_from(first)
-    }
-
-    /// Milliseconds of replicated time from the entry `first` to the last one, or a little more.
-    pub fn ms_from(&self, first: Index) -> u64 {
-        self.log_size.ms_from(first)
-    }
-
-    /// Returns the first index from which the log is at most `bytes` long, as far as is known.
-    pub fn first_within_bytes(&self, bytes: u64) -> Index {
-        self.log_size.first_within_bytes(bytes)
-    }
-
-    /// Returns the first index that is less than `age` older than the last entry, as far as is known.
-    pub fn first_younger_than(&self, age: Duration) -> Index {
-        let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        self.stamp
-            .0
-            .checked_sub(age)
-            .map_or(Index::ZERO, |time| self.log_size.first_after(ReplicatedMs(time)))
     }
 }
 
@@ -349,12 +255,12 @@ mod tests {
         r.low_water(Index(4));
         assert!(r.check().is_ok());
         let mut replica = new(r);
-        assert_eq!((replica.damaged_entries(), replica.unknown_from(Index(1))), (0, Some(Index(2))));
+        assert_eq!((replica.log.damaged_entries(), replica.log.unknown_from(Index(1))), (0, Some(Index(2))));
         assert!(!replica.may_stand(), "it does not know its sessions");
         assert!(!replica.recall(&other), "of another log");
         assert!(replica.recall(&meta) && replica.may_stand());
-        assert_eq!(replica.unknown_from(Index(1)), None);
-        assert_eq!(replica.sessions, opened(false).sessions);
+        assert_eq!(replica.log.unknown_from(Index(1)), None);
+        assert_eq!(replica.log.sessions(), opened(false).log.sessions());
     }
 
     #[test]
@@ -365,7 +271,7 @@ mod tests {
         let meta = replica.snapshot_meta_at(Index(2)).unwrap();
         let mut again = Restored::behind(SnapshotMeta::decode(&meta.encode()).unwrap(), Position::ZERO);
         assert_eq!(
-            (again.last(), again.high_water, again.stamp),
+            (again.last(), again.log.high_water(), again.log.newest_timestamp()),
             (meta.position(), Index(2), ReplicatedMs(20))
         );
         again.entry(&entry(3, 1, 1));

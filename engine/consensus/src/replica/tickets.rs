@@ -3,10 +3,8 @@
 //! An index can be truncated and reused while an older write of it is still in flight. So a completion names the step,
 //! not the index, and credits only entries that were not truncated since. [`Tickets::index`] never counts an entry
 //! whose own write has not been reported. This module does not know the entries. Messages that wait for a ticket are
-//! checked again before they are sent ([`Replica::release`]).
+//! checked again before they are sent ([`crate::Replica::release`]).
 
-use super::{Replica, State};
-use crate::message::Asserting;
 use std::collections::VecDeque;
 use tidelog_types::memory::{Prefetch, Rare};
 use tidelog_types::{Generation, Index, Ticket};
@@ -127,28 +125,6 @@ impl Tickets {
     pub(super) fn shrink(&mut self) {
         self.pending.shrink_to_fit();
         self.promises.shrink_if(VecDeque::is_empty);
-    }
-}
-
-impl Replica {
-    /// Whether a message whose ticket is now durable may still be sent. Its assertions must still be true.
-    pub fn release(&self, message: &Asserting) -> bool {
-        // The leader takes an answer as a sign that this replica follows it, until it hears otherwise. A refusal to an
-        // earlier leader has round 0.
-        let follows = |round: u64| round == 0 || self.leader.is_some();
-        // The confirmed entries may have been damaged while the message waited.
-        let is_whole =
-            |matched: Index| self.damage.first_from(self.high_water.next()).is_none_or(|lost| matched < lost);
-        message.generation() == self.generation
-            && !self.barred
-            && !self.removed
-            && match *message {
-                Asserting::Vote { .. } => matches!(self.state, State::Candidate { .. }),
-                Asserting::VoteReply { .. } => true,
-                Asserting::AppendReply { matched, round, .. }
-                | Asserting::HeartbeatReply { matched, round, .. } => follows(round) && is_whole(matched),
-                Asserting::AppendRefused { round, .. } => follows(round),
-            }
     }
 }
 

@@ -11,20 +11,31 @@
 //!
 //! Safety does not depend on any of this: the target needs its votes like any candidate, and the old leader
 //! leads until the vote request arrives.
+//!
+//! # Transfers on a stalled disk
+//! A hung disk reports no error. Its leader acknowledges nothing, but keeps sending heartbeats. So the shard watches
+//! the age of the oldest write that is not durable, and tells the replica ([`crate::Environment::disk`]). A replica with
+//! a stalled disk grants no pre-vote and does not campaign. If it leads, and the other voters with steady disks are a
+//! majority, it asks the most up-to-date of them to campaign. It remains leader until that voter's vote request
+//! arrives. The transfer writes nothing. Without such a majority the replica remains leader, because no other would do
+//! better.
 
 use super::progress::Progress;
 use super::{Replica, State};
+use crate::codec::NUMBER_MAX;
 use crate::disk::Health;
 use crate::effects::{Effects, Outgoing};
 use crate::membership::Member;
 use crate::message::Free;
 use crate::no_transfer::NoTransfer;
 use core::cmp::Reverse;
-use core::time::Duration;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 
 /// The final stage begins once the target finishes a catch-up round within the election time-out divided by this.
 const ROUND_PART: u32 = 4;
+/// A peer's disk is steady while its oldest write is younger than the stall time-out divided by this. Without the
+/// margin, leadership would rotate among nodes whose disks are shared or equally slow.
+const STEADY_PART: u32 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
@@ -66,6 +77,26 @@ impl Transfers {
     pub(super) fn is_under_way(&self) -> bool {
         self.under_way.is_some()
     }
+
+    /// Returns the target of the transfer in progress.
+    pub(super) fn target(&self) -> Option<NodeId> {
+        self.under_way.as_ref().map(|transfer| transfer.to)
+    }
+}
+
+/// A leader's attempt to transfer leadership because its disk has stalled.
+#[derive(Clone, Debug, Default)]
+pub(super) struct HandOver {
+    /// The follower that is asked to campaign, and since when.
+    to: Option<(NodeId, Monotonic)>,
+    /// Followers that were asked earlier and did not campaign.
+    in_vain: Vec<NodeId>,
+}
+
+impl HandOver {
+    pub(super) fn target(&self) -> Option<NodeId> {
+        self.to.map(|(node, _)| node)
+    }
 }
 
 impl Replica {
@@ -82,7 +113,7 @@ impl Replica {
         effects: &mut Effects,
     ) -> Result<NodeId, NoTransfer> {
         let State::Leader(leader) = &self.state else {
-            return Err(NoTransfer::NotLeader { hint: self.leader });
+            return Err(NoTransfer::NotLeader { hint: self.contact.leader() });
         };
         if let Some(running) = &leader.transfers.under_way {
             let same = to.is_none_or(|to| to == running.to);
@@ -108,22 +139,9 @@ impl Replica {
         Ok(to)
     }
 
-    /// Returns the target of the transfer in progress.
-    pub fn transferring_to(&self) -> Option<NodeId> {
-        match &self.state {
-            State::Leader(leader) => leader.transfers.under_way.as_ref().map(|transfer| transfer.to),
-            _ => None,
-        }
-    }
-
-    /// The election time-out that this replica was given.
-    pub fn election_timeout(&self) -> Duration {
-        self.config.election_timeout
-    }
-
     /// Whether a peer answers, and its disk takes writes.
     fn answers(&self, clock: Clock, peer: &Progress) -> bool {
-        let oldest_max = self.config.stall_timeout / super::hand_over::STEADY_PART;
+        let oldest_max = self.config.stall_timeout / STEADY_PART;
         !peer.is_down() && peer.is_steady(clock.now, self.config.election_timeout, oldest_max)
     }
 
@@ -135,7 +153,7 @@ impl Replica {
     /// Whether a transfer to `node` may begin.
     fn may_take_over(&self, clock: Clock, node: NodeId) -> Result<(), NoTransfer> {
         let configuration = self.membership.configuration();
-        if configuration.is_joint() || self.configurations.newest_at().index > self.high_water {
+        if configuration.is_joint() || self.log.configured_at().index > self.log.high_water() {
             return Err(NoTransfer::Changing);
         }
         let progress = |node: NodeId| {
@@ -152,7 +170,7 @@ impl Replica {
         }
         let votes = |voter: NodeId| match progress(voter) {
             Some(peer) => self.answers(clock, peer),
-            None => voter == self.config.node && self.disk.health != Health::Stalled,
+            None => voter == self.config.node && self.environment.disk.health != Health::Stalled,
         };
         if configuration.is_won(votes) { Ok(()) } else { Err(NoTransfer::NoQuorum) }
     }
@@ -211,7 +229,7 @@ impl Replica {
 
     /// Advances or aborts the transfer, after input or at its deadline.
     pub(super) fn go_on_transferring(&mut self, clock: Clock, effects: &mut Effects) {
-        let (last, committed) = (self.log.last().index, self.high_water);
+        let (last, committed) = (self.log.last().index, self.log.high_water());
         let (now, timeout, generation) = (clock.now, self.config.election_timeout, self.generation);
         let State::Leader(leader) = &mut self.state else { return };
         let Some(transfer) = &mut leader.transfers.under_way else { return };
@@ -272,6 +290,80 @@ impl Replica {
         if generation == self.generation && leader.transfers.under_way.take_if(this).is_some() {
             effects.transfer_aborted = Some(NoTransfer::Refused(from));
             tidelog_types::Branch::TransferRefused.mark();
+        }
+    }
+
+    /// Transfers leadership if the own disk has stalled and a transfer would help. Called at each heartbeat, which
+    /// repeats the request. The target has one election time-out to send its vote request; then another follower is
+    /// asked.
+    pub(super) fn weigh_disk(&mut self, clock: Clock, effects: &mut Effects) {
+        let State::Leader(leader) = &mut self.state else { return };
+        if leader.transfers.is_under_way() {
+            return; // the planned transfer ends soon, and two targets would split the votes
+        }
+        let timeout = self.config.election_timeout;
+        let oldest_max = self.config.stall_timeout / STEADY_PART;
+        let stalled = self.environment.disk.health == Health::Stalled;
+        let steady = leader
+            .progress
+            .iter()
+            .filter(|(_, peer)| stalled && peer.is_steady(clock.now, timeout, oldest_max))
+            .filter(|(to, _)| self.membership.configuration().is_voter(to.node));
+        // Prefer peers that did not stall recently, and among those the most up-to-date.
+        let health = |peer: &Progress| peer.disk.map_or(Health::Behind, |disk| disk.health);
+        let mut steady: Vec<_> =
+            steady.map(|(node, peer)| (health(peer), Reverse(peer.matched()), node.node)).collect();
+        steady.sort_unstable();
+        let is_steady = |node: NodeId| steady.iter().any(|(_, _, peer)| *peer == node);
+        if !self.membership.configuration().is_won(is_steady) {
+            leader.hand_over = HandOver::default();
+            return;
+        }
+        let HandOver { to, mut in_vain } = core::mem::take(&mut leader.hand_over);
+        let waits =
+            |(node, since): &(NodeId, Monotonic)| clock.now.since(*since) < timeout && is_steady(*node);
+        let to = to.filter(waits).or_else(|| {
+            in_vain.extend(to.map(|(node, _)| node));
+            if steady.iter().all(|(_, _, node)| in_vain.contains(node)) {
+                in_vain.clear();
+            }
+            let next = steady.iter().find(|(_, _, node)| !in_vain.contains(node));
+            next.map(|(_, _, node)| (*node, clock.now))
+        });
+        if let Some(to) = to.and_then(|(to, _)| self.membership.configuration().member(to)) {
+            leader.hands_on = true;
+            let message = Free::HandOver { generation: self.generation, transfer: 0 };
+            effects.send_now.push(Outgoing { to, message });
+            tidelog_types::Branch::StalledHandOver.mark();
+        }
+        leader.hand_over = HandOver { to, in_vain };
+    }
+
+    /// Handles the leader's request to campaign. `transfer` is the number of a planned transfer, or 0 if the leader's
+    /// disk has stalled. A late or duplicate request has an outdated generation.
+    pub(super) fn on_hand_over(
+        &mut self,
+        clock: Clock,
+        from: Member,
+        generation: Generation,
+        transfer: u64,
+        effects: &mut Effects,
+    ) {
+        let follows = generation == self.generation
+            && self.contact.leader() == Some(from.node)
+            && matches!(self.state, State::Follower);
+        let able = self.stands()
+            && !self.log.is_damaged()
+            && self.environment.disk.health != Health::Stalled
+            && self.may_stand()
+            && !self.barred
+            && generation.0 < NUMBER_MAX;
+        if follows && able {
+            self.stand(clock, true, effects);
+        } else if follows && transfer > 0 {
+            // Tell the leader at once, because it accepts no appends meanwhile.
+            let message = Free::HandOverRefused { generation, transfer };
+            effects.send_now.push(Outgoing { to: from, message });
         }
     }
 }

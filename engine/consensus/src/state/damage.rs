@@ -5,7 +5,7 @@
 //! counted towards a commit. It is **absent** where this replica needs the bytes: nothing at or after it is applied,
 //! and above the high-water mark it holds back the replica's confirmations, including a leader's own. A damaged replica
 //! does not begin to lead: it could not replicate the entries, and it may not know the sessions that they opened or
-//! used. `replica/nack.rs` describes how it can still become leader.
+//! used. `replica/repair.rs` describes how it can still become leader.
 //!
 //! A *suspect* entry is damaged, and it cannot be told whether it was ever durable. This module does not know
 //! where the bytes come from; `replica/repair.rs` does.

@@ -1,308 +1,683 @@
-//! A partition's log as the protocol sees it: the generation of each index, and no bytes.
+//! A partition's log as the protocol sees it: everything that follows from its entries, and no bytes.
 //!
-//! The log is kept as runs of one generation, so a log of any length costs sixteen bytes for each leadership that wrote
-//! into it. It includes entries that are not durable yet. It begins after its *base*, the entry before the first one
-//! kept (index 0 for a log that was never shortened). Log matching can use the base, but no entry below it. Some
-//! generations from below the base are remembered for answering retries ([`RUNS_BELOW_MAX`]).
+//! The parts must describe the same entries, so only [`Log`] changes them: an append, a truncation, a repair or a base
+//! reaches all of them at once. A running replica and the replay of a WAL ([`crate::Restored`]) use the same
+//! operations.
 //!
-//! Indexes have no gaps and generations never fall; assertions check both. The log does not know which entries are
-//! committed, so the caller must never move the base above the high-water mark.
+//! The log includes entries that are not durable yet, and does not know which these are. It does not know the roles
+//! either: the caller decides whether an entry may be appended, committed or truncated.
 
-use tidelog_types::memory::Prefetch;
-use tidelog_types::{Generation, Index, Position};
+use crate::codec::{DecodeError, Input, put};
+use crate::membership::{Configuration, Reconfiguration};
+use crate::state::base::Base;
+use crate::state::checkpoint::LoadError;
+use crate::state::configurations::Configurations;
+use crate::state::damage::Damage;
+use crate::state::generations::{Generations, Run};
+use crate::state::index_set::IndexSet;
+use crate::state::log_size::LogSize;
+use crate::state::log_start::LogStarts;
+use crate::state::sessions::{Fault, Sessions};
+use crate::state::snapshot_meta::SnapshotMeta;
+use core::time::Duration;
+use std::sync::Arc;
+use tidelog_types::memory::{Prefetch, Rare};
+use tidelog_types::{
+    EntryMeta, Generation, Index, Monotonic, Position, RecordKind, ReplicatedMs, ResourceId, SessionRef,
+    Ticket,
+};
 
-/// Most runs remembered that lie wholly below the base.
-pub(crate) const RUNS_BELOW_MAX: usize = 1024;
-
-/// Entries of one generation: they begin here and end before the next run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Run {
-    pub(crate) first: Index,
-    pub(crate) generation: Generation,
-}
-
-/// Index to generation, from the base on.
+/// The log of one replica, without the entries' bytes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Log {
-    /// Ascending in both fields, strictly. One of them holds the base, unless that is index 0.
-    runs: Vec<Run>,
-    /// The entry before the first one kept.
-    base: Position,
-    last: Index,
+pub struct Log {
+    generations: Generations,
+    sessions: Sessions,
+    configurations: Configurations,
+    damage: Rare<Damage>,
+    starts: LogStarts,
+    size: LogSize,
+    /// An upper bound on the timestamp of every entry that was ever in this log.
+    stamp: ReplicatedMs,
+    /// The commit index, at most the last index. It never falls.
+    high_water: Index,
+    /// The last entry that a durable snapshot of this node covers.
+    snapshot: Position,
 }
 
+// Queries.
 impl Log {
-    /// Creates a log without entries after `base`. `runs` are the known runs up to and including the base's.
-    pub(crate) fn at(base: Position, runs: Vec<Run>) -> Log {
-        let log = Log { runs, base, last: base.index };
-        assert!(log.last() == base, "the base is the last entry that the runs tell of");
-        log
-    }
-
-    /// Rebuilds a saved log. Returns `None` if the parts are inconsistent.
-    pub(crate) fn of_saved(runs: Vec<Run>, base: Index, last: Index) -> Option<Log> {
-        let rising = runs.is_sorted_by(|a, b| a.first < b.first && a.generation < b.generation);
-        let begins = runs.first().is_none_or(|run| {
-            run.first >= Index(1) && run.first <= base.max(Index(1)) && run.generation > Generation::ZERO
-        });
-        let ends = runs.last().is_none_or(|run| run.first <= last);
-        if !rising || !begins || !ends || runs.is_empty() != (last == Index::ZERO) || base > last {
-            return None;
-        }
-        let mut log = Log { runs, base: Position::ZERO, last };
-        log.base = Position::new(base, log.remembered_generation(base)?);
-        Some(log)
+    /// The last entry, or the base if the log is empty.
+    pub fn last(&self) -> Position {
+        self.generations.last()
     }
 
     /// The entry before the first one kept.
     pub(crate) fn base(&self) -> Position {
-        self.base
+        self.generations.base()
     }
 
-    /// The runs up to `index`, which is in the log or its base.
-    pub(crate) fn runs_to(&self, index: Index) -> Vec<Run> {
-        self.runs.iter().take_while(|run| run.first <= index).copied().collect()
+    pub(crate) fn high_water(&self) -> Index {
+        self.high_water
     }
 
-    /// The last entry, or the base if the log is empty.
-    pub(crate) fn last(&self) -> Position {
-        Position::new(self.last, self.runs.last().map_or(Generation::ZERO, |run| run.generation))
+    /// The last entry that this node's durable snapshot covers; [`Position::ZERO`] if there is none.
+    pub fn snapshot(&self) -> Position {
+        self.snapshot
     }
 
-    /// The generation of the entry at `index`, the base included; none below the base and past the end.
-    pub(crate) fn generation_at(&self, index: Index) -> Option<Generation> {
-        if index < self.base.index { None } else { self.remembered_generation(index) }
+    /// Returns the generation of the entry at `index`, or `None` if that entry is neither kept nor the log's base.
+    pub fn generation_at(&self, index: Index) -> Option<Generation> {
+        self.generations.generation_at(index)
     }
 
-    /// Like `generation_at`, but also for remembered generations below the base.
-    pub(crate) fn remembered_generation(&self, index: Index) -> Option<Generation> {
-        if index > self.last {
-            return None;
+    /// Whether `entry` is kept, or is the log's base.
+    pub(crate) fn contains(&self, entry: Position) -> bool {
+        self.generation_at(entry.index) == Some(entry.generation)
+    }
+
+    /// Whether `entry` is known not to be in this log: neither with its bytes, nor damaged, nor removed from the log's
+    /// beginning.
+    pub fn denies(&self, entry: Position) -> bool {
+        match self.generations.remembered_generation(entry.index) {
+            Some(generation) => generation != entry.generation,
+            None => entry.index > self.base().index,
         }
-        if index == Index::ZERO {
-            return Some(Generation::ZERO);
-        }
-        let run = match self.runs.last() {
-            Some(run) if run.first <= index => Some(run),
-            _ => self.run_at_or_before(index),
+    }
+
+    /// The newest timestamp that this log has had.
+    pub fn newest_timestamp(&self) -> ReplicatedMs {
+        self.stamp
+    }
+
+    /// Returns the entry of the configuration in force, or [`Position::ZERO`] for the initial one. Its index is the
+    /// configuration's id.
+    pub fn configured_at(&self) -> Position {
+        self.configurations.newest_at()
+    }
+
+    /// Returns the known configurations, oldest first, without the initial one.
+    pub fn known_configurations(&self) -> impl Iterator<Item = &Configuration> {
+        self.configurations.known()
+    }
+
+    /// Whether a request is the next one of its session, and so is not in the log yet.
+    pub fn is_next(&self, request: SessionRef) -> bool {
+        self.sessions.is_next(request)
+    }
+
+    /// Returns the highest token of a resource in the log, or 0 if there is none.
+    pub fn newest_token(&self, resource: ResourceId) -> u64 {
+        self.sessions.newest_token(resource)
+    }
+
+    /// Returns the highest evicted token of any resource of the consistent core, or 0 if there is none. If a resource
+    /// has no [newest token](Self::newest_token) here, a token up to this one may be proposed only after the core has
+    /// confirmed that it is the resource's newest.
+    pub fn token_floor(&self) -> u64 {
+        self.sessions.token_floor()
+    }
+
+    /// Bytes of the log from `first` to its end, or a little more.
+    pub fn bytes_from(&self, first: Index) -> u64 {
+        self.size.bytes_from(first)
+    }
+
+    /// Milliseconds of replicated time from the entry `first` to the last one, or a little more.
+    pub fn ms_from(&self, first: Index) -> u64 {
+        self.size.ms_from(first)
+    }
+
+    /// Returns the first index from which the log is at most `bytes` long, as far as is known.
+    pub fn first_within_bytes(&self, bytes: u64) -> Index {
+        self.size.first_within_bytes(bytes)
+    }
+
+    /// Returns the first index that is less than `age` older than the last entry, as far as is known.
+    pub fn first_younger_than(&self, age: Duration) -> Index {
+        self.first_younger_at(self.stamp, age)
+    }
+
+    /// Returns the first index that is younger than `age` at the time `now`, as far as is known.
+    pub(crate) fn first_younger_at(&self, now: ReplicatedMs, age: Duration) -> Index {
+        let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        now.0.checked_sub(age).map_or(Index::ZERO, |time| self.size.first_after(ReplicatedMs(time)))
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        !self.damage.is_empty()
+    }
+
+    /// The number of damaged entries.
+    pub fn damaged_entries(&self) -> u64 {
+        self.damage.count()
+    }
+
+    /// Returns the first damaged entry at or after `from`.
+    pub fn damaged_from(&self, from: Index) -> Option<Index> {
+        self.damage.first_from(from)
+    }
+
+    /// Whether the entry's effects are known, because it was read before it was damaged or has been repaired.
+    pub fn knows(&self, index: Index) -> bool {
+        !self.sessions.is_unknown(index)
+    }
+
+    /// Returns the first entry at or after `from` whose effects are unknown.
+    pub fn unknown_from(&self, from: Index) -> Option<Index> {
+        self.sessions.unknown().first_from(from).map(|(first, _)| first)
+    }
+
+    /// Whether entries were removed before their effects were known.
+    pub(crate) fn has_forgotten(&self) -> bool {
+        let unknown = [self.unknown_from(Index(1)), self.configurations.unknown_from(Index(1))];
+        unknown.into_iter().flatten().any(|lost| lost <= self.base().index)
+    }
+
+    /// Returns the first entry that keeps the replica from leading, because it is damaged or its effect is unknown.
+    pub fn first_unusable(&self) -> Option<Index> {
+        let configuration = self.configurations.unknown_from(self.configured_at().index.next());
+        [self.damaged_from(Index(1)), self.unknown_from(Index(1)), configuration].into_iter().flatten().min()
+    }
+
+    /// Returns the last entry that a recovery from a lost quorum would keep, or `None` if it would have to drop entries
+    /// that are known to be committed.
+    pub fn recoverable_end(&self) -> Option<Position> {
+        let Some(first) = self.first_unusable() else { return Some(self.last()) };
+        let generation = self.generation_at(first.prev()).filter(|_| first > self.high_water)?;
+        Some(Position::new(first.prev(), generation))
+    }
+
+    /// Returns the first index at which an append, including its `prev`, differs from the committed entries.
+    pub(crate) fn contradicted_by_append(&self, prev: Position, entries: &[EntryMeta]) -> Option<Index> {
+        let all = core::iter::once(prev).chain(entries.iter().map(|entry| entry.position));
+        let mut committed = all.take_while(|at| at.index <= self.high_water);
+        let differs = |at: &Position| {
+            self.generation_at(at.index).is_some_and(|generation| generation != at.generation)
         };
-        run.map(|run| run.generation)
+        committed.find(differs).map(|at| at.index)
     }
 
-    /// The generation of the entry at `index`. If the log has forgotten it, the oldest generation that it remembers.
-    pub(crate) fn generation_at_most(&self, index: Index) -> Generation {
-        self.run_at_or_before(index).or(self.runs.first()).map_or(Generation::ZERO, |run| run.generation)
+    /// Returns the first committed entry that is found to contradict `base`.
+    pub(crate) fn contradicted_by_base(&self, base: &Base) -> Option<Index> {
+        let differs = |at: &Index| match (self.generation_at(*at), base.generation_at(*at)) {
+            (Some(own), Some(other)) => own != other,
+            _ => false,
+        };
+        [base.start.index, self.high_water].into_iter().filter(|at| *at <= self.high_water).find(differs)
     }
 
-    fn run_at_or_before(&self, index: Index) -> Option<&Run> {
-        let after = self.runs.partition_point(|run| run.first <= index);
-        after.checked_sub(1).and_then(|at| self.runs.get(at))
+    /// Returns the last entry named by `base` that this log also has. Everything up to it is committed.
+    pub(crate) fn committed_by(&self, base: &Base) -> Index {
+        let named = [base.told.position, base.start];
+        named.into_iter().find(|at| self.contains(*at)).map_or(Index::ZERO, |at| at.index)
     }
 
-    /// Returns the last entry, the base included, whose index and generation are both at or below those of `bound`, or
-    /// `None` if it is below the base. Two logs that diverge below `bound` can next agree there. This skips a whole
-    /// generation at a time.
-    pub(crate) fn last_within(&self, bound: Position) -> Option<Position> {
-        let after =
-            self.runs.partition_point(|run| run.first <= bound.index && run.generation <= bound.generation);
-        let within = match after.checked_sub(1).and_then(|at| self.runs.get(at)) {
-            None => Position::ZERO,
-            Some(run) => {
-                let end = self.runs.get(after).map_or(self.last, |next| next.first.prev());
-                Position::new(end.min(bound.index), run.generation)
+    /// Returns the state up to `covered`, or `None` if it is no longer known.
+    pub(crate) fn meta_at(&self, covered: Index, initial: &Arc<Configuration>) -> Option<SnapshotMeta> {
+        Some(SnapshotMeta {
+            position: Position::new(covered, self.generation_at(covered)?),
+            stamp: self.stamp,
+            log_start: self.starts.committed().min(covered),
+            configuration: self.configurations.at(covered, initial)?,
+            runs: self.generations.runs_to(covered),
+            sessions: self.sessions.as_of(covered)?,
+        })
+    }
+
+    pub(crate) fn generations(&self) -> &Generations {
+        &self.generations
+    }
+
+    pub(crate) fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
+    pub(crate) fn configurations(&self) -> &Configurations {
+        &self.configurations
+    }
+
+    pub(crate) fn damage(&self) -> &Damage {
+        &self.damage
+    }
+
+    pub(crate) fn starts(&self) -> &LogStarts {
+        &self.starts
+    }
+
+    pub(crate) fn size(&self) -> &LogSize {
+        &self.size
+    }
+}
+
+// Changes.
+impl Log {
+    /// Creates a log that begins after a snapshot. Everything up to there is committed.
+    pub(crate) fn after_snapshot(meta: SnapshotMeta) -> Log {
+        let SnapshotMeta { position, stamp, log_start, configuration, runs, sessions } = meta;
+        Log {
+            sessions,
+            configurations: Configurations::from(configuration),
+            starts: LogStarts::at(log_start),
+            size: LogSize::begin(position.index, stamp),
+            stamp,
+            snapshot: position,
+            ..Log::after(position, runs)
+        }
+    }
+
+    /// Creates a log without entries after `start`, which is committed. `runs` end with that entry's.
+    fn after(start: Position, runs: Vec<Run>) -> Log {
+        let mut generations = Generations::at(start, runs);
+        generations.begin_behind(start.index);
+        Log { generations, high_water: start.index, ..Log::default() }
+    }
+
+    /// Drops all entries, and begins after `base`.
+    pub(crate) fn restart(&mut self, base: &Base) {
+        let Base { start, log_start, configuration, told } = base;
+        let runs = told.runs.iter().take_while(|run| run.first <= start.index).copied().collect();
+        let sessions = Sessions::adopt(&told.sessions, told.position.index);
+        *self = Log {
+            size: LogSize::begin(start.index, sessions.time_at(start.index).unwrap_or_default()),
+            sessions,
+            configurations: Configurations::from(configuration.clone()),
+            starts: LogStarts::at(*log_start),
+            stamp: self.stamp.max(told.stamp),
+            snapshot: self.snapshot,
+            ..Log::after(*start, runs)
+        };
+    }
+
+    /// Like `restart`, for a base of which only the position is known.
+    pub(crate) fn restart_unknown(&mut self, start: Position) {
+        *self = Log {
+            size: LogSize::begin(start.index, ReplicatedMs::default()),
+            stamp: self.stamp,
+            snapshot: self.snapshot,
+            ..Log::after(start, vec![Run { first: start.index, generation: start.generation }])
+        };
+        self.sessions.append_unknown(Index(1), start.index);
+        self.configurations.lose(start.index);
+    }
+
+    /// Replaces the configurations by the newest one of `other`. A removed replica keeps that in its empty log.
+    pub(crate) fn copy_newest_configuration(&mut self, other: &Log) {
+        self.configurations = other.configurations.newest_only();
+    }
+
+    /// Appends the next entry. The content of a configuration entry follows with [`Self::configure`].
+    ///
+    /// # Errors
+    /// If the entry does not fit its session. It is not appended then.
+    pub(crate) fn append(&mut self, entry: &EntryMeta) -> Result<(), Fault> {
+        self.sessions.apply(entry, self.high_water)?;
+        self.push(entry);
+        Ok(())
+    }
+
+    /// Appends a leader's entries, all or none. Returns false if no correct leader would create them. `change_at` gives
+    /// the content of a configuration entry.
+    pub(crate) fn append_all<'a>(
+        &mut self,
+        entries: &[EntryMeta],
+        change_at: impl Fn(Index) -> Option<&'a Reconfiguration>,
+        initial: &Configuration,
+    ) -> bool {
+        for entry in entries {
+            if self.sessions.apply(entry, self.high_water).is_err()
+                || !self.take_change(entry, change_at(entry.position.index), initial)
+            {
+                self.sessions.cut(self.last().index);
+                self.configurations.cut(self.last().index);
+                return false;
             }
-        };
-        (within.index >= self.base.index).then_some(within)
-    }
-
-    /// Appends one entry.
-    pub(crate) fn push(&mut self, entry: Position) {
-        let last = self.last();
-        assert!(entry.index == last.index.next(), "a log is dense: {:?} after {:?}", entry, last);
-        assert!(entry.generation >= last.generation, "generations never fall: {:?} after {:?}", entry, last);
-        assert!(entry.generation > Generation::ZERO, "every entry has a leader");
-        if entry.generation > last.generation {
-            self.runs.push(Run { first: entry.index, generation: entry.generation });
         }
-        self.last = entry.index;
+        for entry in entries {
+            self.push(entry);
+        }
+        true
     }
 
-    /// Appends the entries from `first` to `last`, all of one generation.
-    pub(crate) fn push_run(&mut self, first: Position, last: Index) {
-        self.push(first);
-        assert!(first.index <= last, "a run has a first and a last entry");
-        self.last = last;
+    /// Records the entry's configuration, if it has one. Returns false if no correct leader would create it.
+    fn take_change(
+        &mut self,
+        entry: &EntryMeta,
+        change: Option<&Reconfiguration>,
+        initial: &Configuration,
+    ) -> bool {
+        let Some(change) = change else { return entry.kind != RecordKind::Configuration };
+        let fits = entry.kind == RecordKind::Configuration
+            && self.configurations.fits(change, Some(initial))
+            && self.configured_at().index < entry.position.index;
+        if fits {
+            self.configure(entry.position, change.configuration.clone());
+        }
+        fits
+    }
+
+    /// Appends an entry that the sessions have accepted.
+    #[inline]
+    pub(super) fn push(&mut self, entry: &EntryMeta) {
+        self.generations.push(entry.position);
+        self.starts.push(entry);
+        self.size.push(entry);
+        self.stamp = self.stamp.max(entry.timestamp);
+    }
+
+    /// Records the content of the configuration entry that was appended at `at`.
+    pub(crate) fn configure(&mut self, at: Position, configuration: Configuration) {
+        self.configurations.push(at, configuration);
+    }
+
+    /// Appends the entries from `first` to `last`, all of one generation, whose effects are unknown.
+    pub(crate) fn append_unknown(&mut self, first: Position, last: Index) {
+        self.generations.push_run(first, last);
+        self.sessions.append_unknown(first.index, last);
+    }
+
+    /// Raises the high-water mark to at least `mark`. The log starts up to there take effect.
+    pub(crate) fn commit(&mut self, mark: Index) {
+        self.raise_high_water(mark);
+        self.starts.commit(self.high_water);
+    }
+
+    /// Raises only the high-water mark. The log starts up to there take effect with the next commit.
+    pub(crate) fn raise_high_water(&mut self, mark: Index) {
+        self.high_water = self.high_water.max(mark);
+    }
+
+    /// Evicts committed tokens of the consistent core while more than `kept` resources have one.
+    pub(crate) fn forget_tokens(&mut self, kept: usize) {
+        self.sessions.forget_tokens(kept, self.high_water);
     }
 
     /// Removes everything above `keep`.
-    pub(crate) fn cut(&mut self, keep: Index) {
-        assert!(keep <= self.last, "a cut keeps what is there: {keep} of {}", self.last);
-        assert!(keep >= self.base.index, "a cut to {keep}, below the base {:?}", self.base);
-        let runs = self.runs.partition_point(|run| run.first <= keep);
-        self.runs.truncate(runs);
-        self.last = keep;
-    }
-
-    /// Moves the base to `base`. The base only rises.
-    pub(crate) fn begin_behind(&mut self, base: Index) {
-        let generation = self.generation_at(base).expect("the base is an entry of the log");
-        self.base = Position::new(base, generation);
-        let below = self.runs.partition_point(|run| run.first <= base).saturating_sub(1);
-        self.runs.drain(..below.saturating_sub(RUNS_BELOW_MAX));
-    }
-
-    /// Restores the generations before the oldest remembered one. `told` are the runs of the same log from a base or a
-    /// snapshot, up to an entry at or after this log's base.
-    pub(crate) fn recall(&mut self, told: &[Run]) {
-        let Some(&oldest) = self.runs.first() else { return };
-        let earlier = &told[..told.partition_point(|run| run.first <= oldest.first)];
-        if earlier.last().is_some_and(|run| run.generation == oldest.generation) {
-            self.runs.splice(..1, earlier.iter().copied());
-            self.begin_behind(self.base.index);
+    pub(crate) fn truncate(&mut self, keep: Index) {
+        self.generations.cut(keep);
+        self.sessions.cut(keep);
+        self.configurations.cut(keep);
+        self.starts.cut(keep);
+        self.size.cut(keep);
+        if let Some(damage) = self.damage.used() {
+            damage.cut(keep);
         }
+    }
+
+    /// Drops the entries below `first`, without checking that they are covered.
+    pub(crate) fn drop_below(&mut self, first: Index) {
+        self.generations.begin_behind(first.prev());
+        self.configurations.forget(first.prev(), self.high_water);
+        self.size.begin_at(first);
+        if let Some(damage) = self.damage.used() {
+            damage.let_go(first);
+        }
+    }
+
+    /// Records that a durable snapshot covers the entries up to `covered`.
+    pub(crate) fn mark_snapshot(&mut self, covered: Position) {
+        self.snapshot = covered;
+    }
+
+    /// Records that the bytes of the entries from `first` to `last` are lost.
+    pub(crate) fn mark_damaged(&mut self, first: Index, last: Index) {
+        self.damage.insert(first, last);
+    }
+
+    /// Like `mark_damaged`, for entries that may never have been durable.
+    pub(crate) fn mark_suspect(&mut self, first: Index, last: Index) {
+        self.damage.insert_suspect(first, last);
+    }
+
+    /// Marks the first uncommitted suspect entry as the start of a torn write, if `was_written` holds for it.
+    pub(crate) fn mark_torn(&mut self, was_written: impl Fn(Index) -> bool) {
+        if let Some(damage) = self.damage.used() {
+            damage.torn = damage.suspect_from(self.high_water.next()).filter(|first| was_written(*first));
+        }
+    }
+
+    /// Records that the damaged entry at `index` is a configuration with unknown content.
+    pub(crate) fn lose_configuration(&mut self, index: Index) {
+        if self.damage.contains(index) {
+            self.configurations.lose(index);
+        }
+    }
+
+    /// Takes the effects of a damaged entry from a good copy. The entry stays damaged until its repair is durable. The
+    /// content of a configuration entry follows with [`Self::patch_configuration`].
+    ///
+    /// # Errors
+    /// If the copy does not fit its session.
+    pub(crate) fn patch(&mut self, entry: &EntryMeta) -> Result<(), Fault> {
+        self.sessions.patch(entry, self.high_water)?;
+        self.stamp = self.stamp.max(entry.timestamp);
+        self.starts.push(entry);
+        self.starts.commit(self.high_water);
+        Ok(())
+    }
+
+    /// Records the content of a repaired configuration entry.
+    pub(crate) fn patch_configuration(&mut self, at: Position, configuration: Configuration) {
+        self.configurations.find(at, configuration);
+    }
+
+    /// Records that a good copy of the entry at `index` is durable.
+    pub(crate) fn mark_repaired(&mut self, index: Index) {
+        self.damage.remove(index, index);
+    }
+
+    /// Records that the step `ticket` rewrites the entries from `first` to `last`.
+    pub(crate) fn begin_repair(&mut self, ticket: Ticket, first: Index, last: Index) {
+        self.damage.repair(ticket, first, last);
+    }
+
+    /// Completes the repairs up to `ticket`, which is durable.
+    pub(crate) fn finish_repairs(&mut self, ticket: Ticket) {
+        if let Some(damage) = self.damage.used() {
+            damage.report(ticket);
+        }
+    }
+
+    /// Returns the time at which a call first saw the present damage above the high-water mark, if there is any.
+    pub(crate) fn blocked_since(&mut self, now: Monotonic) -> Option<Monotonic> {
+        self.damage.used()?.lasts_from(self.high_water.next(), now)
+    }
+
+    /// Restores the effects of unknown entries from this node's durable snapshot. Returns false, and changes nothing,
+    /// if the snapshot is of another log.
+    pub(crate) fn recall_snapshot(&mut self, meta: &SnapshotMeta) -> bool {
+        let end = meta.position();
+        if end != self.snapshot || !self.sessions.recall(&meta.sessions, end.index, self.high_water) {
+            return false;
+        }
+        self.generations.recall(&meta.runs);
+        self.stamp = self.stamp.max(meta.stamp);
+        self.starts.raise(meta.log_start);
+        self.configurations.recall(&meta.configuration, end.index);
+        true
+    }
+
+    /// Restores the effects of unknown entries from a base whose entry is in this log. Returns false, and changes
+    /// nothing, if the base contradicts the log.
+    pub(crate) fn recall_base(&mut self, base: &Base) -> bool {
+        let (start, told) = (base.start.index, &base.told);
+        let end = told.position;
+        if self.unknown_from(Index(1)).is_some_and(|first| first <= start) {
+            let high_water = self.high_water.max(self.committed_by(base));
+            if !self.contains(end) {
+                // The log ends before that entry, or will be truncated before it gets it.
+                self.sessions = Sessions::adopt(&told.sessions, end.index);
+            } else if !self.sessions.recall(&told.sessions, end.index, high_water) {
+                return false;
+            } else {
+                self.configurations.recall(&base.configuration, start);
+                self.configurations.recall(&told.configuration, end.index);
+                self.starts.raise(told.log_start);
+            }
+        }
+        self.generations.recall(&told.runs);
+        self.configurations.recall(&base.configuration, start);
+        self.starts.raise(base.log_start);
+        self.stamp = self.stamp.max(told.stamp);
+        true
+    }
+
+    /// Ends the replay of a WAL: the committed log starts take effect, and repaired damage leaves no trace.
+    pub(crate) fn finish_replay(&mut self) {
+        self.starts.commit(self.high_water);
+        self.damage.shrink_if(Damage::is_empty);
+    }
+
+    /// Appends the log's part of a checkpoint, without the configurations. `snapshot` and `base` replace the log's own,
+    /// which lag while their marks are not durable.
+    pub(super) fn encode(&self, snapshot: Position, base: Index, out: &mut Vec<u8>) {
+        let runs = self.generations.runs_to(self.last().index);
+        for number in [
+            self.high_water.0,
+            self.stamp.0,
+            snapshot.index.0,
+            snapshot.generation.0,
+            base.0,
+            self.last().index.0,
+            runs.len() as u64,
+        ] {
+            put(out, number);
+        }
+        for run in &runs {
+            put(out, run.first.0);
+            put(out, run.generation.0);
+        }
+        self.starts.encode(out);
+        self.size.encode(out);
+        self.damage.encode(out);
+        self.sessions.unknown().encode(out);
+        self.sessions.encode(out);
+    }
+
+    /// Reads the bytes of `encode`.
+    pub(super) fn decode(input: &mut Input<'_>) -> Result<Log, LoadError> {
+        let (high_water, stamp) = (Index(input.number()?), ReplicatedMs(input.number()?));
+        let snapshot = Position::new(Index(input.number()?), Generation(input.number()?));
+        let (base, last) = (Index(input.number()?), Index(input.number()?));
+        let mut runs = Vec::new();
+        for _ in 0..input.count(16)? {
+            runs.push(Run { first: Index(input.number()?), generation: Generation(input.number()?) });
+        }
+        let generations =
+            Generations::of_saved(runs, base, last).ok_or(LoadError::Contradiction("generations"))?;
+        let starts = LogStarts::decode(input)?;
+        let size = LogSize::decode(input)?;
+        let damage = Damage::decode(input, last)?.into();
+        let unknown = IndexSet::decode(input, last)?;
+        let sessions = Sessions::decode(input, last, unknown)?;
+        let configurations = Configurations::default();
+        Ok(Log { generations, sessions, configurations, damage, starts, size, stamp, high_water, snapshot })
+    }
+
+    /// Reads the configurations, which end a checkpoint. A `removed` replica keeps one, but no entries.
+    pub(super) fn decode_configurations(
+        &mut self,
+        input: &mut Input<'_>,
+        removed: bool,
+    ) -> Result<(), DecodeError> {
+        let last = if removed { Index(u64::MAX) } else { self.last().index };
+        self.configurations = Configurations::decode(input, last)?;
+        Ok(())
     }
 
     /// Prefetches the memory that the next entry touches.
     pub(crate) fn prefetch<P: Prefetch>(&self) {
-        self.runs.last().into_iter().for_each(P::part);
+        self.generations.prefetch::<P>();
+        self.size.prefetch::<P>();
+        self.sessions.prefetch::<P>();
     }
 
     /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
-        self.runs.shrink_to_fit();
+        self.generations.shrink();
+        self.size.shrink();
+        self.sessions.shrink();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
+    use tidelog_types::{NodeId, Sequence, SessionId, SessionKey};
 
-    fn position(index: u64, generation: u64) -> Position {
-        Position::new(Index(index), Generation(generation))
+    fn position(index: u64) -> Position {
+        Position::new(Index(index), Generation(1))
     }
 
-    fn log(generations: &[u64]) -> Log {
-        let mut log = Log::default();
-        for (i, g) in generations.iter().enumerate() {
-            log.push(position(i as u64 + 1, *g));
+    fn entry(index: u64) -> EntryMeta {
+        EntryMeta {
+            position: position(index),
+            prev_generation: Generation(u64::from(index > 1)),
+            kind: RecordKind::Data,
+            session: None,
+            fence: None,
+            session_key: None,
+            session_expiry_ms: 0,
+            log_start: None,
+            timestamp: ReplicatedMs(10 * index),
+            record_bytes: 128,
+            payload_crc: 0,
         }
+    }
+
+    fn request(sequence: u64) -> SessionRef {
+        SessionRef { session: SessionId(1), sequence: Sequence(sequence) }
+    }
+
+    fn initial() -> Configuration {
+        Configuration::new(vec![NodeId(1)])
+    }
+
+    /// Returns a log whose only entry opens a session.
+    fn opened() -> Log {
+        let mut log = Log::default();
+        let session_key = Some(SessionKey(7));
+        log.append(&EntryMeta { kind: RecordKind::SessionOpen, session_key, ..entry(1) }).unwrap();
         log
     }
 
     #[test]
-    fn the_empty_log_has_the_entry_before_the_first() {
-        let log = Log::default();
-        assert_eq!(log.last(), Position::ZERO);
-        assert_eq!(log.generation_at(Index::ZERO), Some(Generation::ZERO));
-        assert_eq!(log.generation_at(Index(1)), None);
-        assert_eq!(log.last_within(position(9, 9)), Some(Position::ZERO));
-    }
-
-    /// Seed 144. The record of a base was lost, and the leader answered a retry with generation 0.
-    #[test]
-    fn forgotten_generations_are_recalled() {
-        let whole = log(&[1, 1, 4, 4, 4, 6]);
-        let mut log = Log::at(position(4, 4), vec![Run { first: Index(4), generation: Generation(4) }]);
-        log.push(position(5, 4));
-        log.recall(&[Run { first: Index(1), generation: Generation(3) }]);
-        assert_eq!(log.remembered_generation(Index(2)), None, "those are of another log");
-        log.recall(&whole.runs_to(Index(6)));
-        assert_eq!((log.runs_to(Index(5)), log.last()), (whole.runs_to(Index(5)), position(5, 4)));
+    fn a_truncation_undoes_all_effects_of_its_entries_but_the_time() {
+        let mut log = opened();
+        log.append(&EntryMeta { session: Some(request(1)), ..entry(2) }).unwrap();
+        log.append(&EntryMeta { kind: RecordKind::LogStart, log_start: Some(Index(2)), ..entry(3) }).unwrap();
+        log.append(&EntryMeta { kind: RecordKind::Configuration, ..entry(4) }).unwrap();
+        log.configure(position(4), initial());
+        log.mark_damaged(Index(2), Index(3));
+        log.truncate(Index(1));
+        assert_eq!((log.last(), log.configured_at()), (position(1), Position::ZERO));
+        assert!(log.is_next(request(1)) && !log.is_damaged() && !log.starts().is_pending());
+        assert_eq!(log.newest_timestamp(), ReplicatedMs(40));
     }
 
     #[test]
-    fn back_tracking_skips_whole_generations() {
-        let log = log(&[1, 1, 4, 4, 4, 6]);
-        assert_eq!(log.last_within(position(6, 5)), Some(position(5, 4)));
-        assert_eq!(log.last_within(position(5, 3)), Some(position(2, 1)));
-        assert_eq!(log.last_within(position(4, 4)), Some(position(4, 4)));
-        assert_eq!(log.last_within(position(100, 100)), Some(position(6, 6)));
-        assert_eq!(log.last_within(position(3, 0)), Some(Position::ZERO));
-    }
-
-    #[test]
-    fn what_lies_below_the_base_cannot_be_compared_with() {
-        let mut log = log(&[1, 1, 4, 4, 4, 6]);
-        log.begin_behind(Index(4));
-        assert_eq!(log.base(), position(4, 4));
-        assert_eq!((log.generation_at(Index(3)), log.generation_at(Index(4))), (None, Some(Generation(4))));
-        assert_eq!(log.remembered_generation(Index(1)), Some(Generation(1)), "for retries");
-        assert_eq!(log.last_within(position(6, 5)), Some(position(5, 4)));
-        assert_eq!(log.last_within(position(4, 9)), Some(position(4, 4)));
-        assert_eq!(log.last_within(position(3, 9)), None);
-        assert_eq!(log.last_within(position(6, 3)), None, "that would be entry 2");
-        log.cut(Index(4));
-        assert_eq!((log.last(), log.generation_at(Index(4))), (position(4, 4), Some(Generation(4))));
-        log.push(position(5, 7));
-        assert_eq!(log.last_within(position(9, 6)), Some(position(4, 4)));
-    }
-
-    #[test]
-    fn few_generations_below_the_base_are_remembered() {
-        let generations: Vec<u64> = (1..=RUNS_BELOW_MAX as u64 + 3).collect();
-        let mut log = log(&generations);
-        log.begin_behind(Index(generations.len() as u64));
-        assert_eq!(log.runs.len(), RUNS_BELOW_MAX + 1);
-        assert_eq!(log.remembered_generation(Index(2)), None);
-        assert_eq!(log.remembered_generation(Index(3)), Some(Generation(3)));
-        assert_eq!([2, 3, 4].map(|at| log.generation_at_most(Index(at)).0), [3, 3, 4]);
-    }
-
-    #[test]
-    #[should_panic(expected = "below the base")]
-    fn a_cut_below_the_base_is_a_bug() {
-        let mut log = log(&[1, 1, 1]);
-        log.begin_behind(Index(2));
-        log.cut(Index(1));
-    }
-
-    #[test]
-    #[should_panic(expected = "dense")]
-    fn a_gap_is_a_bug() {
-        log(&[1, 1]).push(position(4, 1));
-    }
-
-    #[test]
-    #[should_panic(expected = "never fall")]
-    fn an_older_generation_behind_a_newer_is_a_bug() {
-        log(&[1, 2]).push(position(3, 1));
-    }
-
-    proptest! {
-        #[test]
-        fn runs_are_the_list_that_they_stand_for(steps in proptest::collection::vec((0u8..8, 0u64..30), 1..80)) {
-            let (mut log, mut model, mut generation, mut base) = (Log::default(), Vec::<u64>::new(), 1, 0u64);
-            for (what, number) in steps {
-                match what {
-                    0 => {
-                        let keep = number.min(model.len() as u64).max(base);
-                        model.truncate(keep as usize);
-                        log.cut(Index(keep));
-                    }
-                    7 if number % 4 == 0 => {
-                        base = (base + number).min(model.len() as u64);
-                        log.begin_behind(Index(base));
-                    }
-                    1 | 2 => generation += number % 3 + 1,
-                    _ => {
-                        model.push(generation);
-                        log.push(position(model.len() as u64, generation));
-                    }
-                }
-                for at in 0..=model.len() as u64 + 1 {
-                    let expected = if at == 0 { Some(0) } else { model.get(at as usize - 1).copied() };
-                    prop_assert_eq!(log.remembered_generation(Index(at)), expected.map(Generation));
-                    let expected = expected.filter(|_| at >= base);
-                    prop_assert_eq!(log.generation_at(Index(at)), expected.map(Generation));
-                }
-                let bound = position(number, generation.saturating_sub(number % 5));
-                let expected = (1..=model.len() as u64)
-                    .filter(|i| *i <= bound.index.0 && model[*i as usize - 1] <= bound.generation.0)
-                    .max()
-                    .map_or(Position::ZERO, |i| position(i, model[i as usize - 1]));
-                prop_assert_eq!(log.last_within(bound), Some(expected).filter(|at| at.index.0 >= base));
-            }
+    fn the_entries_of_one_append_are_taken_all_or_none() {
+        let mut log = opened();
+        let first = EntryMeta { session: Some(request(1)), ..entry(2) };
+        let after_a_gap = EntryMeta { session: Some(request(3)), ..entry(3) };
+        let without_content = EntryMeta { kind: RecordKind::Configuration, ..entry(3) };
+        for second in [after_a_gap, without_content] {
+            assert!(!log.append_all(&[first, second], |_| None, &initial()));
+            assert!(log.last() == position(1) && log.is_next(request(1)));
         }
+        assert!(log.append_all(&[first, entry(3)], |_| None, &initial()));
+        assert!(log.last() == position(3) && log.is_next(request(2)));
+    }
+
+    #[test]
+    fn a_recovery_drops_damaged_entries_only_if_they_are_not_committed() {
+        let mut log = opened();
+        assert!(log.append_all(&[entry(2), entry(3)], |_| None, &initial()));
+        log.mark_damaged(Index(3), Index(3));
+        assert_eq!(log.recoverable_end(), Some(position(2)));
+        log.commit(Index(3));
+        assert_eq!(log.recoverable_end(), None);
+        log.begin_repair(Ticket(5), Index(3), Index(3));
+        log.finish_repairs(Ticket(5));
+        assert_eq!(log.recoverable_end(), Some(position(3)));
     }
 }

@@ -1,11 +1,11 @@
 //! The state of a replica that follows from the records of its log, in their order.
 //!
-//! [`restored`] rebuilds it when a log is opened; the replica keeps the same parts up to date afterwards.
+//! [`log`] owns the parts. [`restored`] rebuilds it when a WAL is opened, from a [`checkpoint`] and the later records.
 //!
 //! | File | Holds |
 //! |---|---|
 //! | [`base`] | the state of a log up to an entry after which another replica's log begins |
-//! | [`log`] | the generation of each index |
+//! | [`generations`] | the generation of each index |
 //! | [`log_size`] | samples of the log's age and size along it |
 //! | [`log_start`] | the first index that readers may see, as set by entries |
 //! | [`configurations`] | the members that the partition has from each entry on |
@@ -15,8 +15,10 @@
 //! | [`index_set`] | a set of indexes, as ranges |
 
 pub(crate) mod base;
+pub(crate) mod checkpoint;
 pub(crate) mod configurations;
 pub(crate) mod damage;
+pub(crate) mod generations;
 pub(crate) mod index_set;
 pub(crate) mod log;
 pub(crate) mod log_size;

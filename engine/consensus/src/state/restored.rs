@@ -6,14 +6,12 @@
 //! the records came from.
 
 use crate::membership::{Configuration, Reconfiguration};
-use crate::state::configurations::Configurations;
-use crate::state::damage::{Damage, DamagedRange};
+use crate::state::base::Base;
+use crate::state::damage::DamagedRange;
 use crate::state::log::Log;
-use crate::state::log_size::LogSize;
-use crate::state::log_start::LogStarts;
-use crate::state::sessions::{Fault, Sessions};
+use crate::state::sessions::Fault;
 use crate::state::snapshot_meta::SnapshotMeta;
-use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, RecordKind, ReplicatedMs, Ticket};
+use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
 /// A record that contradicts the log before it. The replica must not run: its log is not what it wrote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -128,16 +126,8 @@ pub enum RestoreFault {
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
     pub(crate) log: Log,
-    pub(crate) sessions: Sessions,
-    pub(crate) damage: Damage,
-    pub(crate) stamp: ReplicatedMs,
     pub(crate) generation: Generation,
     pub(crate) vote: Option<NodeId>,
-    pub(crate) high_water: Index,
-    pub(crate) log_starts: LogStarts,
-    pub(crate) log_size: LogSize,
-    pub(crate) snapshot: Position,
-    pub(crate) configurations: Configurations,
     /// The entry that added this replica ([`crate::Member::added`]).
     pub(crate) added: Position,
     /// Whether the replica was removed from the partition. Its hard state is kept, but not its log.
@@ -159,27 +149,8 @@ impl Restored {
     /// Returns the state of replica `added` whose log begins after a snapshot. Everything up to there is committed and
     /// applied.
     pub fn behind(meta: SnapshotMeta, added: Position) -> Restored {
-        let SnapshotMeta { position, stamp, log_start, configuration, runs, sessions } = meta;
-        let mut log = Log::at(position, runs);
-        log.begin_behind(position.index);
-        Restored {
-            log,
-            sessions,
-            damage: Damage::default(),
-            stamp,
-            generation: position.generation,
-            vote: None,
-            high_water: position.index,
-            log_starts: LogStarts::at(log_start),
-            log_size: LogSize::begin(position.index, stamp),
-            snapshot: position,
-            configurations: Configurations::from(configuration),
-            added,
-            removed: false,
-            ticket: Ticket(0),
-            hint: position.index,
-            fault: None,
-        }
+        let Position { index: hint, generation } = meta.position();
+        Restored { log: Log::after_snapshot(meta), generation, added, hint, ..Restored::default() }
     }
 
     /// Replays the start of the replica that the entry `added` added. Earlier records belong to a replica that left the
@@ -211,20 +182,20 @@ impl Restored {
     pub fn remove(&mut self) {
         if self.fault.is_none() {
             let Restored { generation, vote, added, .. } = *self;
-            let configurations = self.configurations.newest_only();
-            *self =
-                Restored { generation, vote, added, configurations, removed: true, ..Restored::default() };
+            let mut log = Log::default();
+            log.copy_newest_configuration(&self.log);
+            *self = Restored { generation, vote, added, log, removed: true, ..Restored::default() };
         }
     }
 
     /// Copies the last configuration of a running replica.
     pub fn learn_members(&mut self, replica: &crate::Replica) {
-        self.configurations = replica.known_configurations().newest_only();
+        self.log.copy_newest_configuration(replica.log());
     }
 
     /// The last known configuration, or `None` if that is the initial one.
     pub fn last_configuration(&self) -> Option<&Configuration> {
-        self.configurations.newest().map(|(_, configuration)| &**configuration)
+        self.log.configurations().newest().map(|(_, configuration)| &**configuration)
     }
 
     /// The entry that added the replica, or [`Position::ZERO`] for an initial member.
@@ -273,21 +244,17 @@ impl Restored {
         } else if let Some(first) = entry.log_start.filter(|first| *first > found.index) {
             Err(RestoreFault::LogStart { index: found.index, first })
         } else if (entry.kind == RecordKind::Configuration) != content.is_some()
-            || content.as_ref().is_some_and(|content| !self.configurations.fits(content, None))
+            || content.as_ref().is_some_and(|content| !self.log.configurations().fits(content, None))
         {
             Err(RestoreFault::Configuration { index: found.index })
         } else {
-            let applied = self.sessions.apply(entry, self.high_water);
+            let applied = self.log.append(entry);
             applied.map_err(|fault| RestoreFault::Session { index: found.index, fault })
         };
         match verdict {
             Ok(()) => {
-                self.log.push(found);
-                self.log_starts.push(entry);
-                self.log_size.push(entry);
-                self.stamp = self.stamp.max(entry.timestamp);
                 if let Some(content) = content {
-                    self.configurations.push(found, content.configuration);
+                    self.log.configure(found, content.configuration);
                 }
                 self.raise();
             }
@@ -299,7 +266,7 @@ impl Restored {
     /// already in the log whose newest copies are damaged.
     pub fn damaged(&mut self, range: DamagedRange) {
         if self.place_damaged(range) {
-            self.damage.insert(range.first, range.last);
+            self.log.mark_damaged(range.first, range.last);
         }
     }
 
@@ -307,21 +274,20 @@ impl Restored {
     /// completed.
     pub fn suspect(&mut self, range: DamagedRange) {
         if self.place_damaged(range) {
-            self.damage.insert_suspect(range.first, range.last);
+            self.log.mark_suspect(range.first, range.last);
         }
     }
 
     /// Marks the entries of the write that this opening of the WAL found torn. Other suspect entries stem from earlier
     /// openings, and later writes may depend on them.
     pub fn interrupted(&mut self, was_written: impl Fn(Index) -> bool) {
-        self.damage.torn =
-            self.damage.suspect_from(self.high_water.next()).filter(|first| was_written(*first));
+        self.log.mark_torn(was_written);
     }
 
     /// Records that the damaged entry at `index` is a configuration with unknown content.
     pub fn lost_configuration(&mut self, index: Index) {
-        if self.fault.is_none() && self.damage.contains(index) {
-            self.configurations.lose(index);
+        if self.fault.is_none() {
+            self.log.lose_configuration(index);
         }
     }
 
@@ -345,9 +311,8 @@ impl Restored {
         } else if generation > self.generation {
             self.fault = Some(RestoreFault::Unpromised { promised: self.generation, found });
         } else {
-            self.log.push_run(found, end);
-            self.sessions.append_unknown(first, end);
-            self.high_water = self.hint.min(end).max(self.high_water);
+            self.log.append_unknown(found, end);
+            self.log.raise_high_water(self.hint.min(end));
         }
         self.fault.is_none()
     }
@@ -356,7 +321,7 @@ impl Restored {
     /// damaged. `payload` is used only for a configuration.
     pub fn moved(&mut self, entry: &EntryMeta, payload: &[u8]) {
         let index = entry.position.index;
-        if self.fault.is_some() || !self.damage.contains(index) {
+        if self.fault.is_some() || !self.log.damage().contains(index) {
             return;
         }
         let there = self.log.generation_at(index) == Some(entry.position.generation)
@@ -366,15 +331,12 @@ impl Restored {
             self.fault = Some(RestoreFault::Entry { last, found });
             return;
         }
-        match self.sessions.patch(entry, self.high_water) {
+        match self.log.patch(entry) {
             Ok(()) => {
-                self.damage.remove(index, index);
-                self.stamp = self.stamp.max(entry.timestamp);
-                self.log_starts.push(entry);
-                self.log_starts.commit(self.high_water);
+                self.log.mark_repaired(index);
                 if entry.kind == RecordKind::Configuration {
                     match Reconfiguration::decode(payload) {
-                        Ok(content) => self.configurations.find(entry.position, content.configuration),
+                        Ok(content) => self.log.patch_configuration(entry.position, content.configuration),
                         Err(_) => self.fault = Some(RestoreFault::Configuration { index }),
                     }
                 }
@@ -388,18 +350,13 @@ impl Restored {
         if self.fault.is_some() {
             return;
         }
-        let there = self.log.generation_at(keep.index) == Some(keep.generation);
-        if !there || keep.index < self.high_water {
-            let (last, high_water) = (self.log.last(), self.high_water);
+        let there = self.log.contains(keep);
+        if !there || keep.index < self.log.high_water() {
+            let (last, high_water) = (self.log.last(), self.log.high_water());
             self.fault = Some(RestoreFault::Cut { keep, last, high_water });
             return;
         }
-        self.log.cut(keep.index);
-        self.sessions.cut(keep.index);
-        self.log_starts.cut(keep.index);
-        self.log_size.cut(keep.index);
-        self.damage.cut(keep.index);
-        self.configurations.cut(keep.index);
+        self.log.truncate(keep.index);
     }
 
     /// Replays a hard state.
@@ -427,8 +384,7 @@ impl Restored {
 
     /// Raises the high-water mark to the hint, as far as the log reaches.
     fn raise(&mut self) {
-        self.high_water = self.hint.min(self.log.last().index).max(self.high_water);
-        self.log_starts.commit(self.high_water);
+        self.log.commit(self.hint.min(self.log.last().index));
     }
 
     /// Replays the mark of a durable snapshot up to `covered`, which implies that `covered` was committed.
@@ -436,18 +392,18 @@ impl Restored {
         if self.fault.is_some() {
             return;
         }
-        if covered == self.snapshot {
+        if covered == self.log.snapshot() {
             return; // a repeated mark
         }
         // Earlier versions could mark a snapshot after a higher low-water mark.
         let gone = covered.index < self.log.base().index;
-        let there = gone || self.log.generation_at(covered.index) == Some(covered.generation);
-        if !there || covered < self.snapshot {
-            let (before, last) = (self.snapshot, self.log.last());
+        let there = gone || self.log.contains(covered);
+        if !there || covered < self.log.snapshot() {
+            let (before, last) = (self.log.snapshot(), self.log.last());
             self.fault = Some(RestoreFault::Snapshot { before, found: covered, last });
             return;
         }
-        self.snapshot = covered;
+        self.log.mark_snapshot(covered);
         self.high_water(covered.index);
     }
 
@@ -459,28 +415,49 @@ impl Restored {
         // The entries below were committed then, also if no hint of that was written.
         self.high_water(first.prev().min(self.log.last().index));
         let before = self.log.base().index.next();
-        let covered = self.snapshot.index.next().max(self.log_starts.furthest());
+        let covered = self.log.snapshot().index.next().max(self.log.starts().furthest());
         // The log start that covers them may be an unknown entry.
-        let covers = first <= covered || self.sessions.has_unknown();
+        let covers = first <= covered || self.log.sessions().has_unknown();
         if first < before || !covers || first.prev() > self.log.last().index {
             let last = self.log.last();
             self.fault = Some(RestoreFault::LowWater { before, found: first, covered, last });
             return;
         }
-        self.let_go(first);
+        self.log.drop_below(first);
     }
 
-    /// Drops the entries below `first`, without checking that they are covered.
-    pub(crate) fn let_go(&mut self, first: Index) {
-        self.log.begin_behind(first.prev());
-        self.log_size.begin_at(first);
-        self.damage.let_go(first);
-        self.configurations.forget(first.prev(), self.high_water);
+    /// Replays a base record: the log begins after `start`. With `keeps`, the log contains `start` and keeps the later
+    /// entries; otherwise all entries are dropped. `bytes` is the encoded [`Base`], or `None` if it is lost.
+    pub fn base(&mut self, start: Position, keeps: bool, bytes: Option<&[u8]>) {
+        if self.fault.is_some() {
+            return;
+        }
+        let last = self.log.last();
+        let base = bytes.map(Base::decode).transpose();
+        let fits = if keeps { self.log.contains(start) } else { start.index > self.log.high_water() };
+        let Some(base) = base.ok().filter(|base| fits && base.as_ref().is_none_or(|b| b.start == start))
+        else {
+            self.fault = Some(RestoreFault::Base { start, last });
+            return;
+        };
+        match (keeps, base) {
+            (true, Some(base)) => {
+                self.high_water(self.log.committed_by(&base));
+                if !self.log.recall_base(&base) {
+                    self.fault = Some(RestoreFault::Base { start, last });
+                }
+            }
+            (true, None) => {}
+            (false, Some(base)) => self.log.restart(&base),
+            (false, None) => self.log.restart_unknown(start),
+        }
+        self.high_water(start.index);
+        self.log.drop_below(start.index.next());
     }
 
     /// The last entry that a durable snapshot covers.
     pub fn snapshot(&self) -> Position {
-        self.snapshot
+        self.log.snapshot()
     }
 
     /// Checks that the records formed a consistent log.
@@ -490,7 +467,7 @@ impl Restored {
     pub fn check(&self) -> Result<(), RestoreFault> {
         match self.fault {
             Some(fault) => Err(fault),
-            None if self.hint > self.high_water => {
+            None if self.hint > self.log.high_water() => {
                 Err(RestoreFault::HighWater { last: self.log.last(), found: self.hint })
             }
             None => Ok(()),

@@ -8,8 +8,8 @@
 use crate::codec::{DecodeError, Input, NUMBER_MAX, put};
 use crate::membership::Configuration;
 use crate::state::configurations::Placed;
+use crate::state::generations::Run;
 use crate::state::index_set::IndexSet;
-use crate::state::log::Run;
 use crate::state::sessions::Sessions;
 use std::sync::Arc;
 use tidelog_types::{Generation, Index, Position, ReplicatedMs};

@@ -1,5 +1,5 @@
 use super::*;
-use tidelog_types::{RecordKind, Sequence, SessionId, SessionRef};
+use tidelog_types::{RecordKind, ReplicatedMs, Sequence, SessionId, SessionRef};
 
 fn entry(index: u64, generation: u64, prev: u64) -> EntryMeta {
     EntryMeta {
@@ -35,8 +35,8 @@ fn the_log_is_replayed() {
     r.entry(&entry(2, 4, 1));
     assert_eq!(r.check(), Ok(()));
     assert_eq!(r.last(), Position::new(Index(2), Generation(4)));
-    assert_eq!((r.generation, r.vote, r.high_water), (Generation(4), None, Index(1)));
-    assert_eq!(r.stamp, ReplicatedMs(20));
+    assert_eq!((r.generation, r.vote, r.log.high_water()), (Generation(4), None, Index(1)));
+    assert_eq!(r.log.newest_timestamp(), ReplicatedMs(20));
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn a_mark_may_come_before_its_entries_but_not_without_them() {
     let last = r.last();
     assert_eq!(r.check(), Err(RestoreFault::HighWater { last, found: Index(3) }));
     r.entry(&entry(3, 1, 1));
-    assert_eq!((r.check(), r.high_water), (Ok(()), Index(3)));
+    assert_eq!((r.check(), r.log.high_water()), (Ok(()), Index(3)));
 }
 
 /// The committed entry at its index is another one, which sets no log start.
@@ -62,7 +62,7 @@ fn a_log_start_that_was_cut_does_not_count() {
         }
         r.high_water(Index(3));
         assert_eq!(r.check(), Ok(()));
-        assert_eq!(r.log_starts.committed(), if cut { Index::ZERO } else { Index(2) });
+        assert_eq!(r.log.starts().committed(), if cut { Index::ZERO } else { Index(2) });
     }
 }
 
@@ -75,20 +75,23 @@ fn lost_entries_keep_their_places_until_they_are_cut_or_found() {
     let mut r = two_entries();
     r.high_water(Index(4));
     r.damaged(range(3, 4, 1));
-    assert_eq!((r.check(), r.high_water), (Ok(()), Index(4)), "a mark covers what is damaged, too");
+    assert_eq!((r.check(), r.log.high_water()), (Ok(()), Index(4)), "a mark covers what is damaged, too");
     r.entry(&entry(5, 1, 1));
     r.promise(Generation(2), None);
     r.suspect(range(6, 6, 2));
     r.cut(Position::new(Index(5), Generation(1)));
-    assert!(r.damage.contains(Index(4)) && !r.damage.contains(Index(6)));
+    assert!(r.log.damage().contains(Index(4)) && !r.log.damage().contains(Index(6)));
     r.moved(&entry(4, 1, 1), &[]);
     r.moved(&entry(5, 1, 1), &[]); // not damaged
-    assert_eq!(r.damage.first_from(Index(1)), Some(Index(3)));
+    assert_eq!(r.log.damaged_from(Index(1)), Some(Index(3)));
     r.moved(&entry(3, 1, 1), &[]);
-    assert!(r.check().is_ok() && r.damage.is_empty());
+    assert!(r.check().is_ok() && !r.log.is_damaged());
     let mut clean = two_entries();
     (3..=5).for_each(|i| clean.entry(&entry(i, 1, 1)));
-    assert_eq!((r.sessions, r.stamp), (clean.sessions, clean.stamp));
+    assert_eq!(
+        (r.log.sessions(), r.log.newest_timestamp()),
+        (clean.log.sessions(), clean.log.newest_timestamp())
+    );
 }
 
 #[test]
@@ -137,7 +140,7 @@ fn each_contradiction_is_named() {
 fn a_log_begins_behind_what_is_not_kept() {
     let mut r = two_entries();
     r.snapshot_mark(Position::new(Index(2), Generation(1)));
-    assert_eq!((r.high_water, r.snapshot()), (Index(2), Position::new(Index(2), Generation(1))));
+    assert_eq!((r.log.high_water(), r.snapshot()), (Index(2), Position::new(Index(2), Generation(1))));
     r.low_water(Index(3));
     r.entry(&entry(3, 1, 1));
     r.low_water(Index(3));

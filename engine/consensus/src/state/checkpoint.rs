@@ -5,17 +5,10 @@
 //! This module does not know where the bytes are kept. They were checked there, but they are still bytes from
 //! a disk, and reading them gives a typed error.
 
-use super::Replica;
 use crate::codec::{DecodeError, Input, put};
-use crate::state::configurations::Configurations;
-use crate::state::damage::Damage;
-use crate::state::index_set::IndexSet;
-use crate::state::log::{Log, Run};
-use crate::state::log_size::LogSize;
-use crate::state::log_start::LogStarts;
+use crate::state::log::Log;
 use crate::state::restored::Restored;
-use crate::state::sessions::Sessions;
-use tidelog_types::{Generation, Index, NodeId, Position, ReplicatedMs, Ticket};
+use tidelog_types::{Generation, Index, NodeId, Position};
 
 const VERSION: u64 = 3;
 
@@ -33,94 +26,41 @@ pub enum LoadError {
     Part(#[from] DecodeError),
 }
 
-impl Replica {
-    /// Appends the replica's persistent state: generation, vote, the log's base, end and generations, sessions, log
-    /// starts, marks and replicated time. The state assumes that every step emitted so far is durable, so all these
-    /// steps must precede the checkpoint in the WAL.
-    pub fn save(&self, out: &mut Vec<u8>) {
-        let (snapshot, low_water) = self.ordered.marks();
-        let marks = Marks {
-            generation: self.generation,
-            vote: self.vote,
-            high_water: self.high_water,
-            stamp: self.stamp,
-            snapshot: snapshot.unwrap_or(self.snapshot),
-            base: low_water.map_or(self.log.base().index, Index::prev),
-            added: self.member().added,
-            removed: self.removed,
-        };
-        let parts = (&*self.damage, &self.sessions, &self.configurations);
-        write(&marks, &self.log, &self.log_starts, &self.log_size, parts, out);
-    }
+/// The persistent state of a replica, to be written.
+pub(crate) struct Checkpoint<'a> {
+    pub(crate) generation: Generation,
+    pub(crate) vote: Option<NodeId>,
+    pub(crate) log: &'a Log,
+    /// The last entry that a snapshot covers once the pending marks are durable.
+    pub(crate) snapshot: Position,
+    /// The log's base once the pending marks are durable.
+    pub(crate) base: Index,
+    pub(crate) added: Position,
+    pub(crate) removed: bool,
 }
 
-struct Marks {
-    generation: Generation,
-    vote: Option<NodeId>,
-    high_water: Index,
-    stamp: ReplicatedMs,
-    snapshot: Position,
-    base: Index,
-    added: Position,
-    removed: bool,
-}
-
-fn write(
-    marks: &Marks,
-    log: &Log,
-    log_starts: &LogStarts,
-    log_size: &LogSize,
-    (damage, sessions, configurations): (&Damage, &Sessions, &Configurations),
-    out: &mut Vec<u8>,
-) {
-    let runs = log.runs_to(log.last().index);
-    for number in [
-        VERSION,
-        marks.generation.0,
-        marks.vote.map_or(0, NodeId::get),
-        marks.high_water.0,
-        marks.stamp.0,
-        marks.snapshot.index.0,
-        marks.snapshot.generation.0,
-        marks.base.0,
-        log.last().index.0,
-        runs.len() as u64,
-    ] {
-        put(out, number);
+impl Checkpoint<'_> {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        for number in [VERSION, self.generation.0, self.vote.map_or(0, NodeId::get)] {
+            put(out, number);
+        }
+        self.log.encode(self.snapshot, self.base, out);
+        for number in [self.added.index.0, self.added.generation.0, u64::from(self.removed)] {
+            put(out, number);
+        }
+        self.log.configurations().encode(out);
     }
-    for run in &runs {
-        put(out, run.first.0);
-        put(out, run.generation.0);
-    }
-    log_starts.encode(out);
-    log_size.encode(out);
-    damage.encode(out);
-    sessions.unknown().encode(out);
-    sessions.encode(out);
-    put(out, marks.added.index.0);
-    put(out, marks.added.generation.0);
-    put(out, u64::from(marks.removed));
-    configurations.encode(out);
 }
 
 impl Restored {
-    /// Like [`Replica::save`], for a replica that has left its partition and does not run.
+    /// Like [`crate::Replica::save`], for a replica that has left its partition and does not run.
     pub fn save(&self, out: &mut Vec<u8>) {
-        let marks = Marks {
-            generation: self.generation,
-            vote: self.vote,
-            high_water: self.high_water,
-            stamp: self.stamp,
-            snapshot: self.snapshot,
-            base: self.log.base().index,
-            added: self.added,
-            removed: self.removed,
-        };
-        let parts = (&self.damage, &self.sessions, &self.configurations);
-        write(&marks, &self.log, &self.log_starts, &self.log_size, parts, out);
+        let Restored { generation, vote, ref log, added, removed, .. } = *self;
+        let (snapshot, base) = (log.snapshot(), log.base().index);
+        Checkpoint { generation, vote, log, snapshot, base, added, removed }.encode(out);
     }
 
-    /// Reads what [`Replica::save`] wrote.
+    /// Reads the bytes that [`crate::Replica::save`] wrote.
     ///
     /// # Errors
     /// If the bytes are not a valid state of a replica.
@@ -132,49 +72,19 @@ impl Restored {
         }
         let generation = Generation(input.number()?);
         let vote = input.number()?;
-        let (high_water, stamp) = (Index(input.number()?), ReplicatedMs(input.number()?));
-        let snapshot = Position::new(Index(input.number()?), Generation(input.number()?));
-        let (base, last) = (Index(input.number()?), Index(input.number()?));
-        let mut runs = Vec::new();
-        for _ in 0..input.count(16)? {
-            runs.push(Run { first: Index(input.number()?), generation: Generation(input.number()?) });
-        }
-        let log = Log::of_saved(runs, base, last).ok_or(LoadError::Contradiction("generations"))?;
-        let log_starts = LogStarts::decode(&mut input)?;
-        let log_size = LogSize::decode(&mut input)?;
-        let damage = Damage::decode(&mut input, last)?;
-        let unknown = IndexSet::decode(&mut input, last)?;
-        let sessions = Sessions::decode(&mut input, last, unknown)?;
+        let mut log = Log::decode(&mut input)?;
         let added = Position::new(Index(input.number()?), Generation(input.number()?));
         let removed = input.flag("members")?;
-        // A replica that has left keeps a configuration, but no log.
-        let configurations =
-            Configurations::decode(&mut input, if removed { Index(u64::MAX) } else { last })?;
+        log.decode_configurations(&mut input, removed)?;
         if !input.is_empty() {
             return Err(LoadError::Part(DecodeError::Length));
         }
-        if high_water > last || base > high_water || log.last().generation > generation {
+        let (high_water, last) = (log.high_water(), log.last());
+        if high_water > last.index || log.base().index > high_water || last.generation > generation {
             return Err(LoadError::Contradiction("marks"));
         }
         let vote = (vote != 0).then_some(NodeId(vote));
-        Ok(Restored {
-            log,
-            sessions,
-            damage,
-            stamp,
-            generation,
-            vote,
-            high_water,
-            log_starts,
-            log_size,
-            snapshot,
-            configurations,
-            added,
-            removed,
-            ticket: Ticket(0),
-            hint: high_water,
-            fault: None,
-        })
+        Ok(Restored { log, generation, vote, added, removed, hint: high_water, ..Restored::default() })
     }
 }
 
@@ -184,7 +94,7 @@ mod tests {
     use crate::state::damage::DamagedRange;
     use proptest::prelude::*;
     use tidelog_types::{
-        EntryMeta, Fence, RecordKind, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+        EntryMeta, Fence, RecordKind, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
     };
 
     fn save(restored: &Restored) -> Vec<u8> {
@@ -213,8 +123,8 @@ mod tests {
         match what {
             0 => restored.promise(restored.generation.next(), Some(NodeId(number % 3 + 1))),
             1 => restored.high_water(Index(number).min(last.index)),
-            6 if restored.high_water > restored.log.base().index => {
-                let covered = restored.high_water;
+            6 if restored.log.high_water() > restored.log.base().index => {
+                let covered = restored.log.high_water();
                 restored.snapshot_mark(Position::new(covered, restored.log.generation_at(covered).unwrap()));
                 restored.low_water(covered);
             }
@@ -224,9 +134,9 @@ mod tests {
                 let range = DamagedRange { first: index, last: index, generation };
                 if number % 8 == 0 { restored.damaged(range) } else { restored.suspect(range) }
             }
-            9 if restored.damage.first_from(Index(1)).is_some() && number % 2 == 0 => {
+            9 if restored.log.damaged_from(Index(1)).is_some() && number % 2 == 0 => {
                 // The damaged entry was of no session.
-                let lost = restored.damage.first_from(Index(1)).unwrap();
+                let lost = restored.log.damaged_from(Index(1)).unwrap();
                 let generation = restored.log.generation_at(lost).unwrap();
                 let prev_generation = restored.log.generation_at(lost.prev()).unwrap();
                 let position = Position::new(lost, generation);
@@ -238,7 +148,7 @@ mod tests {
                 restored.entry(&entry);
             }
             2 => {
-                let keep = Index(number).min(last.index).max(restored.high_water);
+                let keep = Index(number).min(last.index).max(restored.log.high_water());
                 let generation = restored.log.generation_at(keep).unwrap();
                 restored.cut(Position::new(keep, generation));
                 sessions.retain(|s| *s <= keep.0);
@@ -255,7 +165,7 @@ mod tests {
                     let session = SessionId(*id);
                     let next = (1..).find(|n| {
                         let request = SessionRef { session, sequence: Sequence(*n) };
-                        restored.sessions.standing(request, ReplicatedMs(0), 0)
+                        restored.log.sessions().standing(request, ReplicatedMs(0), 0)
                             == crate::state::sessions::Standing::Next
                     });
                     entry.session = next.map(|n| SessionRef { session, sequence: Sequence(n) });
