@@ -29,7 +29,7 @@ fn leader() -> (Replica, Effects, Clock) {
     let mut clock = Clock { wall: WallMs(1_700_000_000_000), ..Clock::default() };
     let mut replica = Replica::new(config, Restored::new(), clock);
     let mut effects = Effects::default();
-    while !(replica.is_leader() && replica.marks().high_water == replica.last().index) {
+    while !(replica.is_leader() && replica.marks().high_water == replica.log().last().index) {
         clock.now = replica.deadline().max(clock.now.after(Duration::from_millis(1)));
         replica.tick(clock, &mut effects);
         settle(&mut replica, &mut effects, clock);

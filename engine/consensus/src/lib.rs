@@ -132,7 +132,7 @@ pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Refused};
 pub use replica::{
     AnsweredBeat, Common, Environment, GENERATIONS_LEFT_OUT, Marks, NoRecovery, PLEDGE_MAX, Peer, READS_MAX,
-    Replica, Retention, Role,
+    Replica, Retention, Role, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;

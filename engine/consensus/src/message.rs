@@ -193,7 +193,7 @@ pub enum Repair {
         /// The first index asked for.
         first: Index,
         /// True if the responder has or had the entry, but its bytes are damaged or no longer kept. False is a denial:
-        /// the entry is not in the responder's log ([`crate::Replica::denies`]).
+        /// the entry is not in the responder's log ([`crate::Log::denies`]).
         damaged: bool,
         /// The generation in the responder's durable hard state. The responder does not help a leader of this or a
         /// lower generation to commit an entry that it has denied.

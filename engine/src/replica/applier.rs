@@ -113,7 +113,7 @@ impl Applier {
             Some(machine) if machine.catches_up => committed,
             Some(machine) => {
                 let next = machine.applied.next();
-                let is_stuck = replica.damaged_from(next) == Some(next);
+                let is_stuck = replica.log().damaged_from(next) == Some(next);
                 if is_stuck { committed } else { machine.applied.min(committed) }
             }
             None => committed,
@@ -253,7 +253,7 @@ impl Applier {
     pub(super) fn check_new_leader(&mut self, partition: PartitionId, replica: &Replica) -> Option<Error> {
         let machine = self.machine.as_mut().filter(|_| replica.is_leader())?;
         // The last entry is the first one of this leadership.
-        let (applied, last) = (machine.durable(), replica.last().index.prev());
+        let (applied, last) = (machine.durable(), replica.log().last().index.prev());
         if applied <= last.max(replica.marks().high_water) {
             return None;
         }
@@ -292,7 +292,7 @@ impl Applier {
                 tracing::info!(%partition, applied = %machine.applied, "a state machine is attached");
                 let mut attached = Machine::attached(machine.machine, machine.applied);
                 // The log no longer has the entries that a restart would need, so a snapshot is due at once.
-                if attached.durable().max(replica.snapshot().index).next() < replica.marks().low_water {
+                if attached.durable().max(replica.log().snapshot().index).next() < replica.marks().low_water {
                     attached.bytes = snapshot_every;
                 }
                 self.machine = Some(Box::new(attached));

@@ -268,7 +268,7 @@ impl PartitionReplica {
 
     /// Whether the partition's configuration has changed since the last call.
     pub(crate) fn has_other_members(&mut self) -> bool {
-        let now = Some(self.replica.configured_at());
+        let now = Some(self.replica.log().configured_at());
         std::mem::replace(&mut self.configured, now) != now
     }
 
@@ -277,7 +277,7 @@ impl PartitionReplica {
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         self.retainer.ticked(cx.clock.now);
         self.read_again_at = self.read_again_at.filter(|at| *at > cx.clock.now);
-        self.replica.note_disk(cx.disk);
+        self.replica.environment_mut().disk = cx.disk;
         self.hear_beats(cx.beats, cx.clock);
         self.note_machine();
         let before = self.replica.handing_over_to();
@@ -459,7 +459,7 @@ impl PartitionReplica {
         }
         let ReadError::Damaged { index, through, .. } = error else { return };
         self.note_damage(&error.to_string());
-        if let Some(generation) = self.replica.generation_at(*index) {
+        if let Some(generation) = self.replica.log().generation_at(*index) {
             self.found_damaged(cx, DamagedRange { first: *index, last: *through, generation });
         }
     }
@@ -471,9 +471,9 @@ impl PartitionReplica {
 
     /// Marks a range of entries as damaged.
     pub(crate) fn found_damaged(&mut self, cx: &mut Context<'_>, range: DamagedRange) {
-        let before = self.replica.damaged_entries();
+        let before = self.replica.log().damaged_entries();
         self.replica.damaged(cx.clock, range, &mut cx.scratch.effects);
-        let damaged = self.replica.damaged_entries();
+        let damaged = self.replica.log().damaged_entries();
         if damaged > 0 {
             cx.outbox.damaged(self.id);
         }
@@ -490,14 +490,14 @@ impl PartitionReplica {
 
     /// Reports the damage found when the WAL was opened, and lets repair start at once.
     pub(crate) fn damage_at_opening(&mut self, clock: Clock, place: &str) {
-        if self.replica.damaged_entries() > 0 {
+        if self.replica.log().damaged_entries() > 0 {
             self.note_damage(place);
             self.repairer.start_at(clock.now);
             tracing::error!(
                 partition = %self.id,
-                damaged = self.replica.damaged_entries(),
-                suspect = self.replica.suspect_entries(),
-                first = ?self.replica.damaged_from(Index(1)),
+                damaged = self.replica.log().damaged_entries(),
+                suspect = self.replica.status().suspect_entries,
+                first = ?self.replica.log().damaged_from(Index(1)),
                 place,
                 "the log has damage"
             );
@@ -505,7 +505,7 @@ impl PartitionReplica {
     }
 
     pub(crate) fn is_damaged(&self) -> bool {
-        self.replica.damaged_entries() > 0
+        self.replica.log().damaged_entries() > 0
     }
 
     /// The first entry that keeps this replica from leading, for the status.
@@ -611,7 +611,7 @@ impl PartitionReplica {
         let (applied, durable) = (machine.applied(), machine.durable());
         tracing::info!(partition = %self.id, %applied, "the state machine is detached");
         // Until now the log has retained the entries that a restart of the state machine would need.
-        let needed = durable.max(self.replica.snapshot().index).next();
+        let needed = durable.max(self.replica.log().snapshot().index).next();
         let pin = self.marks.pins.take_for_machine(needed.max(self.replica.marks().low_water));
         let machine = machine.into_inner().expect("one that is being restored is not detached");
         self.apply(cx);
@@ -624,7 +624,7 @@ impl PartitionReplica {
     fn note_machine(&mut self) {
         let comes_back = || self.marks.pins.carry_machines(self.replica.marks().low_water);
         let applies = self.applier.machine().is_some() || comes_back();
-        self.replica.note_state_machine(applies);
+        self.replica.environment_mut().has_state_machine = applies;
     }
 
     // --- snapshots and retention ----------------------------------------------------------------------------
@@ -648,7 +648,7 @@ impl PartitionReplica {
     /// Begins a snapshot of what is applied now.
     pub(crate) fn begin_snapshot(&mut self, now: Monotonic) -> Beginning {
         let Some(machine) = self.applier.machine() else { return Beginning::Never };
-        let (covered, last) = (machine.applied(), self.replica.snapshot());
+        let (covered, last) = (machine.applied(), self.replica.log().snapshot());
         let applicable = self.replica.applicable_behind(covered);
         if covered <= last.index {
             return Beginning::Same(last);
@@ -720,7 +720,7 @@ impl PartitionReplica {
     /// The state machine that is to be restored from the snapshot.
     pub(crate) fn take_restore(&mut self) -> Option<Restore> {
         let machine = self.applier.take_replaced()?;
-        Some(Restore { partition: self.id, covered: self.replica.snapshot(), machine })
+        Some(Restore { partition: self.id, covered: self.replica.log().snapshot(), machine })
     }
 
     /// Proposes a later log start if the log is too old or too long, and releases entries that are no longer needed.

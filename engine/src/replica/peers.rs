@@ -75,7 +75,7 @@ impl PartitionReplica {
             self.hear_command(cx, message.records.pop().unwrap_or_default());
             return None;
         }
-        self.replica.note_disk(cx.disk);
+        self.replica.environment_mut().disk = cx.disk;
         self.hear_beats(cx.beats, cx.clock);
         let mut metas = std::mem::take(&mut cx.scratch.metas);
         let mut changes = std::mem::take(&mut cx.scratch.changes);
@@ -86,7 +86,7 @@ impl PartitionReplica {
         let came = Entries { metas: &metas, changes: &changes, base: base.as_ref() };
         let sender = Member { node: from, added: message.ends.from };
         if self.replica.is_leader() {
-            self.replica.note_next_beat(cx.beats.next_number());
+            self.replica.environment_mut().next_shard_heartbeat = cx.beats.next_number();
         }
         let left = match (sound, &message.message) {
             (true, _) if cx.wal.is_full() && !metas.is_empty() => {
@@ -268,7 +268,8 @@ impl PartitionReplica {
             loop {
                 let mut carried: Option<Run> = None;
                 let replicator = &mut self.replicator;
-                let lost = self.replica.next_for(peer).and_then(|first| self.replica.damaged_from(first));
+                let lost =
+                    self.replica.next_for(peer).and_then(|first| self.replica.log().damaged_from(first));
                 let append = self.replica.take_append(cx.clock, peer, &mut |first, last, budget| {
                     let last = last.min(frozen);
                     // Damaged entries are sent only after their repair.
@@ -350,7 +351,7 @@ impl PartitionReplica {
         if dismissed {
             asked.extend(cx.addresses.iter().map(|(node, _)| node));
         } else if let Some(held) = map.and_then(|map| map.held(self.id))
-            && held.members.at > self.replica.configured_at()
+            && held.members.at > self.replica.log().configured_at()
         {
             asked.extend(&held.members.voters);
         }
@@ -427,7 +428,7 @@ impl PartitionReplica {
             Repair::Missing { generation, first, damaged, promised } => {
                 tracing::debug!(partition = %self.id, %from, %first, damaged, "a peer cannot give a damaged entry back");
                 self.repairer.note_lacked(&self.replica, from.node, first);
-                let before = self.replica.damaged_entries();
+                let before = self.replica.log().damaged_entries();
                 if !damaged && self.replica.is_deciding() && promised < self.replica.generation() {
                     // The peer's hard state is still being written, so its denial will count in a moment.
                     self.repairer.ask_again_soon(cx.clock.now);
@@ -437,7 +438,7 @@ impl PartitionReplica {
                     self.replica.denied(cx.clock, from, entry, promised, &mut cx.scratch.effects);
                     self.settle(cx, Source::None);
                 }
-                if self.replica.damaged_entries() < before {
+                if self.replica.log().damaged_entries() < before {
                     tracing::warn!(
                         partition = %self.id, %first, %generation,
                         "no majority can ever have had this damaged entry, so it was never committed: the log is cut before it"
@@ -457,7 +458,7 @@ impl PartitionReplica {
                     asked.generation == generation && asked.first <= first && first <= asked.last
                 });
                 // A late answer is still valid, because only the wanted entries are taken.
-                if !known || (asked.is_none() && self.replica.damaged_entries() == 0) {
+                if !known || (asked.is_none() && self.replica.log().damaged_entries() == 0) {
                     return None;
                 }
                 let (fits, bytes) = self.writer.room_for(metas, cx.wal);
@@ -488,7 +489,7 @@ impl PartitionReplica {
     fn give(&mut self, cx: &mut Context<'_>, to: Member, first: Index, last: Index, generation: Generation) {
         let Some((from, last)) = self.replica.can_give_of(first, last, generation) else {
             self.repairer.note_request(to.node, None, cx.clock.now);
-            let damaged = !self.replica.denies(Position::new(first, generation));
+            let damaged = !self.replica.log().denies(Position::new(first, generation));
             let promised = self.replica.generation_promised();
             self.say(cx, to, Repair::Missing { generation, first, damaged, promised }, Vec::new());
             return;
@@ -512,7 +513,7 @@ impl PartitionReplica {
 
     /// Sends a run of entries to a peer that lost them.
     pub(crate) fn give_run(&self, cx: &mut Context<'_>, to: Member, run: Run) {
-        if let Some(generation) = self.replica.generation_at(run.first) {
+        if let Some(generation) = self.replica.log().generation_at(run.first) {
             // The receiver checks that these are the right entries by comparing each one.
             let count = run.last.0 - run.first.0 + 1;
             self.say(cx, to, Repair::Fetched { generation, first: run.first, count }, run.pieces);
@@ -566,7 +567,7 @@ impl PartitionReplica {
     /// Handles a base from a peer.
     fn take_base(&mut self, cx: &mut Context<'_>, from: Member, came: Entries<'_>) {
         let Some(base) = came.base else { return };
-        let damaged = self.replica.damaged_entries();
+        let damaged = self.replica.log().damaged_entries();
         if self.replica.recover(cx.clock, base, &mut cx.scratch.effects) {
             tracing::warn!(
                 partition = %self.id, from = %from.node, first = %base.start().index.next(), damaged,

@@ -100,7 +100,7 @@ impl Repairer {
 
     /// Returns the error for a request that needs the damaged entry at `index`.
     pub(super) fn damage_error(&self, id: PartitionId, replica: &Replica, index: Index) -> RequestError {
-        let more = match replica.damaged_entries() {
+        let more = match replica.log().damaged_entries() {
             0 | 1 => String::new(),
             n => format!(" (and {} more)", n - 1),
         };
@@ -118,11 +118,11 @@ impl Repairer {
 
     /// The first entry that keeps this replica from leading, for the status.
     pub(super) fn damage_status(&self, replica: &Replica) -> Option<DamageStatus> {
-        let (first, (denied, by)) = (replica.first_unusable()?, &self.denied);
+        let (first, (denied, by)) = (replica.log().first_unusable()?, &self.denied);
         Some(filled!(DamageStatus {
             index: first.get(),
-            generation: replica.generation_at(first).unwrap_or_default().get(),
-            generation_before: replica.recoverable_end().map(|end| end.generation.get()),
+            generation: replica.log().generation_at(first).unwrap_or_default().get(),
+            generation_before: replica.log().recoverable_end().map(|end| end.generation.get()),
             lacked_by: by.iter().filter(|_| *denied == first).map(|node| node.get()).collect(),
         }))
     }
@@ -130,7 +130,7 @@ impl Repairer {
     /// The time of the next request for entries or for a base, if one is needed.
     pub(super) fn deadline(&self, replica: &Replica) -> Option<Monotonic> {
         let base = self.wants_base(replica).then_some(self.base_at);
-        if replica.damaged_entries() == 0 || replica.is_alone() {
+        if replica.log().damaged_entries() == 0 || replica.is_alone() {
             return base;
         }
         let entries = self.asked.map_or(self.not_before, |(_, until)| until);
@@ -139,7 +139,7 @@ impl Repairer {
 
     /// Whether the log is whole, and was so at the last call of [`Self::next_fetch`].
     pub(super) fn is_idle(&self, replica: &Replica) -> bool {
-        self.known == 0 && replica.damaged_entries() == 0
+        self.known == 0 && replica.log().damaged_entries() == 0
     }
 
     /// Returns the damaged range to ask for now, and the replicas to ask. The request counts in `reads` until it ends.
@@ -150,7 +150,7 @@ impl Repairer {
         now: Monotonic,
         reads: &mut ReadScheduler,
     ) -> Option<(DamagedRange, Vec<Member>)> {
-        let damaged = replica.damaged_entries();
+        let damaged = replica.log().damaged_entries();
         if damaged != self.known {
             if damaged == 0 {
                 tracing::info!(partition = %id, "the log is whole again");
@@ -279,7 +279,7 @@ impl Repairer {
     /// its damaged entries.
     fn wants_base(&self, replica: &Replica) -> bool {
         let wanted = replica.base_wanted().is_some() && !replica.is_alone();
-        wanted && (replica.damaged_entries() == 0 || self.hopeless(replica).is_some())
+        wanted && (replica.log().damaged_entries() == 0 || self.hopeless(replica).is_some())
     }
 
     /// Whether it is time to ask for a base.

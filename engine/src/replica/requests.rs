@@ -109,7 +109,7 @@ impl PartitionReplica {
                     let session = session
                         .map(|of| SessionRef { session: self.replica.session_in_log(of.session), ..of });
                     // A record that is already in the log is answered with its position, even if the lease has ended.
-                    let is_new = session.is_none_or(|request| self.replica.is_next(request));
+                    let is_new = session.is_none_or(|request| self.replica.log().is_next(request));
                     match conditions.fence.filter(|_| is_new).map(|fence| self.standing_of(cx, fence)) {
                         None | Some(Standing::Good) => {}
                         Some(Standing::Unheard) => {
@@ -234,7 +234,8 @@ impl PartitionReplica {
 
     /// Checks an append's fencing token against the consistent core's grants.
     fn standing_of(&self, cx: &Context<'_>, fence: Fence) -> Standing {
-        let (known, floor) = (self.replica.newest_token(fence.resource), self.replica.token_floor());
+        let (known, floor) =
+            (self.replica.log().newest_token(fence.resource), self.replica.log().token_floor());
         standing(fence, known, floor, cx.granted)
     }
 
@@ -273,7 +274,7 @@ impl PartitionReplica {
 
     fn confirm(&mut self, cx: &mut Context<'_>, origin: Origin, error: RequestError) {
         let round = self.reads.next_round();
-        self.replica.note_next_beat(cx.beats.next_number());
+        self.replica.environment_mut().next_shard_heartbeat = cx.beats.next_number();
         match self.replica.confirm(cx.clock, round, &mut cx.scratch.effects) {
             Ok(()) => {
                 self.reads.await_round(round, Round::Refusal(origin, error));
@@ -291,7 +292,7 @@ impl PartitionReplica {
 
     /// Returns the error for appends if this replica is a single voter with damage, which takes none.
     fn refused_for_damage(&self) -> Option<RequestError> {
-        let first = self.replica.damaged_from(Index(1)).filter(|_| self.replica.is_alone())?;
+        let first = self.replica.log().damaged_from(Index(1)).filter(|_| self.replica.is_alone())?;
         Some(self.repairer.damage_error(self.id, &self.replica, first))
     }
 
@@ -332,7 +333,7 @@ impl PartitionReplica {
                     cx.respond_reader(wanted, Err(RequestError::invalid(InvalidReason::Token, why)));
                 } else if index > high_water {
                     self.park(cx, Condition::Token, index, wanted);
-                } else if self.replica.generation_at(index).is_some_and(|found| found != generation) {
+                } else if self.replica.log().generation_at(index).is_some_and(|found| found != generation) {
                     cx.respond_reader(
                         wanted,
                         wrong("the log has another record in the place of the token's"),
@@ -408,11 +409,13 @@ impl PartitionReplica {
             return cx.respond_reader(wanted, Err(busy));
         }
         let round = self.reads.next_round();
-        self.replica.note_next_beat(cx.beats.next_number());
+        self.replica.environment_mut().next_shard_heartbeat = cx.beats.next_number();
         let mut asked = self.replica.read_index(cx.clock, round, &mut cx.scratch.effects);
         if matches!(asked, Err(Refused::NotLeader { .. })) {
             let high_water = self.marks().high_water;
-            if self.refused_for_damage().is_some() && self.replica.damaged_from(high_water.next()).is_none() {
+            if self.refused_for_damage().is_some()
+                && self.replica.log().damaged_from(high_water.next()).is_none()
+            {
                 // Damage keeps the only member from leading, and its mark covers all that it has acknowledged.
                 return self.reflect(cx, wanted, high_water);
             }
@@ -612,7 +615,7 @@ impl PartitionReplica {
 
     /// Returns the last index up to which entries from `from` on can be read here, or `None` if `from` is damaged.
     fn readable(&self, from: Index, last: Index) -> Option<Index> {
-        match self.replica.damaged_from(from) {
+        match self.replica.log().damaged_from(from) {
             Some(lost) if lost == from => None,
             Some(lost) => Some(last.min(lost.prev())),
             None => Some(last),
@@ -682,7 +685,7 @@ impl PartitionReplica {
                 cx.respond(origin, Err(error));
             }
             Err(ref refused) => {
-                let (current, again) = (self.replica.configured_at().index, refused.may_pass());
+                let (current, again) = (self.replica.log().configured_at().index, refused.may_pass());
                 cx.respond(
                     origin,
                     Err(RequestError::MembersUnchanged { current, again, why: refused.to_string() }),
@@ -795,7 +798,7 @@ impl PartitionReplica {
         to: Option<NodeId>,
     ) -> Result<(), NoTransfer> {
         let before = self.replica.transferring_to();
-        self.replica.note_disk(cx.disk);
+        self.replica.environment_mut().disk = cx.disk;
         self.hear_beats(cx.beats, cx.clock);
         let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
         if before.is_none() {

@@ -112,7 +112,7 @@ impl Retainer {
         // The state machine's own durable index must be polled, and a periodic snapshot is due at its time.
         let lets_go = self.keep.retention.is_bounded() || view.replica.log_start() > low_water;
         let interval =
-            self.keep.snapshot_interval.filter(|_| machine.applied() > view.replica.snapshot().index);
+            self.keep.snapshot_interval.filter(|_| machine.applied() > view.replica.log().snapshot().index);
         [lets_go.then(|| self.upkeep_at.after(RAISE_EVERY)), interval.map(|max| self.snapshot_at.after(max))]
             .into_iter()
             .flatten()
@@ -123,7 +123,7 @@ impl Retainer {
     /// Whether a snapshot is due, by bytes or by time.
     pub(super) fn wants_snapshot(&self, view: View<'_>, now: Monotonic) -> bool {
         let Some(machine) = view.machine() else { return false };
-        let news = machine.applied() > view.replica.snapshot().index;
+        let news = machine.applied() > view.replica.log().snapshot().index;
         // A snapshot replaces damaged entries that are applied and that no replica has.
         if view.is_damaged() && view.hopeless().is_some_and(|lost| lost.last <= machine.applied()) {
             return news;
@@ -159,7 +159,7 @@ impl Retainer {
     }
 
     fn retain_every(&self, view: View<'_>) -> Duration {
-        let come = view.replica.bytes_from(self.retained.next());
+        let come = view.replica.log().bytes_from(self.retained.next());
         if come >= RETAIN_BYTES { RETAIN_SOON } else { RETAIN_EVERY }
     }
 
@@ -182,7 +182,7 @@ impl Retainer {
             return None;
         }
         let expired =
-            pins.expire(now, self.keep.pin_age, |at| view.replica.bytes_from(at) > self.keep.pin_bytes);
+            pins.expire(now, self.keep.pin_age, |at| view.replica.log().bytes_from(at) > self.keep.pin_bytes);
         if expired > 0 {
             tracing::warn!(partition = %id, expired, "pins held more of the log, or for a longer time, than retention.pin_bytes and retention.pin_age allow: they were released");
         }
@@ -207,7 +207,7 @@ impl Retainer {
         reader: Option<Index>,
     ) -> (Index, HeldBy) {
         let may = view.may_go();
-        let mut first = match view.replica.snapshot().index.next() {
+        let mut first = match view.replica.log().snapshot().index.next() {
             _ if may <= Index(1) => (may, HeldBy::Nothing),
             covered if covered >= may => (may, HeldBy::Snapshot),
             _ => (may, HeldBy::LogStart),
@@ -238,9 +238,10 @@ impl Retainer {
         // lead again, even after a restart.
         let kept = view.replica.marks().low_water.max(Index(1));
         // Entries that no replica has are skipped; later ones may still be repaired.
-        let hopeless = view.hopeless().filter(|lost| view.replica.unknown_from(kept) == Some(lost.first));
+        let hopeless =
+            view.hopeless().filter(|lost| view.replica.log().unknown_from(kept) == Some(lost.first));
         let kept = hopeless.map_or(kept, |lost| lost.last.next());
-        if let Some(at) = view.replica.unknown_from(kept) {
+        if let Some(at) = view.replica.log().unknown_from(kept) {
             hold(at, HeldBy::Repair);
         }
         self.hold_for_peers(view, now, &mut hold);
@@ -254,14 +255,14 @@ impl Retainer {
         if !shortage.outlasts(now, now) {
             self.kept_for_fetchers(view, now).for_each(|(peer, next)| hold(next, HeldBy::Follower(peer)));
             for (peer, at) in view.repairer.lacking(now) {
-                if view.replica.bytes_from(at) <= keep.follower_bytes {
+                if view.replica.log().bytes_from(at) <= keep.follower_bytes {
                     hold(at, HeldBy::Follower(peer));
                 }
             }
         }
         let unknown = || {
-            let young = view.replica.first_younger_than(keep.follower_age);
-            view.replica.first_within_bytes(keep.follower_bytes).max(young)
+            let young = view.replica.log().first_younger_than(keep.follower_age);
+            view.replica.log().first_within_bytes(keep.follower_bytes).max(young)
         };
         if !view.replica.is_leader() {
             if !shortage.short {
@@ -277,7 +278,7 @@ impl Retainer {
                     hold(unknown(), HeldBy::Follower(peer.node));
                 }
             } else if now.since(peer.moved) <= keep.follower_age
-                && view.replica.bytes_from(next) <= keep.follower_bytes
+                && view.replica.log().bytes_from(next) <= keep.follower_bytes
                 && !shortage.outlasts(peer.moved, now)
             {
                 hold(next, HeldBy::Follower(peer.node));
@@ -294,7 +295,7 @@ impl Retainer {
         to: NodeId,
         above: Index,
     ) -> Option<Position> {
-        let covered = view.replica.snapshot();
+        let covered = view.replica.log().snapshot();
         let goes_on = covered.index.next() >= view.replica.marks().low_water;
         if covered == Position::ZERO || covered.index < above || !goes_on {
             // The next snapshot is usable only if the log continues right after it.
@@ -312,7 +313,7 @@ impl Retainer {
 
     /// Whether a peer fetches the current snapshot, or is about to. A newer snapshot would restart its transfer.
     pub(super) fn is_fetched(&self, view: View<'_>, now: Monotonic) -> bool {
-        let own = view.replica.snapshot().index;
+        let own = view.replica.log().snapshot().index;
         let fetches = |fetcher: &Fetcher| fetcher.covered <= own && now.since(fetcher.asked) <= KEPT_FOR;
         self.fetchers.values().any(fetches) && self.may_keep_for_fetchers(view, own.next())
     }
@@ -340,7 +341,7 @@ impl Retainer {
         let follows = peer.filter(|peer| peer.matched >= fetcher.covered);
         let next = follows.map_or(fetcher.covered, |peer| peer.matched).next();
         let moved = follows.map_or(fetcher.asked, |peer| peer.moved);
-        let is_close = follows.is_some() && view.replica.bytes_from(next) <= keep.follower_bytes;
+        let is_close = follows.is_some() && view.replica.log().bytes_from(next) <= keep.follower_bytes;
         (!is_close && now.since(moved) <= patience && self.may_keep_for_fetchers(view, next)).then_some(next)
     }
 
@@ -348,7 +349,7 @@ impl Retainer {
     fn may_keep_for_fetchers(&self, view: View<'_>, first: Index) -> bool {
         let pin_bytes = if self.shortage.short { 0 } else { self.keep.pin_bytes };
         first >= view.replica.marks().low_water
-            && view.replica.bytes_from(first) <= pin_bytes.max(self.keep.follower_bytes)
+            && view.replica.log().bytes_from(first) <= pin_bytes.max(self.keep.follower_bytes)
     }
 
     /// Returns how many of a leader's entries are taken on a full disk because they lead to a log start. Either the log
@@ -360,7 +361,7 @@ impl Retainer {
             return 0; // repairs have no reserved space
         }
         let marks = view.replica.marks();
-        let kept = view.replica.bytes_from(marks.low_water);
+        let kept = view.replica.log().bytes_from(marks.low_water);
         let overdue = match self.keep.retention.bytes {
             Some(bytes) if view.machine().is_none() => kept.saturating_sub(bytes),
             _ => 0,
@@ -371,7 +372,7 @@ impl Retainer {
             bytes += u64::from(meta.record_bytes);
             let goes = meta.log_start.map_or(0, |log_start| {
                 let first = view.may_go_with(log_start).min(marks.last.next());
-                kept.saturating_sub(view.replica.bytes_from(first))
+                kept.saturating_sub(view.replica.log().bytes_from(first))
             });
             if goes.max(overdue) >= GAIN * bytes {
                 count = at + 1;
@@ -400,7 +401,7 @@ impl View<'_> {
     }
 
     fn is_damaged(&self) -> bool {
-        self.replica.damaged_entries() > 0
+        self.replica.log().damaged_entries() > 0
     }
 
     fn hopeless(&self) -> Option<DamagedRange> {
@@ -414,7 +415,7 @@ impl View<'_> {
 
     /// Returns the index below which entries could be removed if the log start were `log_start`.
     fn may_go_with(&self, log_start: Index) -> Index {
-        let snapshot = self.replica.snapshot().index.next();
+        let snapshot = self.replica.log().snapshot().index.next();
         match self.machine() {
             // After a restart, the state machine needs the entries after the snapshot or after its own durable index.
             Some(machine) => {
@@ -428,11 +429,12 @@ impl View<'_> {
     /// Returns the first entry after damaged entries that may be removed and that no replica has any more. They are
     /// removed with everything before them, since no replica could catch up across them from this log anyway.
     fn given_up(&self, may: Index, reader: Option<Index>) -> Index {
-        let Some(lost) = self.hopeless().filter(|lost| lost.first < may && self.replica.knows(lost.first))
+        let Some(lost) =
+            self.hopeless().filter(|lost| lost.first < may && self.replica.log().knows(lost.first))
         else {
             return Index::ZERO;
         };
-        let unknown = self.replica.unknown_from(lost.first).unwrap_or(may);
+        let unknown = self.replica.log().unknown_from(lost.first).unwrap_or(may);
         // A plain log applies nothing and skips removed entries. A state machine needs each entry that it has not
         // applied.
         let applied = if self.machine().is_some() { self.applier.applied(self.replica).next() } else { may };

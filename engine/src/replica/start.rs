@@ -24,7 +24,7 @@ impl Start {
         replica: &Replica,
         applied: Index,
     ) -> Result<Start, MachineRefusal> {
-        let (covered, first) = (replica.snapshot(), replica.marks().low_water);
+        let (covered, first) = (replica.log().snapshot(), replica.marks().low_water);
         let has = applied.max(covered.index);
         if has.next() < first {
             return Err(MachineRefusal::Truncated { partition, applied: has, first });
@@ -43,7 +43,7 @@ pub(crate) fn refuse_ahead(
     replica: &Replica,
     applied: Index,
 ) -> Result<(), MachineRefusal> {
-    let last = replica.last().index;
+    let last = replica.log().last().index;
     if applied > last && last >= replica.member().added.index {
         return Err(MachineRefusal::Ahead { partition, applied, last });
     }

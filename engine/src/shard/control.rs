@@ -219,12 +219,13 @@ impl ReplicaView for PartitionReplica {
     }
 
     fn configured_at(&self) -> Position {
-        self.replica().configured_at()
+        self.replica().log().configured_at()
     }
 
     fn has_stable_members(&self) -> bool {
         let replica = self.replica();
-        !replica.configuration().is_joint() && replica.configured_at().index <= replica.marks().high_water
+        !replica.configuration().is_joint()
+            && replica.log().configured_at().index <= replica.marks().high_water
     }
 
     fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool {
@@ -234,7 +235,7 @@ impl ReplicaView for PartitionReplica {
     fn bytes_to_copy(&self) -> Option<u64> {
         let replica = self.replica();
         let first = replica.marks().low_water;
-        let needs_snapshot = first > Index(1) && replica.snapshot() != Position::ZERO;
-        (!needs_snapshot).then(|| replica.bytes_from(first))
+        let needs_snapshot = first > Index(1) && replica.log().snapshot() != Position::ZERO;
+        (!needs_snapshot).then(|| replica.log().bytes_from(first))
     }
 }

@@ -115,7 +115,7 @@ pub enum Turn {
 /// The newest timestamp in the logs of a shard's replicas.
 fn newest_timestamp(open: Option<&OpenWal>) -> ReplicatedMs {
     let replicas = open.into_iter().flat_map(|open| open.replicas.partitions.iter());
-    replicas.map(|(_, p)| p.replica().newest_timestamp()).max().unwrap_or_default()
+    replicas.map(|(_, p)| p.replica().log().newest_timestamp()).max().unwrap_or_default()
 }
 
 /// One shard with its WAL, its replicas and its transport.
@@ -377,7 +377,7 @@ impl Shard {
                     || open.replicas.partitions.iter().all(|(_, p)| {
                         let (replica, marks) = (p.replica(), p.marks());
                         // Damage keeps the only voter from leading, and waiting does not repair it.
-                        replica.damaged_entries() > 0
+                        replica.log().damaged_entries() > 0
                             || replica.is_leader()
                                 && marks.high_water == replica.marks().last
                                 && marks.applied == marks.high_water

@@ -759,7 +759,7 @@ impl Replicas {
         let (id, added) = (message.partition, message.ends.to);
         let here = self.partitions.get(id).map(|p| p.replica());
         // A replica with entries must first learn that it was removed, so that a false message cannot destroy its log.
-        if here.is_some_and(|replica| replica.last() != Position::ZERO) {
+        if here.is_some_and(|replica| replica.log().last() != Position::ZERO) {
             return None;
         }
         let here = here.map(|replica| replica.member().added);

@@ -40,7 +40,9 @@ impl Shard {
                     let (replica, marks) = (p.replica(), p.marks());
                     let reader = open.reads.first_for_clients(id);
                     let (_, held_by) = p.needed(self.clock, reader);
+                    let status = replica.status();
                     let needs = replica.followers().filter(|peer| peer.needs_snapshot);
+                    let lost = replica.followers().filter(|peer| peer.lost);
                     filled!(PartitionStatus {
                         partition: id.get(),
                         role: match replica.configuration().is_voter(replica.member().node) {
@@ -53,7 +55,7 @@ impl Shard {
                         low_water: replica.marks().low_water.get(),
                         first_readable: marks.first_readable.get(),
                         log_start: replica.log_start().get(),
-                        snapshot: replica.snapshot().index.get(),
+                        snapshot: replica.log().snapshot().index.get(),
                         low_water_held_by: held_by.to_string(),
                         followers: followers(replica),
                         receives_snapshot: open.snapshots.fetched(id).map(|progress| filled!(
@@ -69,21 +71,21 @@ impl Shard {
                         applied: p.applied().map(|index| index.get()),
                         lag: None,
                         last: replica.marks().last.get(),
-                        last_generation: replica.last().generation.get(),
+                        last_generation: replica.log().last().generation.get(),
                         voters: replica.voters().iter().map(|n| n.get()).collect(),
                         outgoing: replica.configuration().outgoing().iter().map(|n| n.get()).collect(),
                         learners: replica.configuration().learners().iter().map(|n| n.get()).collect(),
-                        configuration: replica.configured_at().index.get(),
+                        configuration: replica.log().configured_at().index.get(),
                         dismissed_by: replica.dismissed_by().map(|node| node.get()).collect(),
-                        damaged: replica.damaged_entries(),
+                        damaged: replica.log().damaged_entries(),
                         damage: p.damage_status(),
                         promised: replica.generation_promised().get(),
                         leaderless: replica.is_long_leaderless(self.clock.now),
-                        lost: replica.lost_peers().map(|(node, _)| node.get()).collect(),
-                        contradicted: replica.is_contradicted(),
-                        awaits_recovery: replica.awaits_recovery(),
-                        barred: replica.is_barred(),
-                        refused_messages: replica.malformed() + replica.jumps(),
+                        lost: lost.map(|peer| peer.node.get()).collect(),
+                        contradicted: status.contradicted,
+                        awaits_recovery: status.awaits_recovery,
+                        barred: status.excluded,
+                        refused_messages: status.malformed_messages + status.generation_jumps,
                     })
                 })
                 .collect()
@@ -307,8 +309,8 @@ fn followers(replica: &Replica) -> Vec<FollowerStatus> {
             node: peer.node.get(),
             confirmed: peer.matched.get(),
             entries_behind: marks.last.get() - peer.matched.get(),
-            bytes_behind: (next >= marks.low_water).then(|| replica.bytes_from(next)),
-            behind_ms: (next >= marks.low_water).then(|| replica.ms_from(next)),
+            bytes_behind: (next >= marks.low_water).then(|| replica.log().bytes_from(next)),
+            behind_ms: (next >= marks.low_water).then(|| replica.log().ms_from(next)),
         })
     };
     replica.followers().map(follower).collect()

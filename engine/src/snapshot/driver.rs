@@ -228,7 +228,7 @@ impl Snapshots {
                     }
                     job.give_up("the log has moved on past it".into());
                 }
-                Wants::Mark if partition.replica().snapshot() >= job.covered => {
+                Wants::Mark if partition.replica().log().snapshot() >= job.covered => {
                     job.ordered = false;
                     job.marked();
                     partition.shorten(cx);

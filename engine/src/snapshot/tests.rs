@@ -143,7 +143,7 @@ impl Life {
     /// Checks invariant 10.
     fn check(&self) {
         let Some(replica) = self.node.shard().replica(P) else { return };
-        let covered = replica.snapshot().index.next().max(replica.log_start());
+        let covered = replica.log().snapshot().index.next().max(replica.log_start());
         assert!(replica.marks().low_water <= covered, "invariant 10: {:?}, {covered}", replica.marks());
     }
 
@@ -190,7 +190,7 @@ impl Life {
     }
 
     fn covered(&self) -> u64 {
-        self.node.shard().replica(P).map_or(0, |r| r.snapshot().index.0)
+        self.node.shard().replica(P).map_or(0, |r| r.log().snapshot().index.0)
     }
 
     fn read(&mut self, from: u64) -> Option<Response> {
@@ -305,7 +305,7 @@ fn a_restart_begins_from_the_snapshot() {
     let next = life.snapshot(&mut acked).unwrap();
     assert!(next > covered);
     life.run_for(Duration::from_millis(50)).unwrap();
-    assert_eq!(snapshots(&world), [files::name(life.node.shard().replica(P).unwrap().snapshot())]);
+    assert_eq!(snapshots(&world), [files::name(life.node.shard().replica(P).unwrap().log().snapshot())]);
     life.run_for(Duration::from_millis(50)).unwrap();
     let same = life.ask(Request::Snapshot { partition: P }).unwrap();
     assert!(matches!(same, Ok(Reply::Snapshot { .. })), "{same:?}");
@@ -373,7 +373,7 @@ fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
             let what = format!("boundary {boundary} {moment:?}");
             assert!(life.covered() >= script.covered, "{what}: an answered snapshot counts");
             assert!(life.low_water() >= script.low_water, "{what}: low-water went back (invariant 2)");
-            let marked = files::name(life.node.shard().replica(P).unwrap().snapshot());
+            let marked = files::name(life.node.shard().replica(P).unwrap().log().snapshot());
             assert_eq!(snapshots(&world), [marked], "{what}: what is not marked is removed");
             if life.covered() > script.covered {
                 new += 1

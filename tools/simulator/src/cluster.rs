@@ -478,8 +478,8 @@ impl Cluster {
     pub(crate) fn proven_damage(&self, id: u64, partitions: u64) -> Option<(u64, Index)> {
         (0..partitions).find_map(|partition| {
             let replica = self.replica(id, PartitionId(partition))?;
-            let first = replica.damaged_from(Index(1))?;
-            (replica.damaged_entries() > replica.suspect_entries()).then_some((partition, first))
+            let first = replica.log().damaged_from(Index(1))?;
+            (replica.log().damaged_entries() > replica.status().suspect_entries).then_some((partition, first))
         })
     }
 
@@ -490,7 +490,7 @@ impl Cluster {
             for partition in 0..partitions {
                 let Some(replica) = process.replica(PartitionId(partition)) else { continue };
                 let mut from = Index(1);
-                while let Some(index) = replica.damaged_from(from) {
+                while let Some(index) = replica.log().damaged_from(from) {
                     out.push((id, partition, index.0));
                     from = index.next();
                 }
@@ -539,7 +539,7 @@ impl Cluster {
         others.filter_map(|other| self.replica(*other, partition)).any(|replica| {
             let marks = replica.marks();
             let there = marks.low_water <= index && index <= marks.last;
-            there && replica.damaged_from(index) != Some(index)
+            there && replica.log().damaged_from(index) != Some(index)
         })
     }
 
@@ -549,12 +549,12 @@ impl Cluster {
         let Some(replica) = self.replica(id, partition) else { return false };
         // A state machine needs its unapplied entries even below the log start. Only its snapshot covers them.
         let start = if self.profile.machines { Index(1) } else { replica.log_start() };
-        if replica.snapshot().index.next().max(start) <= index || !replica.knows(index) {
+        if replica.log().snapshot().index.next().max(start) <= index || !replica.log().knows(index) {
             return false;
         }
         let mut from = Index(1);
-        while let Some(lost) = replica.damaged_from(from).filter(|lost| *lost < index) {
-            if !replica.knows(lost) && !self.is_kept_beside(id, partition, lost) {
+        while let Some(lost) = replica.log().damaged_from(from).filter(|lost| *lost < index) {
+            if !replica.log().knows(lost) && !self.is_kept_beside(id, partition, lost) {
                 return false;
             }
             from = lost.next();
@@ -583,8 +583,9 @@ impl Cluster {
     pub(crate) fn describe_scrub(&self, id: u64, partition: u64) -> String {
         let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
         let shard = process.map(|process| process.at(process.holder(PartitionId(partition))));
-        let marks =
-            shard.and_then(|shard| shard.replica(PartitionId(partition))).map(|r| (r.marks(), r.snapshot()));
+        let marks = shard
+            .and_then(|shard| shard.replica(PartitionId(partition)))
+            .map(|r| (r.marks(), r.log().snapshot()));
         format!("{:?}, {marks:?}", shard.and_then(|shard| shard.wal()).map(|wal| wal.scrubbed()))
     }
 
@@ -636,12 +637,12 @@ impl Cluster {
                     p.low_water,
                     p.snapshot,
                     p.damaged,
-                    process.replica(PartitionId(p.partition)).and_then(|r| r.damaged_from(Index(1))),
-                    process.replica(PartitionId(p.partition)).and_then(|r| r.unknown_from(Index(1))),
+                    process.replica(PartitionId(p.partition)).and_then(|r| r.log().damaged_from(Index(1))),
+                    process.replica(PartitionId(p.partition)).and_then(|r| r.log().unknown_from(Index(1))),
                     p.needs_snapshot,
                     p.lost,
                     p.contradicted,
-                    process.replica(PartitionId(p.partition)).map(|r| r.is_barred()),
+                    process.replica(PartitionId(p.partition)).map(|r| r.status().excluded),
                     process.replica(PartitionId(p.partition)).map(|r| r.describe_peers()),
                 ));
             }

@@ -167,7 +167,8 @@ impl Embedder {
         checkers: &mut Checkers,
     ) -> Verdict {
         self.take_answers(shard, checkers)?;
-        let is_damaged = |id: &u64| shard.replica(PartitionId(*id)).is_some_and(|r| r.damaged_entries() > 0);
+        let is_damaged =
+            |id: &u64| shard.replica(PartitionId(*id)).is_some_and(|r| r.log().damaged_entries() > 0);
         self.damaged = (0..self.partitions).filter(is_damaged).collect();
         self.judge_pins(shard)?;
         self.machines.turn(now, asks && pins, self.partitions, &self.handles, &mut self.done.machines)?;
@@ -379,7 +380,7 @@ impl Embedder {
             || shard.replica(PartitionId(partition)).is_none_or(|replica| {
                 !replica.is_leader()
                     || replica.generation() != done.generation
-                    || replica.damaged_entries() > 0
+                    || replica.log().damaged_entries() > 0
                     || self.damaged.contains(&partition)
             })
     }

@@ -16,7 +16,7 @@ use tidelog_types::{Index, Position};
 /// Returns an entry that keeps every electable replica from leading, or `None` if that is not the obstacle.
 pub(crate) fn undecided(replicas: &[&Replica]) -> Option<Position> {
     let electable = |candidate: &&&Replica| {
-        let votes = replicas.iter().filter(|voter| voter.last() <= candidate.last());
+        let votes = replicas.iter().filter(|voter| voter.log().last() <= candidate.log().last());
         let votes: Vec<Member> = votes.map(|voter| member(voter)).collect();
         Members::of(candidate.configuration()).decide(&|member| votes.contains(member))
     };
@@ -34,12 +34,13 @@ fn member(replica: &Replica) -> Member {
 /// Returns the first entry that `candidate` lost, that no replica can supply, and that too few replicas deny.
 fn in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Position> {
     let mut from = candidate.marks().high_water.next();
-    while let Some(index) = candidate.damaged_from(from) {
-        let entry = Position::new(index, candidate.generation_at(index)?);
+    while let Some(index) = candidate.log().damaged_from(from) {
+        let entry = Position::new(index, candidate.log().generation_at(index)?);
         let has = |replica: &&&Replica| replica.can_give(index, index, entry.generation).is_some();
-        let denials = replicas.iter().filter(|replica| replica.denies(entry));
+        let denials = replicas.iter().filter(|replica| replica.log().denies(entry));
         let denials: Vec<Member> = denials.map(|replica| member(replica)).collect();
-        let committed = |replica: &&&Replica| !replica.denies(entry) && replica.marks().high_water >= index;
+        let committed =
+            |replica: &&&Replica| !replica.log().denies(entry) && replica.marks().high_water >= index;
         let nobody = !replicas.iter().any(|replica| has(&replica) || committed(&replica));
         if nobody && !Members::of(candidate.configuration()).deny(&|member| denials.contains(member)) {
             return Some(entry);

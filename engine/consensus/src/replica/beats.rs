@@ -185,11 +185,6 @@ impl Replica {
         leader.heartbeat_deadline.after(whole / 2 + part)
     }
 
-    /// Whether this follower is quiesced, and so expects no messages from its leader.
-    pub fn is_vouched(&self) -> bool {
-        self.contact.is_quiesced()
-    }
-
     /// Whether this replica leads and has nothing to send.
     pub fn is_quiet(&self) -> bool {
         let State::Leader(leader) = &self.state else { return false };

@@ -70,7 +70,6 @@ impl Entry {
 /// The state that only a leader has.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
-    pub(super) since: Monotonic,
     /// The index of the leader's no-op. Entries from here on are of its own generation.
     pub(super) first: Index,
     /// The replication progress of each peer.
@@ -133,7 +132,6 @@ impl Replica {
             progress
         });
         self.state = State::Leader(Box::new(Leader {
-            since: clock.now,
             first: last.next(),
             progress,
             uncommitted: VecDeque::new(),

@@ -23,7 +23,7 @@
 //! The chosen replica may be lost too, before the others have heard from it. So all surviving replicas first persist a
 //! higher generation ([`Replica::prepare_recovery`]). A second recovery then begins above the first.
 //!
-//! With that hard state, the other replicas begin to wait for the recovery ([`Replica::awaits_recovery`]). A waiting
+//! With that hard state, the other replicas begin to wait for the recovery ([`crate::Status::awaits_recovery`]). A waiting
 //! replica does not campaign, and ignores messages from before the recovery. So the lost majority can neither lead it
 //! nor learn a generation from it.
 
@@ -120,7 +120,7 @@ impl Replica {
     }
 
     /// Whether this replica is prepared for another replica's recovery, and has no entry from after that recovery yet.
-    pub fn awaits_recovery(&self) -> bool {
+    pub(super) fn awaits_recovery(&self) -> bool {
         self.vote == Some(NodeId::NOBODY) && is_before_recovery(self.log.last().generation, self.generation)
     }
 

@@ -45,7 +45,8 @@ pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
 pub use marks::Marks;
 pub use memory::Common;
 pub use read_index::READS_MAX;
-pub use retention::{Peer, Retention};
+pub use retention::Retention;
+pub use status::{Peer, Status};
 
 use crate::codec::NUMBER_MAX;
 use crate::config::{Config, Settings};
@@ -405,6 +406,11 @@ impl Replica {
     /// The newest generation adopted.
     pub fn generation(&self) -> Generation {
         self.generation
+    }
+
+    /// The newest generation whose hard state is durable here.
+    pub fn generation_promised(&self) -> Generation {
+        self.tickets.generation()
     }
 
     /// Whether it is known to be the only member. A later configuration whose entry is damaged may name others.

@@ -15,7 +15,7 @@ use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
-use tidelog_types::{Clock, EntryMeta, Index, Monotonic, NodeId, Position, RecordKind, ReplicatedMs};
+use tidelog_types::{Clock, EntryMeta, Index, Monotonic, Position, RecordKind, ReplicatedMs};
 
 /// The retention limits of a log that needs no snapshot. Without a limit, everything is kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -31,20 +31,6 @@ impl Retention {
     pub const fn is_bounded(&self) -> bool {
         self.age.is_some() || self.bytes.is_some()
     }
-}
-
-/// One peer, as its leader sees it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Peer {
-    /// The peer.
-    pub node: NodeId,
-    /// Last index that it has confirmed.
-    pub matched: Index,
-    /// When it last confirmed something new, or sending to it began.
-    pub moved: Monotonic,
-    /// Whether the peer needs a snapshot to catch up: this log no longer has the entries that it needs, and cannot give
-    /// it a base.
-    pub needs_snapshot: bool,
 }
 
 impl Replica {
@@ -157,16 +143,6 @@ impl Replica {
         let State::Leader(leader) = &mut self.state else { return None };
         Some(leader.stamp(clock, self.log.newest_timestamp(), &self.membership))
     }
-
-    /// The peers as this leader sees them; none if it does not lead.
-    pub fn followers(&self) -> impl Iterator<Item = Peer> {
-        self.progress().iter().map(|(peer, progress)| Peer {
-            node: peer.node,
-            matched: progress.matched(),
-            moved: progress.moved(),
-            needs_snapshot: progress.is_short() && !self.gives_base(),
-        })
-    }
 }
 
 #[cfg(test)]
@@ -176,7 +152,7 @@ mod tests {
     use crate::membership::Configuration;
     use crate::state::damage::DamagedRange;
     use crate::state::restored::{RestoreFault, Restored};
-    use tidelog_types::{Generation, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
+    use tidelog_types::{Generation, NodeId, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
     fn entry(index: u64, generation: u64, prev: u64) -> EntryMeta {
         EntryMeta {

@@ -84,8 +84,11 @@ fn a_leader_that_lacks_what_is_committed_here_is_not_followed_and_cuts_nothing()
     for prev in [position(2, 1), Position::ZERO, position(4, 1)] {
         let effects = append(&mut replica, 3, 2, prev, 3, 9);
         assert!(effects.append.is_empty() && effects.send_when_durable.is_empty(), "{effects:?}");
-        assert_eq!((replica.marks().last, replica.generation_at(Index(5))), (Index(5), Some(Generation(1))));
-        assert!(replica.is_contradicted());
+        assert_eq!(
+            (replica.marks().last, replica.log().generation_at(Index(5))),
+            (Index(5), Some(Generation(1)))
+        );
+        assert!(replica.status().contradicted);
     }
     // The report comes once per generation, not per message. An append's `prev` can trigger it too.
     assert!(append(&mut replica, 3, 2, position(3, 1), 1, 0).trouble.is_empty());
@@ -95,7 +98,7 @@ fn a_leader_that_lacks_what_is_committed_here_is_not_followed_and_cuts_nothing()
     assert_eq!(effects.trouble, [contradicted]);
     // A leader that has all committed entries is followed.
     let effects = append(&mut replica, 2, 4, position(5, 1), 1, 5);
-    assert!(!replica.is_contradicted() && replica.marks().last == Index(6));
+    assert!(!replica.status().contradicted && replica.marks().last == Index(6));
     let confirms = |(_, out): &(_, tidelog_consensus::Outgoing<Asserting>)| {
         matches!(out.message, Asserting::AppendReply { .. })
     };
@@ -129,7 +132,7 @@ fn one_message_does_not_use_up_the_generations() {
         assert_eq!(replica.leader(), None, "what it says is not looked at");
     }
     assert_eq!(
-        (replica.jumps(), replica.generation()),
+        (replica.status().generation_jumps, replica.generation()),
         (600, Generation(1 << 20)),
         "one step in one time-out"
     );
@@ -157,7 +160,7 @@ fn a_replica_that_was_away_for_millions_of_elections_catches_up() {
     }
     assert_eq!((replica.generation(), replica.leader()), (Generation(far), Some(NodeId(2))));
     assert_eq!(replica.role(), Role::Follower);
-    assert_eq!(replica.jumps(), 5);
+    assert_eq!(replica.status().generation_jumps, 5);
 }
 
 /// A one-minute attack used to keep out, for a minute, a replica that had been down meanwhile.
@@ -192,7 +195,7 @@ fn what_single_nodes_say_over_time_removes_no_replica() {
         replica.step(at(ms), member, Message::Free(message), Entries::default(), &mut effects);
         let op = effects.append.last().map(|op| op.ticket);
         op.into_iter().for_each(|ticket| replica.durable(at(ms), ticket, &mut Effects::default()));
-        (replica.is_removed(), replica.dismissed_by().map(|node| node.0).collect::<Vec<_>>())
+        (replica.status().removed, replica.dismissed_by().map(|node| node.0).collect::<Vec<_>>())
     };
     let removed = || Free::Removed { by: position(1 << 61, 1) };
     let beat = || Free::Heartbeat { generation: Generation(1), high_water: Index(0), round: 1 };
@@ -234,11 +237,11 @@ fn a_bar_is_believed_only_where_it_is_so() {
         (2, 3, position(7, 9)), // no leader has entries of a later generation
     ] {
         assert_eq!(lost(&mut replica, from, generation, confirmed), [], "{confirmed:?}");
-        assert!(!replica.is_barred());
+        assert!(!replica.status().excluded);
     }
     let confirmed = position(7, 3);
     assert_eq!(lost(&mut replica, 2, 3, confirmed), [Trouble::Barred { confirmed }]);
-    assert!(replica.is_barred());
+    assert!(replica.status().excluded);
     let effects = append(&mut replica, 2, 3, position(4, 3), 1, 0);
     assert!(effects.is_empty(), "it takes nothing and says nothing");
 }

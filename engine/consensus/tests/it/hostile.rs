@@ -280,7 +280,7 @@ fn play(events: Vec<Event>) -> Replica {
             Event::Change(learner) => {
                 let learners = if learner { vec![NodeId(4)] } else { Vec::new() };
                 let voters = vec![NodeId(1), NodeId(2), NodeId(if learner { 3 } else { 4 })];
-                let expect = replica.configured_at().index;
+                let expect = replica.log().configured_at().index;
                 let change = Change { expect, voters, learners, newcomers: Vec::new(), renews: false };
                 let _ = replica.change(clock, &change, &mut effects);
             }
@@ -290,7 +290,7 @@ fn play(events: Vec<Event>) -> Replica {
                     let _ = replica.ask_read_index(reads);
                 }
             }
-            Event::Disk(disk) => replica.note_disk(disk),
+            Event::Disk(disk) => replica.environment_mut().disk = disk,
             Event::Ended(node) => replica.process_ended(clock, NodeId(node), Duration::from_millis(10)),
             Event::Channel(node, true) => replica.peer_up(clock, NodeId(node)),
             Event::Channel(node, false) => replica.peer_down(clock, NodeId(node)),
@@ -313,7 +313,7 @@ fn play(events: Vec<Event>) -> Replica {
         assert!(replica.generation() >= generation);
         assert!(marks.durable <= marks.last && marks.high_water <= marks.last, "{marks:?}");
         for index in marks.low_water.0.max(1)..=marks.high_water.0 {
-            let Some(now) = replica.generation_at(Index(index)) else {
+            let Some(now) = replica.log().generation_at(Index(index)) else {
                 assert!(based, "only a base takes the place of entries: {index} of {marks:?}");
                 continue;
             };
@@ -350,7 +350,7 @@ fn the_events_reach_every_role() {
         let replica = play(events);
         leaders += u32::from(replica.role() == Role::Leader);
         filled += u32::from(replica.marks().last > Index(0));
-        malformed += u32::from(replica.malformed() > 0);
+        malformed += u32::from(replica.status().malformed_messages > 0);
         based += u32::from(replica.marks().low_water > Index(1));
         shortened += u32::from(replica.log_start() > Index(0));
     }
@@ -440,7 +440,7 @@ fn stamps_do_not_go_back_from_one_append_to_the_next() {
         let append = Append { generation: Generation(1), prev, count: 1, high_water: Index(0), round: index };
         let message = Message::Free(Free::Append(append));
         replica.step(Clock::default(), member(2), message, Entries::plain(&[entry]), &mut Effects::default());
-        (replica.marks().last.0, replica.malformed())
+        (replica.marks().last.0, replica.status().malformed_messages)
     };
     assert_eq!(give(1, 5), (1, 0));
     assert_eq!(give(2, 4), (1, 1), "an earlier time is refused");

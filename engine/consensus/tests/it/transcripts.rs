@@ -378,7 +378,7 @@ impl Script {
             ["durable", n] => same("durable", n, &node.replica().marks().durable.to_string()),
             ["generation", n] => same("generation", n, &node.replica().generation().to_string()),
             ["vote", n] => {
-                let vote = node.replica().vote().map_or("none".into(), |v| v.to_string());
+                let vote = node.replica().status().vote.map_or("none".into(), |v| v.to_string());
                 same("vote", n, &vote)
             }
             ["leader", n] => {
@@ -389,17 +389,17 @@ impl Script {
                 same("configuration", members, &name(node.replica().configuration()))
             }
             ["configured", n] => {
-                same("configuration's entry", n, &node.replica().configured_at().index.to_string())
+                same("configuration's entry", n, &node.replica().log().configured_at().index.to_string())
             }
             ["absent"] => same("a replica", "false", &node.holds().to_string()),
             ["added", n] => same("its number", n, &node.replica().member().added.index.to_string()),
-            ["damaged", n] => same("damaged", n, &node.replica().damaged_entries().to_string()),
-            ["suspect", n] => same("suspect", n, &node.replica().suspect_entries().to_string()),
+            ["damaged", n] => same("damaged", n, &node.replica().log().damaged_entries().to_string()),
+            ["suspect", n] => same("suspect", n, &node.replica().status().suspect_entries.to_string()),
             ["applicable", n] => same("applicable", n, &node.replica().marks().applicable().to_string()),
-            ["malformed", n] => same("malformed", n, &node.replica().malformed().to_string()),
+            ["malformed", n] => same("malformed", n, &node.replica().status().malformed_messages.to_string()),
             ["low-water", n] => same("low-water", n, &node.replica().marks().low_water.to_string()),
             ["log-start", n] => same("log-start", n, &node.replica().log_start().to_string()),
-            ["snapshot", n] => same("snapshot", n, &node.replica().snapshot().index.to_string()),
+            ["snapshot", n] => same("snapshot", n, &node.replica().log().snapshot().index.to_string()),
             ["short", peers @ ..] => {
                 let short = node.replica().followers().filter(|peer| peer.needs_snapshot);
                 let short: Vec<String> = short.map(|peer| peer.node.to_string()).collect();
@@ -407,8 +407,12 @@ impl Script {
                 same("peers that need a snapshot", &peers.join(" "), &short)
             }
             ["lost", peers @ ..] => {
-                let lost: Vec<String> =
-                    node.replica().lost_peers().map(|(peer, _)| peer.to_string()).collect();
+                let lost: Vec<String> = node
+                    .replica()
+                    .followers()
+                    .filter(|peer| peer.lost)
+                    .map(|peer| peer.node.to_string())
+                    .collect();
                 let lost = if lost.is_empty() { "nobody".into() } else { lost.join(" ") };
                 same("peers that lost what they confirmed", &peers.join(" "), &lost)
             }
@@ -422,10 +426,10 @@ impl Script {
             }
             ["fresh"] => same("fresh", "true", &is_fresh().to_string()),
             ["not", "fresh"] => same("fresh", "false", &is_fresh().to_string()),
-            ["vouched"] => same("vouched for", "true", &node.replica().is_vouched().to_string()),
-            ["not", "vouched"] => same("vouched for", "false", &node.replica().is_vouched().to_string()),
-            ["barred"] => same("barred", "true", &node.replica().is_barred().to_string()),
-            ["not", "barred"] => same("barred", "false", &node.replica().is_barred().to_string()),
+            ["vouched"] => same("vouched for", "true", &node.replica().status().quiesced.to_string()),
+            ["not", "vouched"] => same("vouched for", "false", &node.replica().status().quiesced.to_string()),
+            ["barred"] => same("barred", "true", &node.replica().status().excluded.to_string()),
+            ["not", "barred"] => same("barred", "false", &node.replica().status().excluded.to_string()),
             ["stamp", index, ms] => {
                 let at = number::<usize>(index)? - 1;
                 let entry = node.disk.log().get(at).ok_or("no such entry")?;

@@ -123,7 +123,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             drop(life);
             let life = opened(&world, keep());
             whole(&life, &acked);
-            let marked = files::name(life.node.shard().replica(P).unwrap().snapshot());
+            let marked = files::name(life.node.shard().replica(P).unwrap().log().snapshot());
             assert_eq!(snapshots(&world), [marked], "{what}");
         }
     }
@@ -248,7 +248,7 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
             }
             assert!(life.node.shard().failures() <= 1, "{what}");
             assert!(taken || life.node.shard().failures() == counted, "{what}");
-            let name = files::name(life.node.shard().replica(P).unwrap().snapshot());
+            let name = files::name(life.node.shard().replica(P).unwrap().log().snapshot());
             assert!(snapshots(&world).contains(&name), "{what}: what is marked is there");
             if !taken {
                 given_up += 1;

@@ -66,7 +66,7 @@ impl Alone {
         ensure(2, marks.low_water.0 >= own.low_water, || {
             format!("{}: low-water mark went from {} to {}", here(), own.low_water, marks.low_water)
         })?;
-        let snapshot = replica.snapshot();
+        let snapshot = replica.log().snapshot();
         ensure(10, snapshot >= own.snapshot, || {
             format!("{}: its snapshot went from {:?} to {snapshot:?}", here(), own.snapshot)
         })?;
@@ -126,7 +126,8 @@ impl Alone {
         while next <= known
             && let Some(found) = entry(log, next)
         {
-            let believed = replica.generation_at(Index(next)).map_or(found.0, |generation| generation.0);
+            let believed =
+                replica.log().generation_at(Index(next)).map_or(found.0, |generation| generation.0);
             ensure(5, believed == found.0, || {
                 format!(
                     "{}: it takes entry {next} of generation {believed} for committed, its disk has one of {}",

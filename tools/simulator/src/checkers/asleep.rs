@@ -37,7 +37,7 @@ impl Asleep {
         } else {
             self.leads.remove(&key);
         }
-        let leader = replica.leader().filter(|_| replica.is_vouched()).map(|leader| leader.0);
+        let leader = replica.leader().filter(|_| replica.status().quiesced).map(|leader| leader.0);
         let Some(leader) = leader else {
             self.alone.remove(&key);
             return Ok(());

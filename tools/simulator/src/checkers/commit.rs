@@ -236,11 +236,11 @@ impl Commits {
         let (mark, under) = (replica.marks().high_water.0, replica.generation().0);
         let here = || format!("node {node} partition {partition}: high-water mark {mark}");
         // The mark rose, and a base replaced the log in the same turn. Only the mark can be checked.
-        if replica.is_raising() && replica.generation_at(Index(mark)).is_none() {
+        if replica.is_raising() && replica.log().generation_at(Index(mark)).is_none() {
             return ensure(5, mark <= self.len(partition), || format!("{} is not committed", here()));
         }
         for index in from + 1..=mark {
-            let Some(generation) = replica.generation_at(Index(index)).map(|g| g.0) else {
+            let Some(generation) = replica.log().generation_at(Index(index)).map(|g| g.0) else {
                 return broken(5, format!("{} beyond its log", here()));
             };
             self.claim(partition, index, generation, &here)?;

@@ -64,7 +64,7 @@ impl Decided {
         if let Some(seen) = self.deciding.remove(&key)
             && (seen.life, seen.generation) == (life, generation)
         {
-            let there = replica.generation_at(seen.lost.index) == Some(seen.lost.generation);
+            let there = replica.log().generation_at(seen.lost.index) == Some(seen.lost.generation);
             self.cut += u64::from(!there);
             self.healed += u64::from(there && replica.is_leader());
             // The first truncated entry may be an earlier one that was found damaged only in this turn.
@@ -91,8 +91,8 @@ impl Decided {
                 },
             )?;
         }
-        let lost = replica.is_deciding().then(|| replica.damaged_from(Index(1))).flatten();
-        if let Some((index, of)) = lost.and_then(|index| Some((index, replica.generation_at(index)?))) {
+        let lost = replica.is_deciding().then(|| replica.log().damaged_from(Index(1))).flatten();
+        if let Some((index, of)) = lost.and_then(|index| Some((index, replica.log().generation_at(index)?))) {
             self.deciding.insert(key, Seen { life, generation, lost: Position::new(index, of) });
         }
         Ok(())

@@ -67,7 +67,7 @@ pub(crate) struct Elections {
 fn runs(replica: &Replica, durable: &super::durable_log::DurableLog) -> Vec<(u64, u64)> {
     let last = replica.marks().last.0;
     let at = |index: u64| {
-        let kept = replica.generation_at(Index(index)).map(|g| g.0);
+        let kept = replica.log().generation_at(Index(index)).map(|g| g.0);
         kept.or_else(|| durable.generation_at(index)).unwrap_or(0)
     };
     let mut out = Vec::new();
@@ -130,7 +130,7 @@ impl Elections {
             high_water: marks.high_water.0,
             led: replica.is_leader().then_some(generation),
         };
-        let damaged = replica.damaged_from(marks.high_water.next());
+        let damaged = replica.log().damaged_from(marks.high_water.next());
         let known = self.damaged.get(&(node, partition)).and_then(|(_, now)| *now);
         self.damaged.insert((node, partition), (known, damaged));
         self.spoke.insert((node, partition), before.map_or(0, |before| before.generation));
@@ -143,7 +143,7 @@ impl Elections {
         ensure(2, generation >= durable.promise.0, || {
             format!("{} is in generation {generation}, its disk promised {}", here(), durable.promise.0)
         })?;
-        let vote = replica.vote().map_or(0, |n| n.0);
+        let vote = replica.status().vote.map_or(0, |n| n.0);
         ensure(
             1,
             generation > durable.promise.0 || durable.promise.1 == 0 || vote == durable.promise.1,
@@ -172,7 +172,7 @@ impl Elections {
             )
         })?;
         let (believed, stored) =
-            (replica.generation_at(marks.durable).map(|g| g.0), durable.generation_at(marks.durable.0));
+            (replica.log().generation_at(marks.durable).map(|g| g.0), durable.generation_at(marks.durable.0));
         // While a base is being written, the marks still refer to the previous log.
         let begins = believed.is_none() && replica.is_raising();
         ensure(9, believed == stored || begins, || {

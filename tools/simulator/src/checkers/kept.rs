@@ -48,7 +48,7 @@ impl Kept {
         if seen.added != added {
             *seen = Seen { added, ..Seen::default() };
         }
-        let (marks, snapshot) = (replica.marks(), replica.snapshot());
+        let (marks, snapshot) = (replica.marks(), replica.log().snapshot());
         let low = marks.low_water;
         let here = || format!("node {node} partition {partition}");
         ensure(2, low.0 >= seen.low_water, || {

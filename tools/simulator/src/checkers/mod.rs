@@ -559,7 +559,7 @@ impl Checkers {
                 }
                 let mut own = log.lost().filter(|index| *index >= marks.low_water.0);
                 if let Some(index) =
-                    own.find(|index| replica.damaged_from(Index(*index)) != Some(Index(*index)))
+                    own.find(|index| replica.log().damaged_from(Index(*index)) != Some(Index(*index)))
                 {
                     return Err(format!(
                         "partition {partition}: node {} never had the bytes of entry {index}, and takes it for whole",

@@ -273,7 +273,7 @@ pub(super) fn reply(
             Message::Asserting(Asserting::AppendReply { generation, matched, round })
         }
         Message::Free(Free::Heartbeat { generation, round, .. }) if habits.confirms => {
-            let last = replica.map_or(0, |replica| replica.last().index.0);
+            let last = replica.map_or(0, |replica| replica.log().last().index.0);
             let (generation, round, matched) = (*generation, *round, Index(far(random, last)));
             Message::Asserting(Asserting::HeartbeatReply { generation, round, matched, wall, disk })
         }
@@ -369,7 +369,7 @@ impl Words<'_> {
     }
 
     fn last(&self) -> Position {
-        self.replica.map_or(Position::ZERO, Replica::last)
+        self.replica.map_or(Position::ZERO, |replica| replica.log().last())
     }
 
     fn mark(&self) -> u64 {
@@ -388,8 +388,10 @@ impl Words<'_> {
     /// Returns a position that is usually in the receiver's log.
     fn position(&mut self) -> Position {
         let index = self.index();
-        let truth =
-            self.replica.and_then(|replica| replica.generation_at(index)).unwrap_or(self.last().generation);
+        let truth = self
+            .replica
+            .and_then(|replica| replica.log().generation_at(index))
+            .unwrap_or(self.last().generation);
         let generation = if self.random.below(4) == 0 { self.near(truth.0) } else { truth.0 };
         Position::new(index, Generation(generation))
     }
@@ -544,7 +546,7 @@ impl Words<'_> {
 
     /// Draws the position that a snapshot covers.
     fn covered(&mut self) -> Position {
-        let truth = self.replica.map_or(Position::ZERO, Replica::snapshot);
+        let truth = self.replica.map_or(Position::ZERO, |replica| replica.log().snapshot());
         if self.random.coin() { truth } else { self.position() }
     }
 

@@ -46,12 +46,14 @@ impl Prey {
         let (leads, committed) = (replica.is_leader(), || replica.marks().high_water);
         let is_there = match self {
             Prey::Joint => !leads && replica.configuration().is_joint(),
-            Prey::Change => leads && replica.configured_at().index > committed(),
+            Prey::Change => leads && replica.log().configured_at().index > committed(),
             Prey::Transfer => match replica.transferring_to() {
                 Some(target) if random.coin() => return Some(target.0),
                 target => target.is_some(),
             },
-            Prey::NewLeader => leads && replica.generation_at(committed()) != Some(replica.generation()),
+            Prey::NewLeader => {
+                leads && replica.log().generation_at(committed()) != Some(replica.generation())
+            }
         };
         replica.leader().filter(|_| is_there).map(|leader| leader.0)
     }

@@ -34,7 +34,7 @@ impl Run {
                 let replica = run.cluster.replica(kept, PartitionId(partition));
                 let settled = replica.is_some_and(|replica| {
                     let voters = replica.configuration().voters().len();
-                    !replica.configuration().is_joint() && voters == 3 && replica.damaged_entries() == 0
+                    !replica.configuration().is_joint() && voters == 3 && replica.log().damaged_entries() == 0
                 });
                 let committed =
                     if partition == core { run.core_mark() } else { run.checkers.committed(partition) };

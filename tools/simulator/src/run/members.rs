@@ -23,7 +23,7 @@ impl Run {
         let Some(node) = self.random.pick(&self.profile.nodes).copied() else { return };
         let Some(leader) = self.checkers.leader(partition) else { return };
         let Some(replica) = self.cluster.replica(leader, PartitionId(partition)) else { return };
-        let (now, expect) = (replica.configuration(), replica.configured_at().index.0);
+        let (now, expect) = (replica.configuration(), replica.log().configured_at().index.0);
         let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<u64>>();
         let (mut voters, mut learners) = (ids(now.voters()), ids(now.learners()));
         let few = voters.len() <= self.profile.replication.clamp(2, 3);
@@ -65,7 +65,7 @@ impl Run {
             run.workload.changes_members()
                 || partitions.any(|partition| {
                     leader(partition).is_none_or(|replica| {
-                        let at = replica.configured_at().index;
+                        let at = replica.log().configured_at().index;
                         !replica.is_leader()
                             || replica.configuration().is_joint()
                             || at > replica.marks().high_water

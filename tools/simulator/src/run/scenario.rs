@@ -442,7 +442,7 @@ impl Scenario {
         let present = run.cluster.nodes.keys().filter(|id| !paused.contains(id) && !isolated.contains(id));
         let replicas = present.filter_map(|id| Some((NodeId(*id), run.cluster.replica(*id, partition)?)));
         let (id, leader) = replicas.clone().find(|(_, replica)| replica.is_leader())?;
-        let committed = leader.generation_at(leader.marks().high_water) == Some(leader.generation());
+        let committed = leader.log().generation_at(leader.marks().high_water) == Some(leader.generation());
         let mut members = replicas.filter(|(node, _)| leader.configuration().member(*node).is_some());
         let followed = members.all(|(_, r)| (r.leader(), r.generation()) == (Some(id), leader.generation()));
         (committed && followed).then_some(id.0)

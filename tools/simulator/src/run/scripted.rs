@@ -161,7 +161,7 @@ impl Stage {
 
     /// Whether a node's log ends with this entry, and is damaged. The corrupted byte may lie outside its entries.
     fn has_lost(&self, id: u64, last: tidelog_types::Position) -> bool {
-        self.replica(id).last() == last && self.replica(id).damaged_entries() > 0
+        self.replica(id).log().last() == last && self.replica(id).log().damaged_entries() > 0
     }
 
     /// Whether a script may corrupt the batch of a node's entry: it is proven, and holds nothing but entries.
@@ -245,8 +245,8 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
             && matches!(said.repair, Repair::Missing { damaged: false, promised, .. } if promised > before)
     };
     assert!(stage.said.iter().any(|said| alone(&said)), "{:?}", stage.said);
-    assert!(stage.replica(old).damaged_entries() > 0 && !stage.replica(old).is_leader());
-    assert_eq!(stage.replica(old).last(), lost);
+    assert!(stage.replica(old).log().damaged_entries() > 0 && !stage.replica(old).is_leader());
+    assert_eq!(stage.replica(old).log().last(), lost);
     assert_eq!(stage.run.checkers.decided(), (0, 0));
 
     // The second follower returns and reaches only the old leader, so no other node can be elected.
@@ -255,8 +255,8 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
     assert!(stage.until(20 * timeout, |stage| stage.run.checkers.decided().0 > 0), "{:?}", stage.said);
     let generation = stage.replica(old).generation();
     assert!(stage.replica(old).is_leader(), "its log is whole with that");
-    assert_eq!(stage.replica(old).damaged_entries(), 0);
-    assert_ne!(stage.replica(old).generation_at(lost.index), Some(lost.generation));
+    assert_eq!(stage.replica(old).log().damaged_entries(), 0);
+    assert_ne!(stage.replica(old).log().generation_at(lost.index), Some(lost.generation));
     // Both followers were asked in one turn, and both denied in the generation of the election. The first may have done
     // so before the second returned.
     let asked: Vec<(u64, u64)> = stage
@@ -301,13 +301,13 @@ fn a_committed_tail_waits_for_whoever_has_it() {
     assert!(stage.until(8 * timeout, |stage| stage.replica(old).is_deciding()), "it is elected");
     stage.run_for(20 * timeout);
     assert!(stage.said.iter().any(|said| said.from == without && matches!(said.repair, Repair::Missing { damaged: false, .. })));
-    assert_eq!((stage.replica(old).last(), stage.replica(old).is_leader()), (lost, false));
+    assert_eq!((stage.replica(old).log().last(), stage.replica(old).is_leader()), (lost, false));
 
     stage.run.boot(with).unwrap();
     stage.heal(&[(old, with)]);
-    let whole = |stage: &Stage| stage.replica(old).damaged_entries() == 0;
+    let whole = |stage: &Stage| stage.replica(old).log().damaged_entries() == 0;
     assert!(stage.until(20 * timeout, whole), "{:?}", stage.said);
-    assert_eq!(stage.replica(old).generation_at(lost.index), Some(lost.generation));
+    assert_eq!(stage.replica(old).log().generation_at(lost.index), Some(lost.generation));
     assert_eq!(stage.run.checkers.decided().0, 0, "nothing was cut");
     stage.heal(&[(with, without)]);
     stage.end();
@@ -330,7 +330,7 @@ fn what_nobody_keeps_holds_up_no_other_range() {
     stage.strike(1, committed / 2);
     stage.strike(1, committed * 3 / 4);
     let lost = |stage: &Stage, index| {
-        [1, 2, 3].iter().all(|id| stage.replica(*id).damaged_from(Index(index)) == Some(Index(index)))
+        [1, 2, 3].iter().all(|id| stage.replica(*id).log().damaged_from(Index(index)) == Some(Index(index)))
     };
     let found = |stage: &Stage| lost(stage, gone);
     assert!(stage.until(60_000, found), "scrubbing finds it on every node");
@@ -524,7 +524,7 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
     let mut stage = Stage::with(7, |profile| profile.payload_min = 16 << 10);
     let leader = stage.leader();
     let full = leader % 3 + 1;
-    let long = |stage: &Stage| stage.replica(full).bytes_from(Index(1)) > 8 << 20;
+    let long = |stage: &Stage| stage.replica(full).log().bytes_from(Index(1)) > 8 << 20;
     assert!(stage.until(120_000, long), "its log grows");
     stage.run.world.set_capacity(full, Some(stage.run.world.disk_used(full)));
     let is_full = |stage: &Stage| {

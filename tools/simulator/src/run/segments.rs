@@ -108,7 +108,7 @@ impl Run {
         for (partition, log) in disk.logs() {
             let Some(replica) = shard.replica(PartitionId(partition)) else { continue };
             let here = || format!("node {id} partition {partition}, whose log lacks {missing:x?}");
-            let promise = (replica.generation().0, replica.vote().map_or(0, |node| node.0));
+            let promise = (replica.generation().0, replica.status().vote.map_or(0, |node| node.0));
             let kept = promise.0 > log.promise.0
                 || promise.0 == log.promise.0 && (log.promise.1 == 0 || promise.1 == log.promise.1);
             ensure(20, kept, || {
@@ -131,7 +131,7 @@ impl Run {
                 wanted |= gone;
                 ensure(
                     8,
-                    !gone || named || replica.damaged_from(Index(index)) == Some(Index(index)),
+                    !gone || named || replica.log().damaged_from(Index(index)) == Some(Index(index)),
                     || format!("{}: entry {index} lay there, and is taken for whole", here()),
                 )?;
             }

@@ -126,7 +126,7 @@ pub struct Plan {
 
 /// Half of the plain appends have a fence, or expect an end. Some tokens are old, and some ends are wrong.
 fn conditions(world: &World, on: u64, number: u64) -> (Option<Fence>, Option<Expect>) {
-    let end = world.node(on).replica.as_ref().map_or(Position::ZERO, |replica| replica.last());
+    let end = world.node(on).replica.as_ref().map_or(Position::ZERO, |replica| replica.log().last());
     let fence = Fence { resource: ResourceId::own(1 + number % 3), token: 1 + number / 8 + number % 5 };
     let index = Index(end.index.0.saturating_sub(u64::from(number.is_multiple_of(3))));
     let generation = number.is_multiple_of(2).then_some(end.generation);
@@ -199,9 +199,9 @@ fn shorten(world: &mut World, node: u64, random: &mut Random, totals: &mut Total
     let (on_all, replica) = (world.on_all(), world.replica(node));
     let covered = on_all.min(replica.marks().applicable());
     let low = replica.marks().low_water;
-    let may = replica.snapshot().index.next().max(replica.log_start()).min(covered.next());
+    let may = replica.log().snapshot().index.next().max(replica.log_start()).min(covered.next());
     match random.below(3) {
-        0 if covered > replica.snapshot().index && covered >= low.prev() && !replica.is_marking() => {
+        0 if covered > replica.log().snapshot().index && covered >= low.prev() && !replica.is_marking() => {
             totals.snapshots += u64::from(world.snapshot(node, covered));
         }
         1 if may > low && !replica.is_raising() => {
@@ -265,7 +265,7 @@ fn is_changing(world: &World, node: u64) -> bool {
 fn take_snapshot(world: &mut World, id: u64) -> bool {
     let replica = world.replica(id);
     let covered = replica.marks().applicable();
-    covered > replica.snapshot().index && !replica.is_marking() && world.snapshot(id, covered)
+    covered > replica.log().snapshot().index && !replica.is_marking() && world.snapshot(id, covered)
 }
 
 /// Describes all replicas, one per line.
@@ -279,13 +279,13 @@ fn states(world: &World) -> String {
             replica.role(),
             replica.generation(),
             replica.leader(),
-            replica.last(),
+            replica.log().last(),
             replica.marks(),
-            replica.damaged_entries(),
+            replica.log().damaged_entries(),
             replica.repair_wanted(),
             replica.member().added,
             name(replica.configuration()),
-            replica.configured_at(),
+            replica.log().configured_at(),
             replica.describe_peers()
         )
     };
@@ -558,8 +558,8 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
         let same = node.disk.durable == world.node(leader).disk.durable;
         assert!(same, "{}: node {id} has another log{}", world.event, states(&world));
         assert!(node.replica().marks().high_water >= last, "{}: node {id}", world.event);
-        assert_eq!(node.replica().damaged_entries(), 0, "{}: node {id} is not whole", world.event);
-        assert_eq!(node.replica().malformed(), 0, "{}: node {id} got nonsense", world.event);
+        assert_eq!(node.replica().log().damaged_entries(), 0, "{}: node {id} is not whole", world.event);
+        assert_eq!(node.replica().status().malformed_messages, 0, "{}: node {id} got nonsense", world.event);
     }
     for client in &clients {
         for (name, index) in &client.placed {

@@ -20,7 +20,7 @@ impl World {
         learners: &[u64],
     ) -> Option<Result<Position, ChangeRefused>> {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-        let expect = expect.unwrap_or(self.node(id).replica.as_ref()?.configured_at().index);
+        let expect = expect.unwrap_or(self.node(id).replica.as_ref()?.log().configured_at().index);
         let change = Change {
             expect,
             voters: nodes(voters),
@@ -39,7 +39,7 @@ impl World {
         kept: &[u64],
     ) -> Option<Result<Position, NoRecovery>> {
         let replica = self.node(id).replica.as_ref()?;
-        let end = replica.recoverable_end().unwrap_or(replica.last());
+        let end = replica.log().recoverable_end().unwrap_or(replica.log().last());
         let prepared = tidelog_types::Generation(prepared);
         let kept: Vec<NodeId> = kept.iter().copied().map(NodeId).collect();
         self.input(id, &[], |replica, clock, effects| {
@@ -201,7 +201,7 @@ impl World {
         self.reads.insert(request, (floor, None));
         let result = self
             .input(id, &[], |replica, clock, effects| {
-                replica.note_next_beat(clock.now.0 + 1);
+                replica.environment_mut().next_shard_heartbeat = clock.now.0 + 1;
                 replica.read_index(clock, request, effects)
             })
             .unwrap_or(Err(Refused::Busy));

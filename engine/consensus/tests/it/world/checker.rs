@@ -248,9 +248,10 @@ impl Checker {
     /// Checks the invariants after an event of a node.
     pub fn look(&mut self, id: u64, replica: &Replica, disk: &Disk, event: &str) {
         let (marks, generation) = (replica.marks(), replica.generation());
-        let lost = replica.lost_peers().next();
+        let lost = replica.followers().find(|peer| peer.lost);
         assert!(
-            self.rolled_back || lost.is_none() && !replica.is_barred() && !replica.is_contradicted(),
+            self.rolled_back
+                || lost.is_none() && !replica.status().excluded && !replica.status().contradicted,
             "invariant 20, {event}: node {id} takes {lost:?} for one that lost what it confirmed, or itself"
         );
         let committed = self.committed_index();
@@ -315,7 +316,7 @@ impl Checker {
             self.reconfigured(disk, &change, event);
         }
         assert!(
-            replica.damaged_entries() >= disk.damaged().filter(|i| *i >= low).count() as u64,
+            replica.log().damaged_entries() >= disk.damaged().filter(|i| *i >= low).count() as u64,
             "{event}: node {id} knows its damage"
         );
         let lost = disk.damaged().find(|i| *i >= low);

@@ -330,7 +330,7 @@ impl World {
         let result = {
             let node = self.nodes.get_mut(&id)?;
             let replica = node.replica.as_mut()?;
-            replica.note_disk(node.health);
+            replica.environment_mut().disk = node.health;
             f(replica, clock, &mut effects)
         };
         self.carry_out(id, entries, effects);
@@ -463,7 +463,7 @@ impl World {
                 self.outcomes.insert(waiter.request, Outcome::Unknown);
             }
         }
-        if node.replica().is_removed() {
+        if node.replica().status().removed {
             assert!(node.waiters.is_empty(), "a leader steps down before it leaves");
             self.left += 1;
             return self.reset(id, None);
@@ -603,7 +603,7 @@ impl World {
         let came = Entries { metas: &metas, changes: &changes, base: base.as_ref() };
         let from = Member { node: NodeId(from), added: numbers.0 };
         self.input(to, &entries, |replica, clock, effects| {
-            replica.note_next_beat(clock.now.0 + 1);
+            replica.environment_mut().next_shard_heartbeat = clock.now.0 + 1;
             replica.step(clock, from, message, came, effects);
         });
     }

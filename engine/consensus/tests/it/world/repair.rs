@@ -42,7 +42,7 @@ impl World {
                         Repair::Fetched { generation, first, count: last.0 - first.0 + 1 }
                     }
                     None => {
-                        let damaged = !replica.denies(Position::new(first, generation));
+                        let damaged = !replica.log().denies(Position::new(first, generation));
                         Repair::Missing { generation, first, damaged, promised: self.node(to).disk.promise.0 }
                     }
                 };
@@ -117,7 +117,7 @@ impl World {
     /// read. Returns false if the mark cannot rise.
     pub fn let_go(&mut self, id: u64) -> bool {
         let replica = self.replica(id);
-        let unknown = replica.unknown_from(replica.marks().low_water);
+        let unknown = replica.log().unknown_from(replica.marks().low_water);
         let first = unknown.map_or(replica.log_start(), |unknown| unknown.min(replica.log_start()));
         let may = first > replica.marks().low_water && !replica.is_raising();
         if may {

@@ -39,7 +39,7 @@ fn a_follower_learns_of_commits_and_of_a_base_in_one_turn() {
 
             s.until(secs(1), "the follower's mark rises", || marks(follower).high_water > before);
             let mark = marks(follower).high_water;
-            s.run.borrow().cluster.replica(follower, P0).expect("it runs").generation_at(mark).is_none()
+            s.run.borrow().cluster.replica(follower, P0).expect("it runs").log().generation_at(mark).is_none()
         };
         // The world may divide the waiting bytes among several receives.
         assert!((0..10).any(in_one_turn), "the base always came in a later turn");

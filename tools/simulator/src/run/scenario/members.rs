@@ -18,7 +18,7 @@ fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
 /// The id of a partition's configuration, once it has a leader.
 fn configuration(s: &Scenario, partition: PartitionId) -> Index {
     let leader = s.leader(partition);
-    s.run.borrow().cluster.replica(leader, partition).expect("it leads").configured_at().index
+    s.run.borrow().cluster.replica(leader, partition).expect("it leads").log().configured_at().index
 }
 
 fn has_replica(s: &Scenario, node: u64, partition: PartitionId) -> bool {
@@ -109,7 +109,7 @@ fn a_partition_moves_under_load_while_its_leaders_are_killed() {
                         let run = s.run.borrow();
                         run.cluster
                             .replica(leader, P0)
-                            .is_none_or(|it| !it.is_leader() || it.configured_at().index > seen)
+                            .is_none_or(|it| !it.is_leader() || it.log().configured_at().index > seen)
                     });
                     s.kill(leader);
                     s.progress(&load, 5);

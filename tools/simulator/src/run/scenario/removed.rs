@@ -25,7 +25,8 @@ fn after_a_removal(story: impl Fn(&Scenario, u64, Index)) {
 impl Scenario {
     fn set_members(&self, voters: &[u64], learners: &[u64]) {
         let leader = self.leader(P0);
-        let expect = self.run.borrow().cluster.replica(leader, P0).expect("it leads").configured_at().index;
+        let expect =
+            self.run.borrow().cluster.replica(leader, P0).expect("it leads").log().configured_at().index;
         let ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().copied().map(NodeId));
         let request = ClientRequest::change_members(P0, expect, ids(voters), ids(learners));
         self.wait(self.client().request(request.forced())).unwrap();

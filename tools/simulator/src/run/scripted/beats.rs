@@ -14,7 +14,7 @@ fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended(
     let leader = stage.leader();
     let (stays, goes) = followers(leader);
     let change = |stage: &mut Stage, learners: &[u64]| {
-        let expect = stage.replica(leader).configured_at().index.0;
+        let expect = stage.replica(leader).log().configured_at().index.0;
         stage.run.workload.change_members(0, expect, &[leader.min(stays), leader.max(stays)], learners);
     };
     change(&mut stage, &[goes]);
@@ -24,10 +24,10 @@ fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended(
     stage.run.world.hang_disk(stays, Duration::from_secs(60));
     change(&mut stage, &[]);
     assert!(stage.until(1000, |stage| stage.replica(leader).peers().len() == 1));
-    assert!(stage.replica(goes).is_vouched());
+    assert!(stage.replica(goes).status().quiesced);
     stage.cut(&[(leader, stays)]);
     assert!(stage.until(3000, |stage| !stage.replica(leader).is_leader()));
-    assert!(stage.until(100, |stage| !stage.replica(goes).is_vouched()));
+    assert!(stage.until(100, |stage| !stage.replica(goes).status().quiesced));
 }
 
 /// A majority has answered the leader's newest shard heartbeat. Then the leader is cut off, and a read arrives. The

@@ -36,11 +36,12 @@ fn detach(stage: &mut Stage, node: u64) -> Detached {
 fn attach_late(mut stage: Stage, node: u64, machine: Detached) {
     let passed = |stage: &Stage| {
         let replica = stage.replica(node);
-        replica.snapshot().index > machine.applied() && replica.log_start() > replica.snapshot().index.plus(2)
+        replica.log().snapshot().index > machine.applied()
+            && replica.log_start() > replica.log().snapshot().index.plus(2)
     };
     assert!(stage.until(60_000, passed), "{:?}", stage.run.cluster.describe());
     stage.run_for(2_000);
-    assert_eq!(machine.holds_from(), Some(stage.replica(node).snapshot().index.next()));
+    assert_eq!(machine.holds_from(), Some(stage.replica(node).log().snapshot().index.next()));
     let handle = program(&mut stage, node).partition(PARTITION);
     let committed = handle.marks().high_water;
     answer(&mut stage, node, handle.attach(machine)).unwrap();
@@ -66,15 +67,15 @@ fn leave_behind(stage: &mut Stage, node: u64) -> [(u64, u64); 2] {
 fn lose_the_installation(stage: &mut Stage, behind: u64) -> [(u64, u64); 2] {
     let links = leave_behind(stage, behind);
     let kept = links.map(|(_, other)| stage.replica(other).marks().low_water).into_iter().min();
-    let installs = |stage: &Stage| Some(stage.replica(behind).last().index.next()) >= kept;
+    let installs = |stage: &Stage| Some(stage.replica(behind).log().last().index.next()) >= kept;
     assert!(stage.until(30_000, installs), "it gets a snapshot");
     assert!(stage.replica(behind).is_marking());
-    let old = stage.replica(behind).snapshot();
+    let old = stage.replica(behind).log().snapshot();
     stage.run.world.fail_next(behind, DiskFault::ShortWrite);
     stage.cut(&links);
     stage.run_for(1_000);
     assert_eq!(stage.run.world.fault_counts()["short write"], 1);
-    assert_eq!(stage.replica(behind).snapshot(), old);
+    assert_eq!(stage.replica(behind).log().snapshot(), old);
     links
 }
 
@@ -108,7 +109,7 @@ fn a_state_machine_that_is_detached_after_a_lost_installation_holds_the_old_log(
     let (node, _) = followers(stage.leader());
     let links = lose_the_installation(&mut stage, node);
     let machine = detach(&mut stage, node);
-    assert_eq!(machine.holds_from(), Some(stage.replica(node).snapshot().index.next()));
+    assert_eq!(machine.holds_from(), Some(stage.replica(node).log().snapshot().index.next()));
     stage.heal(&links);
     attach_late(stage, node, machine);
 }
@@ -124,7 +125,7 @@ fn a_replica_that_was_added_again_and_has_caught_up_refuses_the_old_state_machin
     let leader = stage.leader();
     let (stays, node) = followers(leader);
     let change = |stage: &mut Stage, learners: &[u64]| {
-        let expect = stage.replica(leader).configured_at().index.0;
+        let expect = stage.replica(leader).log().configured_at().index.0;
         stage.run.workload.change_members(0, expect, &[leader.min(stays), leader.max(stays)], learners);
         stage.run_for(2_000);
     };

@@ -42,7 +42,7 @@ fn records_that_are_lost_with_an_unnoticed_rollback_are_reported() {
     run_for(&mut stage, 5000);
     let status = stage.run.cluster.status(leader).unwrap();
     assert!(status.partitions[0].contradicted, "{:?}", stage.run.cluster.describe());
-    assert_eq!(stage.replica(leader).generation_at(lost), Some(generation));
+    assert_eq!(stage.replica(leader).log().generation_at(lost), Some(generation));
     assert!(broken.contains(&20), "a node voted that had lost what it confirmed: {broken:?}");
     assert!(broken.contains(&4), "a leader lacks committed entries: {broken:?}");
 }
