@@ -344,13 +344,6 @@ impl Stopwatch {
     }
 }
 
-impl DeviceReport {
-    /// The fastest sync append of a size, in bytes per second.
-    pub fn best_append(&self, bytes: usize) -> Option<&AppendFigures> {
-        self.sync_append.iter().filter(|f| f.bytes == bytes).max_by(|a, b| a.per_s.total_cmp(&b.per_s))
-    }
-}
-
 impl Display for DeviceReport {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "  the raw device in the same run, medians of {} rounds", self.rounds)?;
@@ -407,7 +400,7 @@ mod tests {
             "{report:?}"
         );
         assert!(report.read.iter().all(|r| r.bytes_per_s > 0.0) && report.lone_write.is_some());
-        assert!(report.best_append(4096).is_some_and(|f| f.bytes == 4096));
+        assert!(report.sync_append.iter().any(|f| f.bytes == 4096));
         drop(device);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }

@@ -40,10 +40,6 @@ pub enum Baseline {
 }
 
 impl Baseline {
-    /// All baselines.
-    pub const ALL: [Baseline; 4] =
-        [Baseline::Raw, Baseline::Blocking, Baseline::Glommio, Baseline::TokioUring];
-
     /// Returns the name that the command line and reports use.
     pub const fn name(self) -> &'static str {
         match self {
@@ -52,11 +48,6 @@ impl Baseline {
             Baseline::Glommio => "glommio",
             Baseline::TokioUring => "tokio-uring",
         }
-    }
-
-    /// Returns the baseline with this name.
-    pub fn named(name: &str) -> Option<Baseline> {
-        Baseline::ALL.into_iter().find(|b| b.name() == name)
     }
 
     /// Opens the baseline in `dir`. `back_end`, `sync` and `depth` (batches in flight) apply only to the raw one. The
@@ -143,14 +134,6 @@ mod tests {
     use crate::load::{Driver, Measured, Pace};
     use crate::usage::Meter;
     use core::time::Duration;
-
-    #[test]
-    fn names_are_told_apart() {
-        for baseline in Baseline::ALL {
-            assert_eq!(Baseline::named(baseline.name()), Some(baseline));
-        }
-        assert_eq!(Baseline::named("floor"), None);
-    }
 
     #[test]
     fn each_one_in_this_build_takes_a_load() {

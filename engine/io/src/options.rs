@@ -85,8 +85,6 @@ pub struct IoOptions {
     pub registered_bytes: usize,
     /// Bytes of idle buffers kept for reuse, in each size class.
     pub pool_idle_bytes: usize,
-    /// Maximum kernel worker threads for operations that would block.
-    pub workers_max: u32,
     /// The time for which the kernel may lack memory for submissions before the waiting writes fail.
     pub starved_max: Duration,
 }
@@ -101,7 +99,6 @@ impl Default for IoOptions {
             connections_max: 1024,
             registered_bytes: 16 << 20,
             pool_idle_bytes: 32 << 20,
-            workers_max: 4,
             starved_max: Duration::from_secs(10),
         }
     }

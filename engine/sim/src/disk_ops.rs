@@ -209,7 +209,6 @@ impl State {
                     DiskWork::CreateDir { path } => node.disk.create_directory(&path)?,
                     DiskWork::SyncDir { path, upto } => {
                         node.disk.sync_directory(&path, upto)?;
-                        node.durable_version += 1;
                     }
                     DiskWork::Space { path } => {
                         node.disk.lookup(&path)?;
@@ -295,7 +294,6 @@ fn fail_sync(node: &mut Node, inode: u64, upto: u64, random: &mut Random, counts
     if let Some(file) = node.disk.file_mut(inode) {
         file.sync_failed(upto, loss, random);
     }
-    node.durable_version += 1;
 }
 
 /// Gives a read that races with writes in flight either the old or the new content of each sector.

@@ -234,8 +234,6 @@ pub(crate) struct Node {
     pub(crate) durable_log: Option<Vec<(Inode, PageRun)>>,
     /// The completed writes, if they are watched.
     pub(crate) write_log: Option<Vec<WriteShape>>,
-    /// Counts changes of the durable state.
-    pub(crate) durable_version: u64,
 }
 
 impl Node {
@@ -264,7 +262,6 @@ impl Node {
             next_port: 40_000,
             durable_log: None,
             write_log: None,
-            durable_version: 0,
         }
     }
 
@@ -284,7 +281,6 @@ impl Node {
 
     /// Records that these pages became durable.
     pub(crate) fn note_durable(&mut self, inode: Inode, runs: Vec<PageRun>) {
-        self.durable_version += 1;
         if let Some(log) = &mut self.durable_log {
             log.extend(runs.into_iter().map(|run| (inode, run)));
         }

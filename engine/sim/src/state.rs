@@ -185,7 +185,6 @@ impl State {
         }
         if power_lost {
             let lost = node.disk.power_loss(random);
-            node.durable_version += 1;
             node.powered = false;
             counts.add(fault::CRASH, 1);
             counts.add(fault::LOST_SECTORS, lost.sectors);

@@ -451,7 +451,6 @@ impl World {
             let node = s.node_mut(id);
             assert!(node.life.is_none(), "node {id} has its disk in use");
             node.disk = with(&node.disk);
-            node.durable_version += 1;
         });
     }
 
@@ -486,7 +485,6 @@ impl World {
         self.with_state(|s| {
             s.counts.add(fault::DAMAGE, 1);
             let node = s.node_mut(id);
-            node.durable_version += 1;
             let Ok((inode, _)) = node.disk.open(path) else { return false };
             node.disk.file_mut(inode).map(f).is_some()
         })
@@ -517,7 +515,6 @@ impl World {
             s.counts.add(fault::DAMAGE, 1);
             let node = s.node_mut(id);
             assert!(node.life.is_none(), "node {id} has its disk in use");
-            node.durable_version += 1;
             let parent = path.parent().unwrap_or(path);
             node.disk.remove(path).and_then(|()| node.disk.sync_directory(parent, u64::MAX)).is_ok()
         })
@@ -541,11 +538,6 @@ impl World {
             let left = usize::try_from(file.durable_size().saturating_sub(offset)).ok()?;
             Some(file.durable(offset, len.min(left)))
         })
-    }
-
-    /// Returns a number that changes whenever the node's durable state may have changed.
-    pub fn durable_version(&self, id: u64) -> u64 {
-        self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.durable_version))
     }
 
     /// From now on, ranges that become durable are collected for [`World::take_durable`].

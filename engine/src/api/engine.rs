@@ -73,7 +73,7 @@ impl Engine {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn open(config: Config) -> Result<Engine, Error> {
-        Engine::open_with(config, Box::new(|_| None))
+        Engine::open_with(config, no_machines())
     }
 
     /// Like [`Self::open`], with state machines on the partitions for which `machines` makes one.

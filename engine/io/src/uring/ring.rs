@@ -14,6 +14,9 @@ use io_uring::{Builder, IoUring, Probe, opcode};
 use std::os::fd::RawFd;
 use tidelog_types::Monotonic;
 
+/// The maximum number of kernel worker threads for operations that would block.
+const WORKERS_MAX: u32 = 4;
+
 /// Operations without which this back-end cannot work.
 const NEEDED: &[(&str, u8)] = &[
     ("read", opcode::Read::CODE),
@@ -104,7 +107,7 @@ impl Ring {
         };
         let features =
             RingFeatures { task_work, registered_files: registered_files > 0, registered_bytes: 0 };
-        if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [options.workers_max; 2]) {
+        if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX; 2]) {
             off.push(SwitchedOff { what: "a bound on kernel workers", why: error.to_string() });
         }
         Ok((Ring { ring, registered_files, reaped: Vec::new(), refused: None }, features, off))

@@ -356,9 +356,7 @@ fn what_becomes_durable_is_told_once() {
         world.take_durable(1).into_iter().map(|r| (r.offset / PAGE, r.len / PAGE_BYTES)).collect()
     };
     assert_eq!(told(&world), [(0, 1)]);
-    let version = world.durable_version(1);
     run(&mut io, Op::Sync { file }).unwrap();
-    assert_ne!(world.durable_version(1), version);
     assert_eq!(told(&world), [(1, 3)]);
     assert_eq!(told(&world), []);
     assert_eq!(world.durable_range(1, "/data/f", PAGE, PAGE_BYTES).unwrap(), [2; PAGE_BYTES]);

@@ -177,11 +177,6 @@ impl Wal {
         self.core.epoch
     }
 
-    /// Whether a write or a sync failed.
-    pub const fn is_fenced(&self) -> bool {
-        self.core.fenced
-    }
-
     /// Whether no operation of this log is in flight any more.
     pub fn is_drained(&self) -> bool {
         self.core.operations.is_empty()

@@ -423,13 +423,6 @@ impl ClientCore {
         out.append(&mut self.done);
     }
 
-    /// Ends all requests in flight. Writes that were sent end as unknown, the others as not done.
-    pub fn abandon(&mut self, why: &str) {
-        for key in self.requests.keys() {
-            self.give_up(key, why);
-        }
-    }
-
     // --- placing -----------------------------------------------------------------------------------------
 
     /// Puts a request back into its route, in the order in which requests were submitted.
