@@ -392,6 +392,12 @@ impl Profile {
         self.nodes.iter().map(|node| (NodeId(*node), world.address(*node, PORT))).collect()
     }
 
+    /// Uses batches that take every legal entry, as those of a real configuration do.
+    #[cfg(test)]
+    pub(crate) fn use_large_batches(&mut self) {
+        self.large = true;
+    }
+
     /// Returns the size of the largest WAL batch.
     const fn batch_bytes_max(&self) -> usize {
         if self.large { 4 << 20 } else { 512 << 10 }

@@ -148,7 +148,8 @@ fn any_command(random: &mut Random, leases: &[u64]) -> Command {
 /// One node starts from a snapshot, and the others apply all commands again.
 #[test]
 fn any_commands_lead_to_the_same_state_after_a_start() {
-    scenario(|s| {
+    // The assignment of 1,024 tasks of a group with a long name does not fit a small batch.
+    scenario_with(Profile::use_large_batches, |s| {
         let (client, mut random, mut leases) = (s.client(), Random::new(s.world.seed()), vec![0]);
         for round in 0..400 {
             let request = ClientRequest::command(&any_command(&mut random, &leases));

@@ -116,7 +116,7 @@ fn tails_hold_up_no_append_and_dropped_ones_are_cancelled() {
             assert_eq!(parked(), 1);
             kept.take();
             let at = s.wait(client.append(P0)).unwrap().index;
-            s.progress(&kept, 1);
+            s.pass(ms(100));
             assert!(matches!(&kept.take()[..], [Ok(Tailed::Record(record))] if record.index == at));
         },
     );
