@@ -25,6 +25,7 @@ mod logging;
 mod lost_quorum;
 mod members;
 mod newcomers;
+mod pages;
 mod reads;
 mod restarts;
 mod rig;
