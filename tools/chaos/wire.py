@@ -29,6 +29,7 @@ CODES = {
     7: 'drained',
     2: 'opened',
     3: 'snap',
+    10: 'answer',
     16: 'notleader',
     17: 'busy',
     18: 'fenced',

@@ -1,0 +1,186 @@
+"""Judges what clients were told, event by event. It knows nothing of the nodes but their answers.
+
+A log is a partition, or KEYS: the changes of the key space, with versions for indexes. An entry is (generation, payload). Each
+payload is sent by one operation only, and is None for an entry that Tidelog has made. Times are monotonic."""
+
+import bisect, collections
+
+KEYS = 'keys'
+# Seconds for which a partition keeps its records.
+RETENTION = 60
+
+
+class Violation(Exception):
+    pass
+
+
+def require(holds, rule, *facts):
+    if not holds:
+        raise Violation(rule, *facts)
+
+
+class Highest:
+    """The highest value that any client had been told at each time."""
+
+    def __init__(self):
+        self.times, self.values = [float('-inf')], [0]
+
+    def add(self, time, value):
+        if value > self.values[-1]:
+            self.times.append(time)
+            self.values.append(value)
+
+    def before(self, time):
+        return self.values[bisect.bisect_left(self.times, time) - 1]
+
+
+class Ledger:
+    """`note` calls the method that judges an event. The first events are kept in `history`, for `falsify`."""
+
+    def __init__(self):
+        self.history, self.now = [], 0
+        self.logs, self.highest = collections.defaultdict(dict), collections.defaultdict(Highest)
+        self.sent_at, self.places, self.refusals, self.successors, self.holders = {}, {}, set(), {}, {}
+        self.holdings, self.tails, self.left_out = (collections.defaultdict(list) for _ in range(3))
+
+    def note(self, now, event, **facts):
+        if len(self.history) < 20_000:
+            self.history.append((now, event, facts))
+        self.now = now
+        getattr(self, event)(**facts)
+
+    def rises(self, what, begun, value, rule, *facts, by=0):
+        floor = self.highest[what].before(begun)
+        require(value >= floor + by, rule, what, value, floor, *facts)
+        self.highest[what].add(self.now, value)
+
+    def entry(self, log, index, entry):
+        known, payload = self.logs[log].setdefault(index, entry), entry[1]
+        require(known == entry, 'two entries at one index', log, index, known, entry)
+        if payload is not None:
+            require(payload in self.sent_at, 'a record that nobody sent', log, index, payload)
+            require(payload not in self.refusals, 'a refused record is in the log', log, index, payload)
+            require(self.places.setdefault(payload, (log, index)) == (log, index), 'a record is in the log twice', log, index, payload)
+
+    def sent(self, payload):
+        self.sent_at[payload] = self.now
+
+    def refused(self, payload):
+        require(payload not in self.places, 'a refused record is in the log', self.places.get(payload), payload)
+        self.refusals.add(payload)
+
+    def acked(self, log, index, entry, fence=None):
+        begun = self.sent_at[entry[1]]
+        self.rises(log, begun, index, 'an index or version does not rise', by=1)
+        self.entry(log, index, entry)
+        if fence:
+            self.rises((log, fence[0]), begun, fence[1], 'a stale fence was accepted')
+
+    def read(self, log, node, begun, first, end, high_water, entries):
+        """A linearizable read, or a read of a replica that has caught up. The answer stops before `end`."""
+        self.rises(log, begun, high_water, 'a stale read', node)
+        require([index for index, _ in entries] == list(range(first, end)), 'a read has a gap', log, node, first, end)
+        for index, entry in entries:
+            self.entry(log, index, entry)
+
+    def begins(self, log, first):
+        """Retention has removed the entries before `first`. Replicated time may differ a little from the clients' time."""
+        young = self.highest[log].before(self.now - RETENTION * 0.75) + 1
+        for index in range(young, first):
+            _, payload = self.logs[log].get(index, (0, None))
+            require(self.now - self.sent_at.get(payload, float('-inf')) > RETENTION * 0.75, 'a record was removed early', log, index)
+
+    def put(self, key, value, expected, version):
+        self.acked(KEYS, version, (key, value))
+        self.rises(key, self.sent_at[value], version, 'an index or version does not rise', by=1)
+        if expected is not None:
+            require(self.highest[key].before(self.sent_at[value]) <= expected, 'a put with an old version was made', key, expected)
+            require(self.successors.setdefault((key, expected), version) == version, 'a put with an old version was made', key, expected)
+
+    def got(self, key, begun, value, version):
+        self.rises(key, begun, version, 'a stale read of a key')
+        if version:
+            self.entry(KEYS, version, (key, value))
+
+    def granted(self, holder, begun, token):
+        require(self.holders.setdefault(token, holder) == holder, 'a token was given twice', token)
+        self.rises('tokens', begun, token, 'a token does not rise', by=1)
+
+    def held(self, resource, token, since, until):
+        for other in self.holdings[resource]:
+            require(min(until, other[2]) <= max(since, other[1]), 'two holders at one time', resource, token, other[0])
+        self.holdings[resource].append((token, since, until))
+
+    def tailed(self, log, index, entry):
+        require(index > self.position(log), 'a tail repeats a record or goes back', log, index, self.position(log))
+        self.tails[log].append(index)
+        self.entry(log, index, entry)
+
+    def position(self, log):
+        return self.tails[log][-1] if self.tails[log] else 0
+
+    def lagged(self, log, first):
+        self.begins(log, first)
+        self.left_out[log] += range(self.position(log) + 1, first)
+
+    def settled(self):
+        """Each tail has given every record up to its position."""
+        for log, entries in self.logs.items():
+            last, given = self.position(log), {*self.tails[log], *self.left_out[log]}
+            missed = [index for index, entry in entries.items() if index < last and entry[1] is not None and index not in given]
+            require(not missed, 'a tail has left out a record', log, missed[:5])
+
+
+def falsify(history):
+    """Changes one event of a true history in each of several ways. Returns the number of ways, which the ledger must all notice."""
+
+    def events(name, when=lambda facts: True):
+        return [(at, facts) for at, (_, event, facts) in enumerate(history) if event == name and when(facts)]
+
+    def changed(name, change, when=lambda facts: True):
+        """`change` gets the facts of the first and of a later event, and returns those of the events that replace the later one."""
+        found = events(name, when)
+        if len(found) < 3:
+            return None
+        (_, first), (at, later) = found[0], found[len(found) // 2]
+        now = history[at][0]
+        return history[:at] + [(now, new.pop('event', name), new) for new in change(dict(first), dict(later))] + history[at + 1 :]
+
+    def extra(event, **facts):
+        return {'event': event, **facts}
+
+    def of_0(facts):
+        return facts['log'] == 0
+
+    def unsent(log, fence=None):
+        return [extra('sent', payload=b'false'), dict(log=log, index=1 << 60, entry=(1, b'false'), fence=fence)]
+
+    ways = [
+        ('two entries at one index', changed('tailed', lambda a, b: [{**b, 'entry': (b['entry'][0] + 1, b['entry'][1])}], of_0)),
+        ('a record is in the log twice', changed('tailed', lambda a, b: [b, {**b, 'index': 1 << 60}], of_0)),
+        ('a refused record is in the log', changed('acked', lambda a, b: [extra('refused', payload=b['entry'][1])], of_0)),
+        ('an index or version does not rise', changed('put', lambda a, b: [{**b, 'version': a['version']}])),
+        ('a stale read', changed('read', lambda a, b: [{**a, 'begun': b['begun']}], of_0)),
+        ('a read has a gap', changed('read', lambda a, b: [{**b, 'entries': b['entries'][1:]}], lambda facts: facts['entries'])),
+        ('a record was removed early', changed('acked', lambda a, b: [b, extra('begins', log=0, first=b['index'] + 1)], of_0)),
+        ('a stale read of a key', changed('got', lambda a, b: [{**b, 'version': 0}], lambda facts: facts['version'])),
+        ('a put with an old version was made', changed('put', lambda a, b: [{**b, 'expected': 0}], lambda facts: facts['expected'])),
+        ('a token was given twice', changed('granted', lambda a, b: [{**b, 'token': a['token']}])),
+        ('a token does not rise', changed('granted', lambda a, b: [{**b, 'token': 0}])),
+        ('two holders at one time', changed('held', lambda a, b: [b, {**b, 'token': 0}], lambda facts: facts['until'] > facts['since'])),
+        ('a stale fence was accepted', changed('acked', lambda a, b: [b, *unsent(b['log'], (b['fence'][0], 0))], lambda facts: facts.get('fence'))),
+        ('a tail repeats a record or goes back', changed('tailed', lambda a, b: [b, dict(b)])),
+        ('a tail has left out a record', changed('tailed', lambda a, b: [], of_0)),
+    ]
+    ways = [(rule, false) for rule, false in ways if false]
+    for rule, false in ways:
+        ledger, noticed = Ledger(), None
+        try:
+            # No two events have the same time.
+            for step, (now, event, facts) in enumerate(false):
+                ledger.note(now + step * 1e-9, event, **facts)
+            ledger.settled()
+        except Violation as violation:
+            noticed = violation.args[0]
+        require(noticed == rule, 'the ledger has not noticed a falsified history', rule, noticed)
+    return len(ways)

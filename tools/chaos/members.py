@@ -1,0 +1,417 @@
+"""Changes of the members during faults, under a load that a ledger checks. members.py SECONDS SEED fresh|aged
+
+Each round begins on a healthy cluster and destroys at most one disk, so nothing that was acknowledged may be lost."""
+
+import asyncio, collections, contextlib, datetime, glob, json, os, random, signal, subprocess, sys, traceback
+from clients import CORE, Clients
+from hosts import BIN, PORT, Failure, Network, Node, host, isolate, must, run
+from ledger import KEYS, RETENTION, falsify
+from wire import now
+
+PARTITIONS, FOUNDERS = 12, range(1, 6)
+# Seconds after the last fault: until the commands that `status` names are given, and until the round fails.
+HELP_AFTER, BOUND = 30, 120
+# A run of this many seconds must have had everything that is listed below.
+COMPLETE = 900
+CHANGES = ['add', 'add again', 'drain', 'undrain', 'remove', 'remove a lost node', 'replace', 'new address', 'all new addresses', 'move', 'cancel']
+FAULTS = ['kill', 'SIGTERM', 'SIGSTOP', 'one-way cut', 'power cut of one', 'power cut of several', 'power cut of all']
+OTHERS = ['command killed', 'fault during a command', 'packet dropped', 'snapshot of the core', 'replica shortened by retention']
+OPERATIONS = ['append', 'append in a session', 'append with a fence', 'append refused', 'append unknown', 'stale fence refused', 'read']
+OPERATIONS += ['record tailed', 'replica compared', 'key put', 'key conflict', 'key read', 'change watched', 'lease granted', 'lease kept']
+COMMON = f'''[cluster]
+name = "members"
+nodes = [{', '.join(f'{{ id = {i}, address = "{host(i)}:{PORT}" }}' for i in FOUNDERS)}]
+partitions = {PARTITIONS}
+replication = 3
+[wal]
+budget = "64MiB"
+checkpoint_every = "1MiB"
+[replication]
+balance_after = "10s"
+[snapshot]
+interval = "20s"
+[retention]
+age = "{RETENTION}s"
+follower_bytes = "16KiB"
+removed_age = "30s"
+'''
+
+
+def say(*words):
+    """With the time of the nodes' logs."""
+    print(datetime.datetime.now(datetime.timezone.utc).strftime('%H:%M:%S.%f')[:-3], *words)
+
+
+class Run:
+    def __init__(self, root, seed):
+        self.root, self.random, self.counts = root, random.Random(seed), collections.Counter()
+        self.zones = self.random.random() < 0.5
+        self.nodes, self.drained, self.left, self.last_id = {}, set(), [], max(FOUNDERS)
+        self.network, self.clients = Network(), Clients(root, PARTITIONS, self.addresses, self.counts)
+        self.commands, self.command_begins, self.status, self.leaders = 0, asyncio.Event(), [], {}
+
+    def addresses(self, but=None):
+        return [node.address for node in self.nodes.values() if node is not but]
+
+    def rarest(self, kinds):
+        return min(kinds, key=lambda kind: self.counts[kind] + 3 * self.random.random())
+
+    async def tidelog(self, *args):
+        return await run(BIN, *args, '--cluster', ','.join(self.addresses()))
+
+    async def json(self, *args):
+        return [json.loads(line) for line in (await self.tidelog(*args, '--output', 'json'))[1].splitlines()]
+
+    async def new_node(self, id):
+        node = Node(self.root, id, f'zone-{id % 3}' if self.zones else 'none', COMMON)
+        await node.disk.create()
+        return node
+
+    @contextlib.asynccontextmanager
+    async def holding(self, nodes):
+        """Those of the nodes that are still members. Nothing else stops or starts them meanwhile."""
+        async with contextlib.AsyncExitStack() as locks:
+            for node in sorted(nodes, key=lambda node: node.id):
+                await locks.enter_async_context(node.lock)
+            yield [node for node in nodes if node.process]
+
+    # Changes
+
+    async def attempt(self, *args):
+        """Gives a command once, and may kill it. Returns whether it has succeeded."""
+        self.commands += 1
+        self.command_begins.set()
+        try:
+            code, out, err = await asyncio.wait_for(self.tidelog(*args), self.random.expovariate(4) if self.random.random() < 0.35 else None)
+            say('   ', *args, '->', code, (err if code else out).strip()[-400:].replace('\n', ' | '))
+            return code == 0
+        except asyncio.TimeoutError:
+            say('   ', *args, '-> killed')
+            self.counts['command killed'] += 1
+        finally:
+            self.commands -= 1
+
+    async def order(self, *args):
+        while not await self.attempt(*args, '--timeout', '15s'):
+            await asyncio.sleep(0.5)
+
+    async def retire(self, node):
+        async with self.holding([node]):
+            await node.end()
+            del self.nodes[node.id]
+            await node.disk.destroy()
+
+    async def change(self, kind, node=None):
+        say('change:', kind, node.id if node else '')
+        if kind in ('add', 'add again'):
+            self.last_id += kind == 'add'
+            node = await self.new_node(self.last_id if kind == 'add' else self.left.pop())
+            node.seeds, node.network = ','.join(self.addresses()), self.random.randint(1, 250)
+            node.start()
+            self.nodes[node.id] = node
+            await self.order('member', 'add', node.id, '--address', node.address)
+        elif kind in ('drain', 'undrain'):
+            await self.order('node', kind, node.id)
+            self.drained ^= {node.id}
+        elif kind in ('remove', 'remove a lost node'):
+            if kind != 'remove':
+                await self.retire(node)
+            await self.order('member', 'remove', node.id)
+            if kind == 'remove':
+                await self.retire(node)
+            self.drained.discard(node.id)
+            self.left.append(node.id)
+        elif kind == 'replace':
+            async with self.holding([node]):
+                await node.end()
+                await node.disk.destroy()
+                await node.disk.create()
+                node.seeds, node.network = ','.join(self.addresses(but=node)), self.random.choice((node.network, self.random.randint(1, 250)))
+                node.start()
+            await self.order('member', 'replace', node.id, '--address', node.address)
+        elif kind in ('new address', 'all new addresses'):
+            async with self.holding([node] if kind == 'new address' else list(self.nodes.values())) as nodes:
+                await asyncio.gather(*(each.end(self.random.choice((signal.SIGKILL, signal.SIGTERM))) for each in nodes))
+                for each in nodes:
+                    each.network = (each.network + self.random.randrange(249)) % 250 + 1
+                if kind == 'all new addresses':
+                    self.clients.restart_tails()
+                    # All get one right address. An initial member takes no --join, and its file can only name initial members.
+                    seed = self.random.choice([each for each in nodes if not each.seeds] or nodes)
+                    for each in nodes:
+                        if not each.seeds:
+                            each.common = COMMON.replace(f'"{host(seed.id)}:{PORT}"', f'"{seed.address}"')
+                        elif each is not seed:
+                            each.seeds = seed.address
+                for each in nodes:
+                    each.start()
+            self.command_begins.set()
+        else:
+            while not await self.move(cancel=kind == 'cancel'):
+                await asyncio.sleep(0.5)
+        self.counts[kind] += 1
+
+    async def move(self, cancel):
+        places = [place for place in await self.json('partition', 'list') if place['partition'] != CORE]
+        if not places:
+            return False
+        place = self.random.choice(places)
+        p, targets = place['partition'], sorted(self.nodes.keys() - self.drained - set(place['voters']))
+        if not targets or not await self.attempt('partition', 'move', p, '--from', self.random.choice(place['voters']), '--to', self.random.choice(targets)):
+            return False
+        if cancel:
+            # The command fails if the move is too far on.
+            self.counts['move taken back'] += bool(await self.attempt('partition', 'cancel', p))
+        return True
+
+    def plan(self):
+        """One or two changes, of different nodes. At least four nodes stay undrained, and at most one disk is lost."""
+        free, changes = list(self.nodes.values()), []
+        spare = len(free) - len(self.drained) > 4
+        allowed = set(CHANGES)
+        if len(free) > 5:
+            allowed -= {'add', 'add again'}
+        if not self.left:
+            allowed -= {'add again'}
+        if not spare:
+            allowed -= {'drain'} if self.drained else {'drain', 'remove', 'remove a lost node'}
+        allowed -= {'drain'} if self.drained else {'undrain'}
+        for _ in range(self.random.randint(1, 2)):
+            kind = self.rarest(sorted(allowed & {'add', 'add again'} if len(self.nodes) < 5 and not changes else allowed))
+            of_drained = kind == 'undrain' or kind.startswith('remove') and not spare
+            fit = [node for node in free if node.id in self.drained or not of_drained]
+            if not fit:
+                break
+            node = None if kind in ('add', 'add again', 'all new addresses', 'move', 'cancel') else self.random.choice(fit)
+            changes.append((kind, node))
+            if kind == 'all new addresses':
+                break
+            free = [each for each in free if each is not node]
+            allowed -= {'all new addresses'}
+            for exclusive in {'add', 'add again'}, {'drain', 'undrain', 'remove', 'remove a lost node'}, {'replace', 'remove a lost node'}:
+                if kind in exclusive:
+                    allowed -= exclusive
+        return changes
+
+    # Faults
+
+    async def fault(self, kind, preferred):
+        everyone = list(self.nodes.values())
+        first = self.random.choice([node for node in everyone if node.id in preferred] * 2 + everyone)
+        others = self.random.sample([node for node in everyone if node is not first], len(everyone) - 1)
+        more = {'power cut of one': 0, 'power cut of several': self.random.randint(1, 2), 'power cut of all': len(others)}
+        seconds = self.random.choice((0.1, 1, 2, 4, 7, 13))
+        if kind == 'one-way cut':
+            pairs = [(first.id, other.id) for other in others[: self.random.choice((1, 2, len(others)))]]
+            pairs = pairs if self.random.random() < 0.5 else [pair[::-1] for pair in pairs]
+            with self.network.cut(pairs):
+                self.begins(kind, pairs, seconds + 1)
+                return await asyncio.sleep(seconds + 1)
+        async with self.holding([first] + others[: more.get(kind, self.random.choice((0, 0, 1)))]) as nodes:
+            self.begins(kind, [node.id for node in nodes], seconds)
+            if kind in ('kill', 'SIGTERM'):
+                await asyncio.gather(*(node.end(signal.SIGKILL if kind == 'kill' else signal.SIGTERM) for node in nodes))
+                await asyncio.sleep(seconds)
+            elif kind == 'SIGSTOP':
+                self.signal(nodes, signal.SIGSTOP)
+                await asyncio.sleep(seconds)
+                return self.signal(nodes, signal.SIGCONT)
+            else:
+                # A host without power sees no error of its disk, and closes no connection to its peers.
+                self.signal(nodes, signal.SIGSTOP)
+                for node in nodes:
+                    node.disk.cut_power()
+                with self.network.cut([(node.id, other.id) for node in nodes for other in everyone if other is not node]):
+                    await asyncio.gather(*(node.end() for node in nodes))
+                    await asyncio.gather(asyncio.sleep(seconds), *(node.disk.restore_power() for node in nodes))
+            for node in nodes:
+                node.start()
+
+    def signal(self, nodes, number):
+        for node in nodes:
+            node.process.send_signal(number)
+
+    def begins(self, kind, victims, seconds):
+        say('fault:', kind, victims, f'for {seconds} s')
+        self.counts[kind] += 1
+        self.counts['fault during a command'] += self.commands > 0
+
+    async def faults(self, preferred, aimed):
+        """Two faults in a row. If `aimed`, the first one follows closely on the beginning of a change."""
+        if aimed:
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self.command_begins.wait(), 15)
+        for _ in range(2):
+            await asyncio.sleep(self.random.expovariate(6 if aimed else 0.6))
+            await self.fault(self.rarest(FAULTS), preferred)
+
+    # Convergence
+
+    async def unsettled(self):
+        """Why the cluster has not converged, or None."""
+        self.status = await self.json('status')
+        members, undrained, replicas = set(self.nodes), self.nodes.keys() - self.drained, collections.defaultdict(dict)
+        seen = {(node['node'], node['address'], node['reachable']) for node in self.status}
+        if differ := seen ^ {(node.id, node.address, True) for node in self.nodes.values()}:
+            return f'status and the running nodes differ in {differ}'
+        for node in self.status:
+            for replica in node['partitions']:
+                replicas[replica['partition']][node['node']] = replica
+                if replica['barred'] or replica['contradicted'] or replica['lost']:
+                    raise Failure(f'no disk went back in time, but node {node["node"]} shows {replica}')
+        for node in self.status:
+            if node['waiting'] or node['waits'] or set(node['connected']) != members - {node['node']}:
+                return f'node {node["node"]}: connected to {node["connected"]}, {node["waiting"]} {node["waits"]}'
+        places = {place['partition']: place for place in await self.json('partition', 'list')}
+        for p in [*range(PARTITIONS), CORE]:
+            views = {(r['leader'], tuple(r['voters']), tuple(r['learners']), bool(r.get('outgoing') or r['damaged'])) for r in replicas[p].values()}
+            if len(views) != 1:
+                return f'the replicas {list(replicas[p])} of partition {p} differ: {views}'
+            leader, voters, learners, unfinished = views.pop()
+            if p == CORE:
+                right = {*voters, *learners} == members and len(voters) in ((3,) if len(undrained) < 5 else (3, 5) if self.zones else (5,))
+            else:
+                place = {key: value for key, value in places.get(p, {}).items() if key not in ('partition', 'configuration')}
+                right = len(voters) == 3 and not learners and place == {'voters': list(voters), 'learners': []}
+            if not right or unfinished or leader not in voters or not undrained >= set(voters) or replicas[p].keys() != {*voters, *learners}:
+                return f'partition {p} is on {list(replicas[p])}: leader {leader}, voters {voters}, learners {learners}, in the map {places.get(p)}'
+            self.leaders[p] = leader
+        self.replicas = replicas
+
+    async def help(self):
+        """Gives the commands that `status` names for its long waits."""
+        waits = [wait for node in self.status for wait in node.get('waits', []) if wait['waited_ms'] > HELP_AFTER * 1000]
+        for kind, command in {(wait['kind'], wait['command']) for wait in waits}:
+            _, out, err = await self.tidelog(*command.split()[1:])
+            say(f'status names `{command}` for a wait of the kind {kind}:\n{out}{err}')
+            self.counts[f'named by status: {" ".join(command.split()[1:3])}'] += 1
+            if apply := out.partition('to accept this: tidelog ')[2].split():
+                self.clients.recovered = True
+                say(*apply, await self.tidelog(*apply, '--timeout', '30s'))
+                self.counts['named by status: recover apply'] += 1
+
+    async def converge(self, changes=()):
+        """Waits until the changes are done and the cluster is whole, every log takes writes, and replicas and tails have them."""
+        healed = helped = now()
+        acked, wanted = dict(self.clients.last_acked), None
+        while True:
+            why = await self.unsettled()
+            if not all(change.done() for change in changes):
+                why = f'a command has not succeeded; {why}'
+            if not why and (idle := [log for log in [*range(PARTITIONS), KEYS] if self.clients.last_acked.get(log) == acked.get(log)]):
+                why = f'nothing was acknowledged in {idle}'
+            if not why:
+                wanted = wanted or (now(), dict(self.clients.last_acked))
+                if behind := [log for log, index in wanted[1].items() if self.clients.ledger.position(log) < index]:
+                    why = f'the tails of {behind} are behind'
+            if not why:
+                each = [(p, id) for p in range(PARTITIONS) for id in self.replicas[p]]
+                if behind := [(p, id) for p, id in each if not await self.clients.audit(p, self.nodes[id].address, wanted[0])]:
+                    why = f'the replicas {behind} (partition, node) are behind'
+            if not why:
+                self.clients.note('settled')
+                return now() - healed
+            if now() - healed > BOUND:
+                raise Failure(f'no convergence within {BOUND} s: {why}')
+            if now() - helped > HELP_AFTER:
+                say('not converged:', why)
+                await self.help()
+                helped = now() - HELP_AFTER / 2
+            await asyncio.sleep(0.7)
+
+    # The run
+
+    async def round(self, tasks):
+        async def later(kind, node):
+            await asyncio.sleep(self.random.uniform(0, 2))
+            await self.change(kind, node)
+
+        plan = self.plan()
+        preferred = {self.leaders[CORE], *(node.id for _, node in plan if node)} | {self.last_id + 1}
+        self.command_begins.clear()
+        changes = [tasks.create_task(later(*change)) for change in plan]
+        await asyncio.gather(self.faults(preferred, True), self.faults(preferred, False))
+        say('healed')
+        return await self.converge(changes)
+
+    async def age(self, tasks):
+        """No data directory of an initial member is left afterwards, and each replica of the core begins behind a snapshot."""
+        for id in FOUNDERS:
+            for change in [('add',), ('remove', self.nodes[id])] if id % 2 else [('replace', self.nodes[id])]:
+                await self.converge([tasks.create_task(self.change(*change))])
+        end = now() + BOUND
+        while not all(replica['snapshot'] and replica['first_readable'] > 1 for replica in self.replicas[CORE].values()):
+            if now() > end:
+                raise Failure('the core takes no snapshots')
+            await self.converge()
+        self.counts.clear()
+
+    async def watch_nodes(self):
+        while True:
+            for node in self.nodes.values():
+                node.check()
+            await asyncio.sleep(0.5)
+
+    async def main(self, seconds, aged):
+        self.network.verify()
+        for id in FOUNDERS:
+            node = self.nodes[id] = await self.new_node(id)
+            node.configure()
+            await must(BIN, 'init', '--config', node.config)
+            node.start()
+        await must(BIN, 'status', '--cluster', ','.join(self.addresses()), patience=BOUND)
+        async with asyncio.TaskGroup() as tasks:
+            background = [tasks.create_task(work) for work in (self.watch_nodes(), *self.clients.all())]
+            await self.converge()
+            if aged:
+                await self.age(tasks)
+            end, times = now() + seconds, []
+            while now() < end:
+                times.append(await self.round(tasks))
+                self.counts['round'] += 1
+                say(f'round {len(times)} has converged in {times[-1]:.1f} s: nodes {sorted(self.nodes)}, drained {sorted(self.drained)}')
+            for task in background:
+                task.cancel()
+        say(f'convergence: median {sorted(times)[len(times) // 2]:.1f} s, longest {max(times):.1f} s')
+        self.counts['falsified history noticed'] = falsify(self.clients.ledger.history)
+
+    def finish(self, complete):
+        """Prints the counts. Returns what else is wrong."""
+        wrong = sorted(self.clients.wrong)
+        for path in glob.glob(f'{self.root}/*.log'):
+            for line in open(path, errors='replace'):
+                self.counts['snapshot of the core'] += 'snapshot taken partition=core' in line
+                if 'panicked' in line:
+                    wrong.append(f'{path}: {line}')
+        self.counts['packet dropped'] = self.network.dropped()
+        listed = CHANGES + FAULTS + OTHERS + OPERATIONS
+        for kinds in CHANGES, FAULTS, OTHERS, OPERATIONS, sorted(self.counts.keys() - set(listed)):
+            print(', '.join(f'{kind}: {self.counts[kind]}' for kind in kinds))
+        return wrong + [f'never happened: {kind}' for kind in listed if complete and not self.counts[kind]]
+
+    def keep_evidence(self):
+        with open(f'{self.root}/status.json', 'w') as file:
+            json.dump(self.status, file, indent=1)
+        self.signal([node for node in self.nodes.values() if node.process], signal.SIGSTOP)
+        if os.environ.get('KEEP'):
+            for node in self.nodes.values():
+                subprocess.run(['cp', '-a', '--sparse=always', f'{node.disk.at}/data', f'{self.root}/data-{node.id}'])
+
+
+async def main(root, seconds, seed, aged):
+    test, wrong = Run(root, seed), []
+    say(f'seed {seed}, {"aged" if aged else "fresh"}, {"three zones" if test.zones else "no zones"}, in {root}')
+    try:
+        await test.main(seconds, aged)
+    except Exception:
+        wrong.append(traceback.format_exc())
+        test.keep_evidence()
+    wrong += test.finish(complete=seconds >= COMPLETE and not wrong)
+    say('\n'.join(wrong) or 'passed')
+    # The end of this process ends all others in its namespace.
+    os._exit(1 if wrong else 0)
+
+
+if len(sys.argv) != 4 or sys.argv[3] not in ('fresh', 'aged'):
+    sys.exit(__doc__)
+asyncio.run(main(isolate('members'), int(sys.argv[1]), int(sys.argv[2]), sys.argv[3] == 'aged'))
