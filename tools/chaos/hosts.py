@@ -25,6 +25,8 @@ def isolate(name):
     os.makedirs(root)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     unshare = 'setpriv --pdeathsig KILL unshare --net --mount --pid --mount-proc --kill-child'.split()
+    # A shell is process 1, because --kill-child has no effect on a process that changes its group, as `Network.verify` does.
+    unshare += ['sh', '-c', '"$@"; exit $?', 'sh']
     if subprocess.run([*unshare, sys.executable, '-u', *sys.argv], env={**os.environ, 'CHAOS_INSIDE': root}).returncode:
         sys.exit(f'FAILED. The logs are in {root}')
     if not os.environ.get('KEEP'):

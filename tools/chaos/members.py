@@ -136,13 +136,9 @@ class Run:
                     each.network = (each.network + self.random.randrange(249)) % 250 + 1
                 if kind == 'all new addresses':
                     self.clients.restart_tails()
-                    # All get one right address. An initial member takes no --join, and its file can only name initial members.
-                    seed = self.random.choice([each for each in nodes if not each.seeds] or nodes)
-                    for each in nodes:
-                        if not each.seeds:
-                            each.common = COMMON.replace(f'"{host(seed.id)}:{PORT}"', f'"{seed.address}"')
-                        elif each is not seed:
-                            each.seeds = seed.address
+                    # Each node gets one right address.
+                    for before, each in zip(nodes[-1:] + nodes, nodes):
+                        each.seeds = before.address
                 for each in nodes:
                     each.start()
             self.command_begins.set()
@@ -408,7 +404,7 @@ async def main(root, seconds, seed, aged):
         test.keep_evidence()
     wrong += test.finish(complete=seconds >= COMPLETE and not wrong)
     say('\n'.join(wrong) or 'passed')
-    # The end of this process ends all others in its namespace.
+    # The namespace ends with this process, and all other processes with it.
     os._exit(1 if wrong else 0)
 
 
