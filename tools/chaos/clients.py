@@ -58,8 +58,8 @@ class Clients:
     def note(self, event, **facts):
         self.ledger.note(now(), event, **facts)
 
-    def payload(self):
-        payload = b'%d ' % next(self.numbers) + b'x' * random.choice((0, 50, 200, 1000))
+    def payload(self, size=None):
+        payload = b'%d ' % next(self.numbers) + b'x' * (size or random.choice((0, 50, 200, 5000)))
         self.note('sent', payload=payload)
         return payload
 
@@ -101,9 +101,9 @@ class Clients:
         self.last_acked[p] = max(answer[1], self.last_acked.get(p, 0))
         self.counts[kind] += 1
 
-    async def append(self, p, fence=None):
+    async def append(self, p, fence=None, size=None):
         """Each attempt has a payload of its own, so the ledger checks every refusal."""
-        payload = self.payload()
+        payload = self.payload(size)
         if fence:
             conditions = bytes(24) + fence[0].to_bytes(16, 'little') + struct.pack('<Q16x', fence[1])
             answer = await self.ask_leader(p, 44, p, 0, 0, crc(payload) | crc(conditions) << 32, conditions + payload)

@@ -1,12 +1,14 @@
 """Nodes on one machine that fail like hosts: each has its own address and its own disk, whose power can be cut. Needs root."""
 
-import asyncio, contextlib, fcntl, json, os, select, shutil, signal, socket, struct, subprocess, sys, time
+import asyncio, contextlib, ctypes, fcntl, json, os, random, select, shutil, signal, socket, struct, subprocess, sys, time
 
 BIN = os.environ.get('TIDELOG', 'target/release/tidelog')
 PORT = 7100
 # A node runs with the group GROUP + its id. nftables recognises its connections by that group.
 GROUP = 20000
 EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, struct.pack('I', 2)
+FIFREEZE, FITHAW = 0xC0045877, 0xC0045878
+PAGE, WRITE, WAIT = 4096, 2, 4
 
 
 class Failure(Exception):
@@ -77,11 +79,30 @@ class Disk:
         for at in self.at, self.outer:
             await must('umount', at, patience=60)
 
+    def control(self, *request):
+        outer = os.open(self.outer, os.O_RDONLY)
+        fcntl.ioctl(outer, *request)
+        os.close(outer)
+
     def cut_power(self):
         """Everything that was not flushed is lost."""
-        outer = os.open(self.outer, os.O_RDONLY)
-        fcntl.ioctl(outer, EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH)
-        os.close(outer)
+        self.control(EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH)
+
+    def hold_writes(self):
+        self.control(FIFREEZE)
+
+    def tear(self, process):
+        """Lets the held writes reach the write cache, and makes every second page durable. The stopped process sends no flush."""
+        process.send_signal(signal.SIGSTOP)
+        time.sleep(0.05)
+        self.control(FITHAW)
+        time.sleep(0.05)
+        sync = ctypes.PyDLL(None).sync_file_range
+        sync.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
+        with open(self.layers[1][0], 'rb') as image:
+            for offset in range(random.choice((0, PAGE)), os.path.getsize(image.name), 2 * PAGE):
+                sync(image.fileno(), offset, PAGE, WRITE)
+            sync(image.fileno(), 0, 0, WAIT)
 
     async def restore_power(self):
         await self.unmount()

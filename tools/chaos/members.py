@@ -15,7 +15,7 @@ HELP_AFTER, BOUND = 30, 120
 COMPLETE = 900
 CHANGES = ['add', 'add again', 'drain', 'undrain', 'remove', 'remove a lost node', 'replace', 'new address', 'all new addresses', 'move', 'cancel']
 FAULTS = ['kill', 'SIGTERM', 'SIGSTOP', 'one-way cut', 'power cut of one', 'power cut of several', 'power cut of all']
-OTHERS = ['command killed', 'fault during a command', 'packet dropped', 'snapshot of the core', 'replica shortened by retention']
+OTHERS = ['command killed', 'fault during a command', 'packet dropped', 'torn write found', 'snapshot of the core', 'replica shortened by retention']
 OPERATIONS = ['append', 'append in a session', 'append with a fence', 'append refused', 'append unknown', 'stale fence refused', 'read']
 OPERATIONS += ['record tailed', 'replica compared', 'key put', 'key conflict', 'key read', 'change watched', 'lease granted', 'lease kept']
 COMMON = f'''[cluster]
@@ -24,6 +24,7 @@ nodes = [{', '.join(f'{{ id = {i}, address = "{host(i)}:{PORT}" }}' for i in FOU
 partitions = {PARTITIONS}
 replication = 3
 [wal]
+sync = "fdatasync"
 budget = "64MiB"
 checkpoint_every = "1MiB"
 [replication]
@@ -213,6 +214,8 @@ class Run:
                 await asyncio.sleep(seconds)
                 return self.signal(nodes, signal.SIGCONT)
             else:
+                if self.random.random() < 0.6:
+                    await self.tear(nodes)
                 # A host without power sees no error of its disk, and closes no connection to its peers.
                 self.signal(nodes, signal.SIGSTOP)
                 for node in nodes:
@@ -222,6 +225,14 @@ class Run:
                     await asyncio.gather(asyncio.sleep(seconds), *(node.disk.restore_power() for node in nodes))
             for node in nodes:
                 node.start()
+
+    async def tear(self, nodes):
+        """Has the nodes write records of several pages, of which only some become durable. This needs `sync = "fdatasync"`."""
+        await asyncio.gather(*(asyncio.to_thread(node.disk.hold_writes) for node in nodes))
+        for p in self.random.sample(range(PARTITIONS), PARTITIONS):
+            self.tasks.create_task(self.clients.append(p, size=9000))
+        await asyncio.sleep(0.2)
+        await asyncio.gather(*(asyncio.to_thread(node.disk.tear, node.process) for node in nodes))
 
     def signal(self, nodes, number):
         for node in nodes:
@@ -289,7 +300,7 @@ class Run:
     async def converge(self, changes=()):
         """Waits until the changes are done and the cluster is whole, every log takes writes, and replicas and tails have them."""
         healed = helped = now()
-        acked, wanted = dict(self.clients.last_acked), None
+        acked, wanted, last = dict(self.clients.last_acked), None, None
         while True:
             why = await self.unsettled()
             if not all(change.done() for change in changes):
@@ -305,6 +316,8 @@ class Run:
                 if behind := [(p, id) for p, id in each if not await self.clients.audit(p, self.nodes[id].address, wanted[0])]:
                     why = f'the replicas {behind} (partition, node) are behind'
             if not why:
+                if now() - healed > HELP_AFTER / 2:
+                    say('the last obstacle was:', last)
                 self.clients.note('settled')
                 return now() - healed
             if now() - healed > BOUND:
@@ -313,11 +326,12 @@ class Run:
                 say('not converged:', why)
                 await self.help()
                 helped = now() - HELP_AFTER / 2
+            last = why
             await asyncio.sleep(0.7)
 
     # The run
 
-    async def round(self, tasks):
+    async def round(self):
         async def later(kind, node):
             await asyncio.sleep(self.random.uniform(0, 2))
             await self.change(kind, node)
@@ -325,16 +339,16 @@ class Run:
         plan = self.plan()
         preferred = {self.leaders[CORE], *(node.id for _, node in plan if node)} | {self.last_id + 1}
         self.command_begins.clear()
-        changes = [tasks.create_task(later(*change)) for change in plan]
+        changes = [self.tasks.create_task(later(*change)) for change in plan]
         await asyncio.gather(self.faults(preferred, True), self.faults(preferred, False))
         say('healed')
         return await self.converge(changes)
 
-    async def age(self, tasks):
+    async def age(self):
         """No data directory of an initial member is left afterwards, and each replica of the core begins behind a snapshot."""
         for id in FOUNDERS:
             for change in [('add',), ('remove', self.nodes[id])] if id % 2 else [('replace', self.nodes[id])]:
-                await self.converge([tasks.create_task(self.change(*change))])
+                await self.converge([self.tasks.create_task(self.change(*change))])
         end = now() + BOUND
         while not all(replica['snapshot'] and replica['first_readable'] > 1 for replica in self.replicas[CORE].values()):
             if now() > end:
@@ -356,14 +370,14 @@ class Run:
             await must(BIN, 'init', '--config', node.config)
             node.start()
         await must(BIN, 'status', '--cluster', ','.join(self.addresses()), patience=BOUND)
-        async with asyncio.TaskGroup() as tasks:
-            background = [tasks.create_task(work) for work in (self.watch_nodes(), *self.clients.all())]
+        async with asyncio.TaskGroup() as self.tasks:
+            background = [self.tasks.create_task(work) for work in (self.watch_nodes(), *self.clients.all())]
             await self.converge()
             if aged:
-                await self.age(tasks)
+                await self.age()
             end, times = now() + seconds, []
             while now() < end:
-                times.append(await self.round(tasks))
+                times.append(await self.round())
                 self.counts['round'] += 1
                 say(f'round {len(times)} has converged in {times[-1]:.1f} s: nodes {sorted(self.nodes)}, drained {sorted(self.drained)}')
             for task in background:
@@ -377,6 +391,7 @@ class Run:
         for path in glob.glob(f'{self.root}/*.log'):
             for line in open(path, errors='replace'):
                 self.counts['snapshot of the core'] += 'snapshot taken partition=core' in line
+                self.counts['torn write found'] += 'log opened epoch=' in line and 'findings=0' not in line
                 if 'panicked' in line:
                     wrong.append(f'{path}: {line}')
         self.counts['packet dropped'] = self.network.dropped()
