@@ -95,11 +95,6 @@ impl Log {
         self.configurations.newest_at()
     }
 
-    /// Returns the known configurations, oldest first, without the initial one.
-    pub fn known_configurations(&self) -> impl Iterator<Item = &Configuration> {
-        self.configurations.known()
-    }
-
     /// Whether a request is the next one of its session, and so is not in the log yet.
     pub fn is_next(&self, request: SessionRef) -> bool {
         self.sessions.is_next(request)
