@@ -41,6 +41,8 @@ pub(crate) struct State {
     /// Host names, and the nodes that they stand for.
     pub(crate) names: BTreeMap<String, u64>,
     pub(crate) frame_length: Option<FrameLength>,
+    /// Selects the frames that are never dropped.
+    pub(crate) keeps_frame: fn(&[u8]) -> bool,
     pub(crate) framed_nodes: BTreeSet<u64>,
     pub(crate) random: Random,
     pub(crate) trace: Trace,
@@ -64,6 +66,7 @@ impl State {
             blocked: BTreeSet::new(),
             names: BTreeMap::new(),
             frame_length: None,
+            keeps_frame: |_| false,
             framed_nodes: BTreeSet::new(),
             random: Random::new(seed),
             trace: Trace::new(seed),

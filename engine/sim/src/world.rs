@@ -251,6 +251,11 @@ impl World {
         });
     }
 
+    /// Exempts the frames that `keeps` selects from being dropped. They are still lost with their connection.
+    pub fn keep_frames(&self, keeps: fn(&[u8]) -> bool) {
+        self.with_state(|s| s.keeps_frame = keeps);
+    }
+
     /// Blocks the link from `from` to `to`. Streams stall, and attempts to connect time out.
     pub fn partition_one_way(&self, from: u64, to: u64) {
         self.with_state(|s| {

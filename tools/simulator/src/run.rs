@@ -167,6 +167,7 @@ fn rounds() -> u64 {
 impl Run {
     fn new(world: World, profile: Profile, schedule: Schedule, mut random: Random) -> Run {
         world.frames(&profile.all_nodes().collect::<Vec<_>>(), wire::frame_length);
+        world.keep_frames(wire::ends_a_role);
         Run {
             cluster: Cluster::new(&world, &profile),
             checkers: Checkers::new(&world, &profile),

@@ -330,7 +330,7 @@ impl State {
     /// Splits the data into frames, if the stream is framed, and draws the faults of each unit.
     fn fill_outbox(&mut self, id: u64, conn: ConnId, data: Vec<Bytes>) {
         let faults = self.plan.net;
-        let frame_length = self.frame_length;
+        let (frame_length, keeps_frame) = (self.frame_length, self.keeps_frame);
         let State { nodes, random, counts, .. } = self;
         let Some(end) = nodes.get_mut(&id).and_then(|n| n.life.as_mut()).and_then(|l| l.conns.get_mut(&conn))
         else {
@@ -366,7 +366,7 @@ impl State {
                 counts.add(fault::DELAY, 1);
                 end.outbox.push_back(Out::Delay(random.between(faults.delay_ns)));
             }
-            if end.framed && random.chance(faults.drop) {
+            if end.framed && random.chance(faults.drop) && !keeps_frame(&unit) {
                 counts.add(fault::FRAME_DROP, 1);
                 continue;
             }
