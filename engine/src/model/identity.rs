@@ -52,7 +52,7 @@ pub struct Identity {
     pub formed: Option<Formed>,
     /// The epoch that this shard's WAL began at the node's last start, or 0 if it was never opened. A WAL without that
     /// epoch has been rolled back.
-    pub log_epoch: u32,
+    pub wal_epoch: u32,
     /// The newest recorded openings of the WAL, in order.
     pub openings: Vec<Opening>,
     /// The place where the file was written; a copy has another place. `None` until the file is stored.
@@ -184,7 +184,7 @@ impl Identity {
         put(60, &(PAYLOAD_BYTES_MAX as u32).to_le_bytes());
         put(64, &(self.cluster_name.len() as u32).to_le_bytes());
         put(68, &(members.len() as u32).to_le_bytes());
-        put(72, &self.log_epoch.to_le_bytes());
+        put(72, &self.wal_epoch.to_le_bytes());
         if let Some(Place { inode, born_ns }) = self.place {
             put(76, &(if born_ns.is_some() { PLACE_WITH_BIRTH } else { PLACE_BY_INODE }).to_le_bytes());
             put(80, &inode.to_le_bytes());
@@ -273,7 +273,7 @@ impl Identity {
             (1.., false) => Some(Formed { cluster, members }),
             _ => return Err(IdentityError::Field("cluster id")),
         };
-        let log_epoch = match (u32_at(page, 72), formed.is_some()) {
+        let wal_epoch = match (u32_at(page, 72), formed.is_some()) {
             (0, _) => 0,
             (epoch, true) => epoch,
             _ => return Err(IdentityError::Field("log epoch")),
@@ -289,7 +289,7 @@ impl Identity {
             replication: u32_at(page, 48),
             key_hash: u32_at(page, 56),
             formed,
-            log_epoch,
+            wal_epoch,
             openings,
             place,
             barred,
@@ -356,7 +356,7 @@ pub(super) mod tests {
                     .map(|n| Member { node: NodeId(n), incarnation: Incarnation(n + 75) })
                     .collect(),
             }),
-            log_epoch: 3,
+            wal_epoch: 3,
             openings: vec![Opening { epoch: 2, name: 5, taken: 7 }, Opening { epoch: 3, name: 6, taken: 0 }],
             place: Some(Place { inode: 9, born_ns: Some(10) }),
             barred: None,
@@ -368,7 +368,7 @@ pub(super) mod tests {
 
     #[test]
     fn round_trip() {
-        let unformed = Identity { formed: None, log_epoch: 0, ..sample() };
+        let unformed = Identity { formed: None, wal_epoch: 0, ..sample() };
         assert_eq!(Identity::decode(&sample().encode()), Ok(sample()));
         assert_eq!(Identity::decode(&unformed.encode()), Ok(unformed));
         let by_inode = Identity { place: Some(Place { inode: 9, born_ns: None }), ..sample() };

@@ -68,7 +68,7 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
         crate::shard::peer_memory::forget_addresses(&mut fg, dir)?;
         for (shard, mut log) in logs {
             if lift {
-                log.log_epoch = log.log_epoch.min(1);
+                log.wal_epoch = log.wal_epoch.min(1);
             }
             log.skip_eras = log.skip_eras.max(eras);
             log.store_of(&mut fg, dir, shard, true)?;
@@ -76,7 +76,7 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
         identity.barred = identity.barred.filter(|_| !lift);
         if lift {
             // Accept any existing WAL, because the operator declares it the newest.
-            identity.log_epoch = identity.log_epoch.min(1);
+            identity.wal_epoch = identity.wal_epoch.min(1);
         }
         identity.skip_eras = identity.skip_eras.max(eras);
         identity.store(&mut fg, dir)?;

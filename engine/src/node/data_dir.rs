@@ -148,11 +148,11 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
     stands(&found.identity, place, options)?;
     for shard in (0..found.identity.shard_count).map(ShardId) {
         let epoch = match shard {
-            ShardId(0) => found.identity.log_epoch,
+            ShardId(0) => found.identity.wal_epoch,
             _ => match Identity::load_of(&mut fg, dir, shard)? {
                 Some(Loaded { found: own, place }) => {
                     is_in_place(&own.identity, place, options, shard)?;
-                    own.identity.log_epoch
+                    own.identity.wal_epoch
                 }
                 None => 0,
             },
@@ -404,7 +404,7 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
         replication: u32::try_from(options.replication).unwrap_or(u32::MAX),
         key_hash: MAP_VERSION,
         formed: None,
-        log_epoch: 0,
+        wal_epoch: 0,
         openings: Vec::new(),
         place: None,
         barred: None,

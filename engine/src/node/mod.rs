@@ -11,8 +11,8 @@
 
 pub(crate) mod adoption;
 pub(crate) mod data_dir;
-mod log_record;
 mod other_shards;
+mod shard_identity;
 pub(crate) mod sibling;
 
 use crate::mailbox::inbox::Commands;
@@ -28,8 +28,8 @@ use crate::model::transport::{Learned, Transport};
 use crate::model::view::{News, NodeView};
 use crate::request::NodeStatus;
 use crate::shard::{MachineFactory, Shard, Turn, peer_memory};
-use log_record::LogRecord;
 use other_shards::Siblings;
+use shard_identity::ShardIdentity;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ const REFUSAL_KEPT: Duration = Duration::from_secs(15);
 pub struct Node {
     options: Options,
     /// The identity of the data directory, with the openings of shard 0's WAL.
-    record: LogRecord,
+    record: ShardIdentity,
     /// Hellos received before the bootstrap.
     hellos: BTreeMap<NodeId, Hello>,
     /// The latest refusal by or of each peer since it was last connected, with its time.
@@ -90,7 +90,7 @@ impl Node {
         let mut shard = Shard::new(io, options.clone(), transport, inbox, machines);
         shard.load_time(io)?;
         let mut node = Node {
-            record: LogRecord::new(identity.clone(), &options),
+            record: ShardIdentity::new(identity.clone(), &options),
             options,
             hellos: BTreeMap::new(),
             refusals: BTreeMap::new(),
@@ -360,7 +360,7 @@ impl Node {
             view.formed = Some(formed.clone());
             view.feature_level = level.max(feature_level::FIRST);
         });
-        self.record.open_log(io, &mut self.shard)?;
+        self.record.open_wal(io, &mut self.shard)?;
         self.share_book(io);
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! The node runs on the thread of shard 0. Every other shard opens its own WAL, on its own thread, when the node
 //! publishes on the [`Board`] that the cluster is bootstrapped. So reopening one WAL blocks no other shard.
 
-use super::log_record::LogRecord;
+use super::shard_identity::ShardIdentity;
 use crate::mailbox::board::Board;
 use crate::mailbox::inbox::Commands;
 use crate::model::error::Error;
@@ -26,7 +26,7 @@ pub struct Sibling {
     board: Arc<Board>,
     shard: Shard,
     /// `None` before the node has published its identity.
-    record: Option<LogRecord>,
+    record: Option<ShardIdentity>,
     /// The `Board`'s number of the last view that this shard has seen.
     seen: u64,
     news: Vec<News>,
@@ -83,7 +83,7 @@ impl Sibling {
         self.shard.see(Arc::clone(&view));
         let Some(identity) = &view.identity else { return Ok(()) };
         let Some(record) = &mut self.record else {
-            let record = self.record.insert(LogRecord::of_sibling(io, identity, &self.options)?);
+            let record = self.record.insert(ShardIdentity::of_sibling(io, identity, &self.options)?);
             let known = peer_memory::load(io, &self.options)?;
             self.shard.load_time(io)?;
             record.prepare(io, &mut self.shard)?;
@@ -98,7 +98,7 @@ impl Sibling {
             self.shard.bar(barred);
         }
         if formed && !before.0 {
-            record.open_log(io, &mut self.shard)?;
+            record.open_wal(io, &mut self.shard)?;
         }
         self.shard.meet(io);
         self.shard.introduce(io, &record.identity);

@@ -7,7 +7,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::Transport;
 use crate::request::{Reply, RequestError, Response};
-use crate::services::{BatchDelay, Liveness, LogLoad, PendingRead, ReadScheduler};
+use crate::services::{BatchDelay, Liveness, PendingRead, ReadScheduler, WalLoad};
 use bytes::Bytes;
 use tidelog_consensus::{Disk, Effects, Reconfiguration};
 use tidelog_io::Io;
@@ -42,7 +42,7 @@ pub(crate) struct Context<'a> {
     pub(crate) reads: &'a mut ReadScheduler,
     pub(crate) returning: &'a mut BatchDelay,
     pub(crate) beats: &'a mut Liveness,
-    pub(crate) load: &'a LogLoad,
+    pub(crate) load: &'a WalLoad,
     pub(crate) applying: &'a mut Applying,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
     pub(crate) granted: &'a Granted,

@@ -251,14 +251,14 @@ impl Liveness {
     }
 
     /// Whether a heartbeat shows that its sender's WAL was closed or reopened.
-    pub(crate) fn ends_log(&self, from: PeerShard, beat: &Beat) -> bool {
+    pub(crate) fn ends_wal(&self, from: PeerShard, beat: &Beat) -> bool {
         let before = self.pairs.get(&from).and_then(|pair| pair.opening);
         before.is_some_and(|before| before != 0 && before != beat.opening)
     }
 
     /// Handles a heartbeat or an answer. The caller handles the partitions that it names.
     pub(crate) fn hear(&mut self, clock: Clock, from: PeerShard, beat: &Beat) -> Changes {
-        let (newest, over) = (self.number, self.ends_log(from, beat));
+        let (newest, over) = (self.number, self.ends_wal(from, beat));
         let Some(pair) = self.pairs.get_mut(&from) else { return Changes::default() };
         pair.opening = Some(beat.opening);
         if over {

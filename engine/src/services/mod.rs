@@ -10,23 +10,23 @@
 //! | [`BatchDelay`] | batches that wait for writers |
 //! | [`DiskMonitor`] | disks that hang or fail |
 //! | [`SpaceMonitor`] | disks that are full |
-//! | [`LogLoad`] | the write rate of the WAL, to which background work yields |
+//! | [`WalLoad`] | the write rate of the WAL, to which background work yields |
 
 mod batch_delay;
 mod disk_monitor;
 mod liveness;
-mod log_load;
 mod pending_read;
 mod read_scheduler;
 mod space_monitor;
 mod sweeps;
+mod wal_load;
 
 pub(crate) use batch_delay::BatchDelay;
 pub(crate) use disk_monitor::{DiskChange, DiskMonitor};
 pub(crate) use liveness::{Leases, Liveness};
-pub(crate) use log_load::LogLoad;
 pub(crate) use pending_read::PendingRead;
 #[cfg(test)]
 pub(crate) use read_scheduler::TURN_BYTES_MAX;
 pub(crate) use read_scheduler::{ReadFor, ReadScheduler};
 pub(crate) use space_monitor::SpaceMonitor;
+pub(crate) use wal_load::WalLoad;

@@ -6,8 +6,8 @@
 //! however many reads are requested.
 
 use super::PendingRead;
-use super::log_load::{CatchUp, LogLoad};
 use super::sweeps::Sweeps;
+use super::wal_load::{CatchUp, WalLoad};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::Queue;
 use std::collections::{BTreeMap, VecDeque};
@@ -96,7 +96,7 @@ impl ReadScheduler {
     }
 
     /// Returns the peers with waiting partitions and no read in flight, each with the time at which a read may start.
-    fn sweeps_at(&self, load: &LogLoad, now: Monotonic) -> impl Iterator<Item = (NodeId, Monotonic)> {
+    fn sweeps_at(&self, load: &WalLoad, now: Monotonic) -> impl Iterator<Item = (NodeId, Monotonic)> {
         let is_for =
             |node: NodeId| move |read: &ReadFor| matches!(read, ReadFor::Peer { peer, .. } if *peer == node);
         let rests = move |peer: &NodeId| {
@@ -110,12 +110,12 @@ impl ReadScheduler {
     }
 
     /// The time at which the queue or [`Self::sweep`] has work, unless a read ends earlier.
-    pub(crate) fn deadline(&self, load: &LogLoad, now: Monotonic) -> Option<Monotonic> {
+    pub(crate) fn deadline(&self, load: &WalLoad, now: Monotonic) -> Option<Monotonic> {
         self.sweeps_at(load, now).map(|(_, at)| at).chain(self.has_backlog.then_some(now)).min()
     }
 
     /// The partitions that may begin a read for a peer in this turn.
-    pub(crate) fn sweep(&mut self, load: &LogLoad, now: Monotonic) -> impl Iterator<Item = PartitionId> {
+    pub(crate) fn sweep(&mut self, load: &WalLoad, now: Monotonic) -> impl Iterator<Item = PartitionId> {
         let due: Vec<NodeId> =
             self.sweeps_at(load, now).filter(|(_, at)| *at <= now).map(|(peer, _)| peer).collect();
         self.sweeps.advance(&due)
@@ -145,7 +145,7 @@ impl ReadScheduler {
     /// the rate limit.
     pub(crate) fn start_for_peer(
         &mut self,
-        load: &LogLoad,
+        load: &WalLoad,
         now: Monotonic,
         (partition, peer): (PartitionId, NodeId),
         bytes_max: usize,
@@ -165,12 +165,12 @@ impl ReadScheduler {
     }
 
     /// The time until which the rate limit forbids reads for a peer, if it does now.
-    pub(crate) fn throttled_until(&self, load: &LogLoad, now: Monotonic, peer: NodeId) -> Option<Monotonic> {
+    pub(crate) fn throttled_until(&self, load: &WalLoad, now: Monotonic, peer: NodeId) -> Option<Monotonic> {
         (self.catch_up.may_read(load, now, peer, 1) == 0).then(|| self.catch_up.next_at(peer))
     }
 
     /// Counts bytes of the WAL or of a snapshot against the rate limit of a peer.
-    pub(crate) fn charge(&mut self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) {
+    pub(crate) fn charge(&mut self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) {
         self.catch_up.has_read(load, now, peer, bytes);
     }
 
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn a_turn_that_reaches_its_limit_asks_for_the_next_one() {
-        let (mut reads, load) = (ReadScheduler::new(0), LogLoad::default());
+        let (mut reads, load) = (ReadScheduler::new(0), WalLoad::default());
         (0..2).for_each(|_| reads.wait(P, read(1)).unwrap());
         for backlog in [Some(NOW), None] {
             reads.begin_turn();
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_read_for_a_peer_waits_for_the_sweep_unless_it_is_urgent() {
-        let (mut reads, load) = (ReadScheduler::new(0), LogLoad::default());
+        let (mut reads, load) = (ReadScheduler::new(0), WalLoad::default());
         let start = |reads: &mut ReadScheduler, peer, urgent| {
             reads.start_for_peer(&load, NOW, (P, NodeId(peer)), 100, urgent, || Lsn(0)).is_some()
         };

@@ -69,7 +69,7 @@ fn is_of_space(error: &OpenError) -> bool {
 }
 
 /// An open WAL whose replicas have not started yet.
-pub(crate) struct OpenedLog {
+pub(crate) struct OpenedWal {
     wal: Wal,
     recovering: Recovering,
     founding: Founding,
@@ -80,7 +80,7 @@ pub(crate) struct OpenedLog {
     directory: Incarnation,
 }
 
-impl OpenedLog {
+impl OpenedWal {
     /// The epoch that this opening has begun.
     pub(crate) fn epoch(&self) -> u32 {
         u32::try_from(self.epoch).unwrap_or(u32::MAX)
@@ -97,11 +97,11 @@ impl Shard {
     ///
     /// # Errors
     /// If the WAL is too damaged to be opened.
-    pub(crate) fn open_log(
+    pub(crate) fn open_wal(
         &mut self,
         io: &mut dyn Io,
         identity: &Identity,
-    ) -> Result<Option<OpenedLog>, Error> {
+    ) -> Result<Option<OpenedWal>, Error> {
         let formed = identity.formed.clone().expect("the log is opened once the cluster is formed");
         let founding = Founding::new(&self.options, &formed)
             .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
@@ -120,7 +120,7 @@ impl Shard {
                 let (cluster, epoch, taken) = (formed.cluster.tag(), report.epoch, report.taken);
                 self.report = Some(report);
                 let directory = if identity.joined { identity.incarnation } else { Incarnation(0) };
-                Ok(Some(OpenedLog { wal, recovering, founding, cluster, epoch, taken, directory }))
+                Ok(Some(OpenedWal { wal, recovering, founding, cluster, epoch, taken, directory }))
             }
             Err(error) if is_of_space(&error) => {
                 self.wait_for_space(error.to_string());
@@ -138,7 +138,7 @@ impl Shard {
     }
 
     /// Closes a WAL that was opened but cannot be used for lack of space.
-    pub(crate) fn close_unused(&mut self, io: &mut dyn Io, mut opened: OpenedLog, why: String) {
+    pub(crate) fn close_unused(&mut self, io: &mut dyn Io, mut opened: OpenedWal, why: String) {
         let others = opened.wal.close(io).others;
         self.hand_out(io, others);
         self.wait_for_space(why);
@@ -160,10 +160,10 @@ impl Shard {
     pub(crate) fn start_replicas(
         &mut self,
         io: &mut dyn Io,
-        opened: OpenedLog,
+        opened: OpenedWal,
         barred: bool,
     ) -> Result<(), Error> {
-        let OpenedLog { mut wal, mut recovering, founding, cluster, directory, .. } = opened;
+        let OpenedWal { mut wal, mut recovering, founding, cluster, directory, .. } = opened;
         let mut others = Vec::new();
         let clock = io.clock();
         if let Some(space) = self.space.reported() {

@@ -26,7 +26,7 @@ impl Meter {
     }
 
     /// Records the duration of a durable write, if the WAL's last completion ended one.
-    pub(super) fn log_completed(&mut self, open: &OpenWal) {
+    pub(super) fn wal_completed(&mut self, open: &OpenWal) {
         let writes = open.wal.writes();
         if writes != self.writes_seen {
             self.writes_seen = writes;

@@ -327,7 +327,7 @@ impl Shard {
     }
 
     /// Whether the node should open this shard's WAL now.
-    pub(crate) fn wants_log(&self) -> bool {
+    pub(crate) fn wants_wal(&self) -> bool {
         self.state.wants_opening() && !self.stop.refuses_work()
     }
 
@@ -712,7 +712,7 @@ impl Shard {
             (TokenClass::Peers, _) => self.peer_memory.complete(io, completion.result),
             (TokenClass::Wal, State::Open(open)) => {
                 open.wal.complete(io, completion, &mut self.wal_events);
-                self.meter.log_completed(open);
+                self.meter.wal_completed(open);
                 self.handle_wal_events(io);
             }
             (TokenClass::Engine, State::Open(open)) => open.snapshots.complete(completion, self.clock.now),

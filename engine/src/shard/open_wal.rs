@@ -8,7 +8,7 @@ use crate::model::options::Options;
 use crate::model::transport::{PeerShard, Transport};
 use crate::replica::{Applying, Context, Outbox, Scratch};
 use crate::request::Request;
-use crate::services::{BatchDelay, Leases, Liveness, LogLoad, ReadScheduler};
+use crate::services::{BatchDelay, Leases, Liveness, ReadScheduler, WalLoad};
 use crate::snapshot::Snapshots;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(super) struct OpenWal {
     pub(super) reads: ReadScheduler,
     pub(super) returning: BatchDelay,
     pub(super) beats: Liveness,
-    load: LogLoad,
+    load: WalLoad,
     applying: Applying,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
     pub(super) granted: Arc<Granted>,
@@ -67,7 +67,7 @@ impl OpenWal {
             reads: ReadScheduler::new(options.catch_up_rate),
             returning: BatchDelay::default(),
             beats: Liveness::new(options.heartbeat, options.election_timeout, Leases::of(options)),
-            load: LogLoad::default(),
+            load: WalLoad::default(),
             applying: Applying::default(),
             granted: Arc::default(),
             outbox,

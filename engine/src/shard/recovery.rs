@@ -198,7 +198,7 @@ pub(crate) fn wal_options(options: &Options, identity: &Identity, formed: &Forme
         scrub_every: options.scrub_every,
         single_voter: options.replication == 1,
         skip_eras: identity.skip_eras.into(),
-        epoch_min: identity.log_epoch.into(),
+        epoch_min: identity.wal_epoch.into(),
     }
 }
 

@@ -279,7 +279,7 @@ impl Replicas {
     pub(super) fn hear_heartbeats(&mut self, cx: &mut Context<'_>) {
         let (mut came, now) = (std::mem::take(&mut self.heartbeats), cx.clock.now);
         for (from, beat) in &came {
-            if cx.beats.ends_log(*from, beat) {
+            if cx.beats.ends_wal(*from, beat) {
                 self.keep_answers(*from, cx.beats, cx.clock);
             }
             let changes = cx.beats.hear(cx.clock, *from, beat);

@@ -7,7 +7,7 @@
 //! - If the WAL has written more than the snapshot since that began, the pause is only as long as the piece took. A
 //!   busy WAL would otherwise grow without bound during a large snapshot.
 
-use crate::services::LogLoad;
+use crate::services::WalLoad;
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
@@ -30,7 +30,7 @@ pub(super) struct Pace {
 
 impl Pace {
     /// Resets the pace for a new snapshot.
-    pub(super) fn begin(&mut self, load: &LogLoad) {
+    pub(super) fn begin(&mut self, load: &WalLoad) {
         (self.began_at, self.idle) = (load.bytes(), false);
     }
 
@@ -41,7 +41,7 @@ impl Pace {
 
     /// Returns the pause after a piece whose duration was `took`. `moved` is the number of the snapshot's bytes that
     /// were written or read back.
-    pub(super) fn pause(&mut self, now: Monotonic, load: &LogLoad, moved: u64, took: Duration) -> Duration {
+    pub(super) fn pause(&mut self, now: Monotonic, load: &WalLoad, moved: u64, took: Duration) -> Duration {
         self.idle = load.is_idle(now);
         match load.bytes().saturating_sub(self.began_at) > moved {
             _ if self.idle => Duration::ZERO,
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_pauses_for_a_log_that_writes_and_never_falls_behind_it() {
-        let (mut pace, mut load) = (Pace::default(), LogLoad::default());
+        let (mut pace, mut load) = (Pace::default(), WalLoad::default());
         load.observe(at(5000), 5000);
         pace.begin(&load);
         let mut step = |ms, log_bytes, moved, took| {

@@ -22,7 +22,7 @@ fn identity() {
         replication: 3,
         key_hash: 0x1_0001,
         formed: None,
-        log_epoch: 0,
+        wal_epoch: 0,
         openings: Vec::new(),
         place: Some(tidelog_io::Place { inode: 0x2a, born_ns: Some(0x1234) }),
         barred: None,

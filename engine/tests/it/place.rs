@@ -210,12 +210,12 @@ fn a_start_on_a_full_disk_notes_nothing_and_goes_on() {
     let world = World::new(4);
     start(&world, options()).unwrap();
     start(&world, options()).unwrap();
-    let before = load(&world).found.identity.log_epoch;
+    let before = load(&world).found.identity.wal_epoch;
     world.set_capacity(NODE, Some(world.disk_used(NODE)));
     start(&world, options()).unwrap();
     world.set_capacity(NODE, None);
     start(&world, options()).unwrap();
-    assert!(load(&world).found.identity.log_epoch > before);
+    assert!(load(&world).found.identity.wal_epoch > before);
 }
 
 /// `tidelog doctor` measures the disk with a file in the data directory. When it was killed, the node's first

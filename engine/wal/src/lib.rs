@@ -34,7 +34,7 @@
 //!
 //! **An append**
 //! 1. [`wal::append`] checks that the entry follows the last one.
-//! 2. [`wal::log_core`] finds a place, in this batch or in the next segment.
+//! 2. [`wal::wal_core`] finds a place, in this batch or in the next segment.
 //! 3. [`batch::builder`] copies the record; [`index::partition`] notes its place.
 //! 4. [`Wal::flush`] finishes the batch and submits one durable write.
 //! 5. [`Wal::complete`] reports the tickets, once all batches before are durable ([`wal::writes`]).

@@ -299,7 +299,7 @@ impl Cluster {
         let before = errors(&self.world);
         let page = |bytes: Vec<u8>| bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok());
         let identity = self.world.read_raw(id, options.data_dir.join("identity")).and_then(page);
-        let said = Foretold::of(&mut io, &options, identity.map_or(0, |identity| identity.log_epoch.into()));
+        let said = Foretold::of(&mut io, &options, identity.map_or(0, |identity| identity.wal_epoch.into()));
         let several = node.shards > 1;
         let mut ends = Vec::new();
         if self.profile.embedded || several {

@@ -97,16 +97,16 @@ impl TapIo {
         if let Op::Rename { from: path, .. } | Op::Remove { path } = op {
             self.released.extend(platter::segment_base(&path.to_string_lossy()));
         }
-        let of_log = token.class == TokenClass::Wal;
+        let of_wal = token.class == TokenClass::Wal;
         let (bytes, batch) = match op {
             Op::Write { file, data, .. } | Op::WriteDurable { file, data, .. } => {
-                let batch = of_log && data.first().is_some_and(|piece| piece.starts_with(b"TLba"));
+                let batch = of_wal && data.first().is_some_and(|piece| piece.starts_with(b"TLba"));
                 if batch {
                     self.logs.insert(*file);
                 }
                 (data.iter().map(|piece| piece.len() as u64).sum(), batch)
             }
-            Op::Sync { file } => (0, of_log && self.logs.contains(file)),
+            Op::Sync { file } => (0, of_wal && self.logs.contains(file)),
             Op::Send { data, .. } => (data.iter().map(|piece| piece.len() as u64).sum(), false),
             Op::Read { buffer, .. } | Op::Recv { buffer, .. } => (buffer.len() as u64, false),
             _ => (0, false),

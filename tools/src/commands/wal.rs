@@ -156,7 +156,7 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
             None => Failure::usage(format!("{dir} has no log"))
                 .advise("use the data directory of a node: the path in [node] data_dir of its configuration"),
             Some(Err(why)) => Failure::failed(format!("{dir} has no log, and its identity file is damaged: {why}")),
-            Some(Ok(found)) if found.identity.log_epoch > 0 => Failure::failed(format!(
+            Some(Ok(found)) if found.identity.wal_epoch > 0 => Failure::failed(format!(
                 "the log is gone from {dir}, although its identity file says that there was one. A node without its log must not vote"
             ))
             .advise("restore the directory, or replace the node"),
@@ -172,11 +172,11 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
 /// unknown.
 fn last_epoch(io: &mut dyn Io, log: &Path, identity: Option<&Identity>) -> u64 {
     let shard = log.file_name().and_then(|name| name.to_str()?.strip_prefix("shard-")?.parse().ok());
-    let node = identity.map_or(0, |identity| identity.log_epoch);
+    let node = identity.map_or(0, |identity| identity.wal_epoch);
     let (Some(shard @ 1..), Some(data_dir)) = (shard, log.parent()) else { return node.into() };
     let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
     let own = Identity::load_of(&mut Foreground::new(io), data_dir, ShardId(shard));
-    own.ok().flatten().map_or(0, |own| own.found.identity.log_epoch.into())
+    own.ok().flatten().map_or(0, |own| own.found.identity.wal_epoch.into())
 }
 
 /// Returns the settings for inspecting a WAL whose data directory has this identity.

@@ -458,7 +458,7 @@ fn with_identity(data_dir: &Path, replication: u64) {
         replication: u32::try_from(replication).expect("few"),
         key_hash: tidelog::internal::MAP_VERSION,
         formed: Some(Formed { cluster: tidelog_types::ClusterId(5), members: members.collect() }),
-        log_epoch: 1,
+        wal_epoch: 1,
         openings: Vec::new(),
         place: None,
         barred: None,

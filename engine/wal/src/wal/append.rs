@@ -8,7 +8,7 @@ use crate::error::Busy;
 use crate::index::partition::PartitionLog;
 use crate::segment::table::SegmentTable;
 use crate::wal::Wal;
-use crate::wal::log_core::records_in;
+use crate::wal::wal_core::records_in;
 use tidelog_types::record::{FLAG_EXTENDED, HEADER_BYTES};
 use tidelog_types::{
     EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind, Ticket,

@@ -1,6 +1,6 @@
 //! High-water marks, written now and then as hints for the next opening.
 
-use super::log_core::LogCore;
+use super::wal_core::WalCore;
 use crate::batch::layout::{Class, Shape};
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -33,7 +33,7 @@ impl Hints {
     }
 
     /// Notes a partition's high-water mark, capped at its last index.
-    pub(super) fn note(&mut self, core: &mut LogCore, partition: PartitionId, mark: Index) {
+    pub(super) fn note(&mut self, core: &mut WalCore, partition: PartitionId, mark: Index) {
         let log = core.partitions.of(partition);
         log.high_water = log.high_water.max(mark.min(log.last.index));
         if log.high_water > log.high_water_written && !log.high_water_dirty {
@@ -43,7 +43,7 @@ impl Hints {
     }
 
     /// Puts as many hints as fit into the growing batch.
-    pub(super) fn put(&mut self, core: &mut LogCore) {
+    pub(super) fn put(&mut self, core: &mut WalCore) {
         self.next_at = core.clock.now.after(HINTS_EVERY);
         for _ in 0..HINTS_MAX.min(self.partitions.len()) {
             let Some(&partition) = self.partitions.front() else { break };

@@ -4,7 +4,7 @@
 //! than allowed. A batch is reported durable after all batches before it. An error in a batch's write, or a device
 //! error while segments are prepared, fails the WAL: nothing more is reported until it is reopened.
 //!
-//! [`Wal`] has the public calls and the order of a turn. Its core (`log_core`) is the state that all parts
+//! [`Wal`] has the public calls and the order of a turn. Its core (`wal_core`) is the state that all parts
 //! need. Each other mechanism has its own private state and is handed the core: reads (`read`), checkpoints,
 //! summaries, compaction and reclaiming (`background`), scrubbing (`scrub`).
 
@@ -12,11 +12,11 @@ pub(crate) mod append;
 pub(crate) mod background;
 pub(crate) mod epoch;
 pub(crate) mod hints;
-pub(crate) mod log_core;
 pub(crate) mod operations;
 pub(crate) mod read;
 pub(crate) mod scrub;
 pub(crate) mod space;
+pub(crate) mod wal_core;
 pub(crate) mod writes;
 
 pub use scrub::ScrubStats;
@@ -35,12 +35,12 @@ use background::reclaim::{self, Reclaim};
 use background::summary::Summaries;
 use core::time::Duration;
 use hints::Hints;
-use log_core::LogCore;
 use operations::Pending;
 use read::reader::Reader;
 use scrub::Scrubber;
 use tidelog_io::{Completion, Io, IoError, IoErrorKind, Op, Output, Wait};
 use tidelog_types::{Clock, Generation, Index, Monotonic, PartitionId, Position};
+use wal_core::WalCore;
 
 /// The retry delay of a seal that found no room.
 const SEAL_RETRY: Duration = Duration::from_millis(100);
@@ -55,7 +55,7 @@ type Save<'s> = dyn FnMut(PartitionId, &mut Vec<u8>) + 's;
 /// One shard's write-ahead log.
 #[derive(Debug)]
 pub struct Wal {
-    core: LogCore,
+    core: WalCore,
     hints: Hints,
     reader: Reader,
     checkpoints: Checkpoints,
@@ -90,7 +90,7 @@ impl Wal {
             scrubber: Scrubber::new(clock.now),
             sealed: false,
             seal_at: clock.now,
-            core: LogCore::new(options, epoch, growing, active, segments, link, clock),
+            core: WalCore::new(options, epoch, growing, active, segments, link, clock),
         }
     }
 

@@ -8,7 +8,7 @@
 //! The WAL does not query the file system itself. The caller does, and reports the result ([`Wal::note_space`]).
 
 use super::Wal;
-use super::log_core::LogCore;
+use super::wal_core::WalCore;
 use crate::event::WalEvent;
 use crate::options::Options;
 use crate::segment::allocator::{RESERVED_SEGMENTS, SURPLUS_MAX};
@@ -70,7 +70,7 @@ impl SpaceLevel {
     }
 }
 
-impl LogCore {
+impl WalCore {
     /// Whether entries are refused because there is no space.
     pub(super) const fn is_full(&self) -> bool {
         self.space.full

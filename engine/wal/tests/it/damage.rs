@@ -11,7 +11,7 @@ use tidelog_wal::inspect::{self, Item};
 use tidelog_wal::{OpenError, Options, ReadError, Verdict};
 
 /// A closed WAL with several batches of two partitions, a truncation and a second epoch.
-fn closed_log(seed: u64) -> Rig {
+fn closed_wal(seed: u64) -> Rig {
     let mut rig = Rig::new(seed, whole());
     rig.open().unwrap();
     for i in 0..6u8 {
@@ -119,7 +119,7 @@ fn outcome(rig: &mut Rig, what: &str) -> Outcome {
 
 #[test]
 fn flipped_bits_are_named_and_healed() {
-    let mut rig = closed_log(3);
+    let mut rig = closed_wal(3);
     let list = batches(&mut rig);
     assert!(list.len() > 12);
     let mut random = Random::new(1);
@@ -127,7 +127,7 @@ fn flipped_bits_are_named_and_healed() {
     for (at, (file, offset, len, records)) in list.iter().enumerate() {
         for place in [0, 9, 70, 100, 130, 150, 194, 300, 512, 520, 580, 700, len - 1, random.below(*len)] {
             let place = place.min(len - 1);
-            let mut rig = closed_log(3);
+            let mut rig = closed_wal(3);
             rig.world.flip(NODE, file, offset + place);
             let what = format!("{file} batch {at} at {offset} byte {place} of {len} ({records} records)");
             match outcome(&mut rig, &what) {
@@ -147,13 +147,13 @@ fn flipped_bits_are_named_and_healed() {
 /// partitions.
 #[test]
 fn a_slice_of_all_flipped_bytes_is_survived() {
-    let mut rig = closed_log(20);
+    let mut rig = closed_wal(20);
     let list = batches(&mut rig);
     drop(rig);
     let mut seen = [0u64; 2];
     for (at, (file, offset, len, _)) in list.iter().enumerate() {
         for place in (0..*len).skip((at + common::slice()) % common::SLICES).step_by(common::SLICES) {
-            let mut rig = closed_log(20);
+            let mut rig = closed_wal(20);
             rig.world.flip(NODE, file, offset + place);
             match outcome(&mut rig, &format!("batch {at} byte {place}")) {
                 Outcome::Whole => seen[0] += 1,
@@ -167,7 +167,7 @@ fn a_slice_of_all_flipped_bytes_is_survived() {
 
 #[test]
 fn a_damaged_entry_is_named() {
-    let mut rig = closed_log(4);
+    let mut rig = closed_wal(4);
     let list = batches(&mut rig);
     let (file, offset, ..) = &list[3];
     rig.world.flip(NODE, file, offset + 230);
@@ -188,7 +188,7 @@ fn a_damaged_entry_is_named() {
 /// Two adjacent damaged batches. One is zeroed completely, and only its echo names its contents.
 #[test]
 fn damage_beside_damage_is_told_apart() {
-    let mut rig = closed_log(15);
+    let mut rig = closed_wal(15);
     let list = batches(&mut rig);
     let (file, first, ..) = &list[2];
     let (_, second, len, _) = &list[3];
@@ -199,7 +199,7 @@ fn damage_beside_damage_is_told_apart() {
 
 #[test]
 fn lost_and_misdirected_batches_are_noticed() {
-    let mut rig = closed_log(5);
+    let mut rig = closed_wal(5);
     let list = batches(&mut rig);
     let (mut damaged, mut unknown) = (0, 0);
     for at in 1..list.len() - 1 {
@@ -225,7 +225,7 @@ fn lost_and_misdirected_batches_are_noticed() {
                     Outcome::Healed | Outcome::Whole => damaged += 1,
                 }
             }
-            rig = closed_log(5);
+            rig = closed_wal(5);
         }
     }
     // The echo names what a lost batch held, except for the last one of the first epoch's proven part.
@@ -236,13 +236,13 @@ fn lost_and_misdirected_batches_are_noticed() {
 
 #[test]
 fn unreadable_pages_are_damage_and_never_an_end() {
-    let mut rig = closed_log(6);
+    let mut rig = closed_wal(6);
     let list = batches(&mut rig);
     for (at, (file, offset, _, records)) in list.iter().enumerate() {
         if *records == 0 {
             continue;
         }
-        let mut rig = closed_log(6);
+        let mut rig = closed_wal(6);
         rig.world.make_unreadable(NODE, file, *offset, 4096);
         match rig.open() {
             Ok(report) => {
@@ -265,13 +265,13 @@ fn unreadable_pages_are_damage_and_never_an_end() {
 /// a footer after it. It was once taken for the remains of a batch, and the WAL did not open.
 #[test]
 fn one_unreadable_page_at_the_logs_end_is_not_all_that_is_left_of_a_batch() {
-    let mut rig = closed_log(6);
+    let mut rig = closed_wal(6);
     let (file, offset, len, _) = batches(&mut rig).last().unwrap().clone();
     rig.world.make_unreadable(NODE, &file, offset + len, 4096);
     assert_eq!(outcome(&mut rig, "behind the last batch"), Outcome::Whole);
     // The smallest possible batch, acknowledged but not proven by anything after it.
     for page in 0..2 {
-        let mut rig = closed_log(6);
+        let mut rig = closed_wal(6);
         rig.open().unwrap();
         rig.rest(std::time::Duration::from_millis(30));
         rig.promise(1, 9, 2).unwrap();
@@ -296,10 +296,10 @@ fn one_unreadable_page_at_the_logs_end_is_not_all_that_is_left_of_a_batch() {
 /// A recycled file may have unreadable pages that the WAL has not reached yet.
 #[test]
 fn a_page_that_no_batch_begins_in_is_no_reason_not_to_open() {
-    let (file, offset, len, _) = batches(&mut closed_log(6)).last().unwrap().clone();
+    let (file, offset, len, _) = batches(&mut closed_wal(6)).last().unwrap().clone();
     let next = |rig: &Rig| wal_files(rig).into_iter().find(|(name, _)| *name > file);
     for page in 1..4 {
-        let mut rig = closed_log(6);
+        let mut rig = closed_wal(6);
         assert!(rig.world.make_unreadable(NODE, &file, offset + len + page * 4096, 4096));
         let (behind, _) = next(&rig).expect("a segment that is ready");
         assert!(rig.world.make_unreadable(NODE, &behind, 8192 + page * 4096, 4096));
@@ -307,7 +307,7 @@ fn a_page_that_no_batch_begins_in_is_no_reason_not_to_open() {
     }
     // Two unreadable pages may hide the next segment's first and only batch. One page cannot.
     for (pages, expected) in [(1, Outcome::Whole), (2, Outcome::Refused)] {
-        let mut rig = closed_log(6);
+        let mut rig = closed_wal(6);
         let (behind, _) = next(&rig).expect("a segment that is ready");
         assert!(rig.world.make_unreadable(NODE, &behind, 8192, pages * 4096));
         assert_eq!(outcome(&mut rig, "the first pages"), expected, "{pages}");
@@ -342,7 +342,7 @@ fn the_first_batch_of_a_segment_that_is_not_there_at_all() {
 
 #[test]
 fn one_copy_of_a_segment_header_is_enough() {
-    let mut rig = closed_log(7);
+    let mut rig = closed_wal(7);
     let (file, _) = wal_files(&rig)[0].clone();
     rig.world.flip(NODE, &file, 20);
     assert_eq!(outcome(&mut rig, "first copy"), Outcome::Whole);
@@ -393,7 +393,7 @@ fn files_of_others_are_refused() {
         Options { store: Incarnation(99), ..whole() },
     ];
     for (options, word) in others.into_iter().zip(["node", "shard", "data directory"]) {
-        let mut rig = closed_log(9);
+        let mut rig = closed_wal(9);
         let mine = std::mem::replace(&mut rig.options, options);
         let before = rig.world.files(NODE);
         let error = rig.open().unwrap_err();
@@ -406,7 +406,7 @@ fn files_of_others_are_refused() {
 
 #[test]
 fn a_newer_version_is_neither_damage_nor_an_end() {
-    let mut rig = closed_log(10);
+    let mut rig = closed_wal(10);
     let list = batches(&mut rig);
     let (file, offset, ..) = list.last().unwrap();
     let mut header = rig.world.read_raw(NODE, file).unwrap()[*offset as usize..][..128].to_vec();
@@ -533,10 +533,10 @@ fn the_quarantine_is_bounded() {
 
 #[test]
 fn a_read_never_serves_damage() {
-    let mut rig = closed_log(13);
+    let mut rig = closed_wal(13);
     rig.options.cache_bytes_max = 0;
     rig.open().unwrap();
-    let list = batches(&mut closed_log(13));
+    let list = batches(&mut closed_wal(13));
     let (file, offset, ..) = &list[4];
     rig.world.flip(NODE, file, offset + 230);
     let error = rig.read(0, 4, 4, 1 << 20).unwrap_err();
@@ -557,7 +557,7 @@ fn a_read_never_serves_damage() {
 
 #[test]
 fn a_walk_shows_what_is_there() {
-    let mut rig = closed_log(14);
+    let mut rig = closed_wal(14);
     let (mut segments, mut records, mut ends) = (0, Vec::new(), Vec::new());
     let mut io = boot(&mut rig);
     let report = inspect::walk(&mut io, Path::new(DIR), inspect::Eyes::default(), &mut |item| match item {

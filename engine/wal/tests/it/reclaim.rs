@@ -64,7 +64,7 @@ fn named(rig: &mut Rig) -> Named {
 }
 
 /// A WAL on a full disk. An idle partition's entry lies in its second segment.
-fn full_log(options: Options) -> Rig {
+fn full_wal(options: Options) -> Rig {
     let mut rig = Rig::new(1, options);
     rig.open().unwrap();
     for i in 0..40 {
@@ -119,7 +119,7 @@ fn an_opening_passes_over_a_checkpoint_that_begins_in_what_was_given_back() {
     for every in (60..188).step_by(4) {
         for (quiet, wait) in [(true, 0), (true, 100), (false, 0), (false, 3), (false, 100)] {
             for bad in 0..3 {
-                let mut rig = full_log(Options { checkpoint_every: every << 10, ..tiny() });
+                let mut rig = full_wal(Options { checkpoint_every: every << 10, ..tiny() });
                 let_go(&mut rig, quiet);
                 rig.rest(Duration::from_millis(wait));
                 rig.world.crash(NODE);
@@ -186,7 +186,7 @@ fn an_opening_without_a_good_checkpoint_reads_everything() {
 
 /// A full WAL whose last segment is also filled with hard states: `promises` of them, or as many as fit.
 fn filled_up(promises: u64) -> Rig {
-    let mut rig = full_log(Options { checkpoint_every: 96 << 10, ..tiny() });
+    let mut rig = full_wal(Options { checkpoint_every: 96 << 10, ..tiny() });
     for generation in 2..2 + promises {
         if rig.promise(5, generation, 1).is_err() {
             break;

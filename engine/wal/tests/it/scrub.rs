@@ -20,11 +20,11 @@ fn scrubbed() -> Options {
 
 /// A WAL of several segments, with entries of three partitions, hard state, a truncation, low-water marks, checkpoints
 /// and summaries.
-fn long_log(options: &Options) -> Rig {
-    long_log_of(11, options)
+fn long_wal(options: &Options) -> Rig {
+    long_wal_of(11, options)
 }
 
-fn long_log_of(seed: u64, options: &Options) -> Rig {
+fn long_wal_of(seed: u64, options: &Options) -> Rig {
     let mut rig = Rig::new(seed, options.clone());
     rig.open().unwrap();
     for i in 0..150u64 {
@@ -58,9 +58,9 @@ struct Batch {
     kinds: Vec<RecordKind>,
 }
 
-/// The batches of the WAL that `long_log` builds.
+/// The batches of the WAL that `long_wal` builds.
 fn layout(options: &Options) -> Vec<Batch> {
-    let mut rig = long_log(options);
+    let mut rig = long_wal(options);
     rig.close();
     batches(&mut rig)
 }
@@ -121,7 +121,7 @@ fn whole_again(rig: &mut Rig, what: &str) {
 
 #[test]
 fn a_log_without_damage_has_no_findings() {
-    let mut rig = long_log(&scrubbed());
+    let mut rig = long_wal(&scrubbed());
     assert!(rig.wal().stats().segments > 4 && rig.wal().stats().summaries > 1, "{:?}", rig.wal().stats());
     pass(&mut rig);
     let found = stats(&mut rig);
@@ -158,7 +158,7 @@ fn a_flipped_byte_anywhere_is_found_and_nothing_stays_lost() {
             if short && place > 128 && place != batch.footer + 10 {
                 continue; // padding, which is not checked
             }
-            let mut rig = long_log(&options);
+            let mut rig = long_wal(&options);
             let what = format!("{batch:?}, byte {place}, batch {at}");
             assert!(rig.world.flip(NODE, &batch.file, batch.offset + place.min(batch.len - 1)), "{what}");
             pass(&mut rig);
@@ -190,7 +190,7 @@ fn pages_that_cannot_be_read_and_writes_that_never_came() {
     let all = layout(&options);
     for batch in all.iter().take(all.len() - 3).skip(2).step_by(9) {
         for zeros in [false, true] {
-            let mut rig = long_log(&options);
+            let mut rig = long_wal(&options);
             let what = format!("{batch:?}, zeros {zeros}");
             if zeros {
                 assert!(rig.world.write_raw(NODE, &batch.file, batch.offset, &vec![0; batch.len as usize]));
@@ -210,7 +210,7 @@ fn a_bad_copy_of_a_header_is_written_again() {
     let files: std::collections::BTreeSet<String> = layout(&options).into_iter().map(|b| b.file).collect();
     for (file, copy) in files.iter().flat_map(|file| [(file, 0), (file, 1)]) {
         for unreadable in [false, true] {
-            let mut rig = long_log(&options);
+            let mut rig = long_wal(&options);
             let before = rig.world.durable_range(NODE, file, 0, 8192).unwrap();
             if unreadable {
                 rig.world.make_unreadable(NODE, file, copy * 4096, 4096);
@@ -241,7 +241,7 @@ fn a_bad_copy_of_a_header_is_written_again() {
 fn a_header_of_which_both_copies_are_bad_is_not_written() {
     let options = scrubbed();
     let file = layout(&options)[0].file.clone();
-    let mut rig = long_log(&options);
+    let mut rig = long_wal(&options);
     rig.world.flip(NODE, &file, 33);
     rig.world.flip(NODE, &file, 4096 + 33);
     pass(&mut rig);
@@ -258,7 +258,7 @@ fn a_copy_of_a_header_that_could_not_be_written() {
     for (step, moment) in
         (0..6).flat_map(|step| [Moment::Before, Moment::Inside, Moment::After].map(|m| (step, m)))
     {
-        let mut rig = long_log(&options);
+        let mut rig = long_wal(&options);
         rig.world.flip(NODE, &file, 4096 + 33);
         rig.world.crash_at(NODE, rig.world.disk_ops(NODE) + step, moment);
         while rig.alive() && stats(&mut rig).rewritten == 0 {
@@ -285,7 +285,7 @@ fn a_copy_of_a_header_that_could_not_be_written() {
     assert!(crashed > 6, "{crashed}");
     let mut failed = 0;
     for (seed, n) in (0..8).flat_map(|seed| (0..3).map(move |n| (seed, n))) {
-        let mut rig = long_log_of(seed, &options);
+        let mut rig = long_wal_of(seed, &options);
         rig.world.flip(NODE, &file, 33);
         rig.world.fail_at(NODE, rig.world.disk_ops(NODE) + n, DiskFault::WriteError);
         while rig.fenced.is_none() && stats(&mut rig).superseded == 0 {
@@ -328,13 +328,13 @@ fn summaries(rig: &mut Rig) -> BTreeMap<u64, Vec<(String, u64)>> {
 #[test]
 fn a_bad_summary_is_written_again() {
     let options = scrubbed();
-    let mut rig = long_log(&options);
+    let mut rig = long_wal(&options);
     rig.close();
     let all = summaries(&mut rig);
     assert!(all.len() > 2, "{all:?}");
     for (of, places) in &all {
         for reader in [false, true] {
-            let mut rig = long_log(&options);
+            let mut rig = long_wal(&options);
             if reader {
                 // Without the scrubber, a reader finds the damage.
                 rig.close();
@@ -380,7 +380,7 @@ fn segment(base: u64) -> String {
 fn a_bad_summary_of_a_segment_with_a_bad_page() {
     let options = scrubbed();
     let all = layout(&options);
-    let mut rig = long_log(&options);
+    let mut rig = long_wal(&options);
     rig.close();
     let summed = summaries(&mut rig);
     let (mut lost, mut tried) = (0, 0);
@@ -391,7 +391,7 @@ fn a_bad_summary_of_a_segment_with_a_bad_page() {
         for (batch, end) in
             [0, last / 2, last].into_iter().flat_map(|at| [(inside[at], false), (inside[at], true)])
         {
-            let mut rig = long_log(&options);
+            let mut rig = long_wal(&options);
             let what = format!("{batch:?}, end {end}");
             let page = batch.offset + if end { batch.len - 4096 } else { 0 };
             assert!(rig.world.make_unreadable(NODE, &batch.file, page, 4096));
@@ -473,13 +473,13 @@ fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
 fn a_summary_of_a_segment_with_an_unreadable_cut() {
     let options = scrubbed();
     let all = layout(&options);
-    let mut rig = long_log(&options);
+    let mut rig = long_wal(&options);
     rig.close();
     let summed = summaries(&mut rig);
     let cut = all.iter().find(|batch| batch.kinds.contains(&RecordKind::Cut)).unwrap();
     let (_, places) = summed.iter().find(|(base, _)| segment(**base) == cut.file).expect("it is summed up");
     for place in [9, 128 + 9, cut.footer + 10] {
-        let mut rig = long_log(&options);
+        let mut rig = long_wal(&options);
         rig.world.flip(NODE, &cut.file, cut.offset + 9);
         rig.world.flip(NODE, &cut.file, cut.offset + place + 1);
         let (file, offset) = &places[0];
@@ -496,7 +496,7 @@ fn a_bad_checkpoint_is_replaced_before_the_other_one_goes_bad() {
     let options = scrubbed();
     let all = layout(&options);
     let newest = all.iter().rfind(|b| b.kinds.contains(&RecordKind::CheckpointEnd)).unwrap().clone();
-    let mut rig = long_log(&options);
+    let mut rig = long_wal(&options);
     let before = rig.wal().stats().checkpoints;
     rig.world.flip(NODE, &newest.file, newest.offset + 128 + 80);
     pass(&mut rig);
@@ -515,7 +515,7 @@ fn a_promise_in_a_bad_batch_is_written_again() {
     let all = layout(&options);
     // The newest hard state of partition 1. Only damage to record, span and echo together would lose it.
     let holder = all.iter().rfind(|b| b.kinds.contains(&RecordKind::Promise)).unwrap().clone();
-    let mut rig = long_log(&options);
+    let mut rig = long_wal(&options);
     rig.world.flip(NODE, &holder.file, holder.offset + 128 + 9);
     pass(&mut rig);
     assert!(stats(&mut rig).last.contains(&holder.file));
@@ -539,7 +539,7 @@ fn a_promise_in_a_bad_batch_is_written_again() {
 fn the_rate_is_kept() {
     let rate = 1u64 << 20;
     let options = Options { scrub_rate: rate, scrub_every: Duration::from_secs(1), ..tiny() };
-    let mut rig = long_log(&options);
+    let mut rig = long_wal(&options);
     let now = |rig: &Rig| rig.io.as_ref().unwrap().clock().now;
     let passes = rig.wal().scrubbed().passes;
     while rig.wal().scrubbed().passes == passes {
@@ -558,7 +558,7 @@ fn the_rate_is_kept() {
 
 #[test]
 fn it_goes_on_beside_a_log_that_is_never_idle() {
-    let mut rig = long_log(&Options { scrub_every: Duration::from_secs(1), ..scrubbed() });
+    let mut rig = long_wal(&Options { scrub_every: Duration::from_secs(1), ..scrubbed() });
     for partition in 1..3 {
         let last = rig.part(partition).entries.len() as u64;
         rig.mark(partition, last);

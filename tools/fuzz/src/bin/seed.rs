@@ -51,7 +51,7 @@ fn main() {
         replication: 3,
         key_hash: tidelog::internal::MAP_VERSION,
         formed: Some(Formed { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
-        log_epoch: 1,
+        wal_epoch: 1,
         place: None,
         barred: None,
         joined: false,

@@ -14,8 +14,8 @@ use crate::format::{CheckpointEnd, ChunkPlace, Span};
 use crate::options::CHECKPOINT_SHARE;
 use crate::segment::allocator::Segment;
 use crate::state::checkpoint::{self, Kept};
-use crate::wal::log_core::LogCore;
 use crate::wal::operations::Pending;
+use crate::wal::wal_core::WalCore;
 use tidelog_io::{Io, IoError, Op, Output};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::record::HEADER_BYTES;
@@ -134,12 +134,12 @@ impl Checkpoints {
     }
 
     /// Whether a record is waiting to be put, and there is room for it.
-    pub(crate) fn has_work(&self, core: &LogCore) -> bool {
+    pub(crate) fn has_work(&self, core: &WalCore) -> bool {
         self.saving.as_ref().is_some_and(|s| s.end.is_none()) && core.has_place(self.class(core))
     }
 
     /// Whether a checkpoint is due and the WAL is between two batches. `wanted` says whether the scrubber asks for one.
-    pub(crate) fn is_due(&self, core: &LogCore, wanted: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn is_due(&self, core: &WalCore, wanted: impl FnOnce() -> bool) -> bool {
         if self.saving.is_some() || core.fenced || !core.growing.is_empty() {
             return false;
         }
@@ -161,7 +161,7 @@ impl Checkpoints {
 
     /// Whether a checkpoint would free a segment and is worth writing for that. On a full disk it always is. Otherwise
     /// the WAL must have grown by a segment since the last checkpoint, or by less if space is short.
-    fn releases(&self, core: &LogCore) -> bool {
+    fn releases(&self, core: &WalCore) -> bool {
         if !self.holds_segment(core) || self.saved_at >= core.growing.lsn {
             return false;
         }
@@ -180,7 +180,7 @@ impl Checkpoints {
     }
 
     /// Whether the oldest segment would be reclaimed if there were a checkpoint after it.
-    fn holds_segment(&self, core: &LogCore) -> bool {
+    fn holds_segment(&self, core: &WalCore) -> bool {
         let oldest = core.files.oldest().filter(|(base, _)| *base != core.active.base());
         oldest.is_some_and(|(_, oldest)| oldest.holds == 0 && oldest.end >= self.replay_start())
     }
@@ -188,14 +188,14 @@ impl Checkpoints {
     /// The class with which a checkpoint may roll to the next segment. It is that of control records only if the
     /// checkpoint frees space on a full disk and ends in that segment. A checkpoint of several segments would use up
     /// those reserved for votes, and then stall.
-    fn class(&self, core: &LogCore) -> Class {
+    fn class(&self, core: &WalCore) -> Class {
         let left = self.saving.as_ref().map_or(0, |s| s.content.len() - s.put) as u64;
         let ends = left <= core.options.segment_bytes / 2;
         if core.is_full() && ends && self.holds_segment(core) { Class::Control } else { Class::Bulk }
     }
 
     /// Begins a checkpoint by copying the state.
-    pub(crate) fn begin(&mut self, core: &mut LogCore, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
+    pub(crate) fn begin(&mut self, core: &mut WalCore, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
         assert!(core.growing.is_empty(), "a checkpoint is of a position between two batches");
         let at = core.growing.lsn;
         let ids: Vec<_> = core.partitions.ids().collect();
@@ -237,7 +237,7 @@ impl Checkpoints {
 
     /// Puts the next chunk, or the end record, into the empty growing batch. Returns `false` if there is none, or no
     /// room for it.
-    pub(crate) fn put(&mut self, core: &mut LogCore) -> bool {
+    pub(crate) fn put(&mut self, core: &mut WalCore) -> bool {
         let roll = self.class(core);
         let Some(saving) = &mut self.saving else { return false };
         if saving.end.is_some() {
@@ -300,7 +300,7 @@ impl Checkpoints {
     }
 
     /// Reads the next record of the checkpoint back, once its end is durable.
-    pub(crate) fn verify(&mut self, core: &mut LogCore, io: &mut dyn Io) {
+    pub(crate) fn verify(&mut self, core: &mut WalCore, io: &mut dyn Io) {
         let Some(saving) = &mut self.saving else { return };
         let Some(end) = &saving.end else { return };
         if saving.reading || core.durable_seq < end.seq {
@@ -326,7 +326,7 @@ impl Checkpoints {
     /// Checks a record that was read back. Returns `true` if it was the last one, which makes the checkpoint valid.
     pub(crate) fn verified(
         &mut self,
-        core: &mut LogCore,
+        core: &mut WalCore,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) -> bool {
@@ -369,12 +369,12 @@ impl Checkpoints {
         true
     }
 
-    fn give_up(&mut self, core: &mut LogCore, why: &'static str) {
+    fn give_up(&mut self, core: &mut WalCore, why: &'static str) {
         tracing::warn!(why, "a checkpoint is given up");
         self.end(core);
     }
 
-    fn end(&mut self, core: &mut LogCore) {
+    fn end(&mut self, core: &mut WalCore) {
         if let Some(saving) = self.saving.take() {
             for base in saving.pinned {
                 if let Some(file) = core.files.get(base) {

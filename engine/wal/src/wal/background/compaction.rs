@@ -27,9 +27,9 @@ use crate::format::{SummarySpan, visit_summary};
 use crate::index::span::Place;
 use crate::segment::table::{Piece, Worth};
 use crate::wal::Wal;
-use crate::wal::log_core::{LogCore, records_in};
 use crate::wal::read::job::{Purpose, ReadJob};
 use crate::wal::read::reader::Reader;
+use crate::wal::wal_core::{WalCore, records_in};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -137,25 +137,25 @@ impl Compaction {
     }
 
     /// Whether entries are ready to be written, and allowed to be.
-    fn is_ready(&self, core: &LogCore) -> bool {
+    fn is_ready(&self, core: &WalCore) -> bool {
         let idle = self.cheap && core.is_idle() && core.clock.now >= self.traffic_at.after(IDLE_AFTER);
         !self.ready.is_empty() && (self.allowance > 0 || core.is_full() || idle)
     }
 
     /// Whether entries are waiting to be written, and there is room for them.
-    pub(crate) fn has_work(&self, core: &LogCore) -> bool {
+    pub(crate) fn has_work(&self, core: &WalCore) -> bool {
         self.is_ready(core) && core.has_place(core.class_of_moves())
     }
 
     /// The time at which an idle WAL starts to move entries. Returns `None` while there is no room for moves; a new
     /// segment then triggers the next turn.
-    pub(crate) fn next_at(&self, core: &LogCore) -> Option<Monotonic> {
+    pub(crate) fn next_at(&self, core: &WalCore) -> Option<Monotonic> {
         let able = self.cheap && !self.ready.is_empty() && core.has_place(core.class_of_moves());
         able.then(|| self.traffic_at.after(IDLE_AFTER))
     }
 
     /// The segment to check, and whether it should be emptied even if that is not cheap.
-    fn choose(&self, core: &LogCore) -> Option<(Lsn, bool)> {
+    fn choose(&self, core: &WalCore) -> Option<(Lsn, bool)> {
         let (files, active, now) = (&core.files, core.active.base(), core.clock.now);
         let over = core.is_tight() || files.bytes() > core.options.log_bytes_target;
         let (base, oldest) = files.oldest()?;
@@ -176,7 +176,7 @@ impl Compaction {
     }
 
     /// The next read, if one is needed and may begin.
-    fn next_read(&mut self, core: &mut LogCore, reader: &mut Reader) -> Option<Wanted> {
+    fn next_read(&mut self, core: &mut WalCore, reader: &mut Reader) -> Option<Wanted> {
         if self.reading >= MOVES_READING_MAX
             || self.ready_bytes >= MOVE_BYTES_MAX
             || self.ready.len() >= MOVE_RUNS_MAX
@@ -224,7 +224,7 @@ impl Compaction {
     }
 
     /// The next segment to measure when the oldest one is too full to be emptied on its own.
-    fn next_survey(&mut self, core: &LogCore) -> Option<Lsn> {
+    fn next_survey(&mut self, core: &WalCore) -> Option<Lsn> {
         let active = core.active.base();
         self.surveys = self.surveys.checked_sub(1)?;
         let next = match core.files.worth_emptying(active, MOVED_PART) {
@@ -246,7 +246,7 @@ impl Compaction {
 
     /// Measures the segment by the pieces of its summary, and then decides. Returns the next piece if it has to be read
     /// first.
-    fn measure(&mut self, core: &mut LogCore, reader: &mut Reader, base: Lsn) -> Option<Wanted> {
+    fn measure(&mut self, core: &mut WalCore, reader: &mut Reader, base: Lsn) -> Option<Wanted> {
         while let Some(at) = self.measured {
             let Some(file) = core.files.peek(base) else {
                 self.stop();
@@ -269,7 +269,7 @@ impl Compaction {
         None
     }
 
-    fn measure_piece(&mut self, core: &LogCore, base: Lsn, bytes: &Bytes) {
+    fn measure_piece(&mut self, core: &WalCore, base: Lsn, bytes: &Bytes) {
         let mut take = |id: PartitionId, span: SummarySpan| {
             let Some(log) = core.partitions.get(id) else { return };
             let end = Index(span.first.0 + u64::from(span.count) - 1);
@@ -303,7 +303,7 @@ impl Compaction {
         let _ = visit_summary(bytes, &mut take);
     }
 
-    fn decide(&mut self, core: &mut LogCore, base: Lsn) {
+    fn decide(&mut self, core: &mut WalCore, base: Lsn) {
         core.files.measured(base, self.live_bytes, self.removals);
         core.stats.measured += 1;
         if self.survey {
@@ -337,7 +337,7 @@ impl Compaction {
     }
 
     /// Queues all ranges that refs have in the segment, without counting their bytes.
-    fn measure_by_refs(&mut self, core: &LogCore) {
+    fn measure_by_refs(&mut self, core: &WalCore) {
         if self.survey {
             return self.stop();
         }
@@ -357,7 +357,7 @@ impl Compaction {
     }
 
     /// Handles the read of a piece of the segment's summary. `whole` says that it is valid and in the reader's cache.
-    pub(crate) fn piece_read(&mut self, core: &LogCore, summaries: &mut Summaries, whole: bool) {
+    pub(crate) fn piece_read(&mut self, core: &WalCore, summaries: &mut Summaries, whole: bool) {
         self.reading -= 1;
         if !whole {
             summaries.note_damaged(&core.files, self.base.unwrap_or_default());
@@ -366,7 +366,7 @@ impl Compaction {
     }
 
     /// Handles a failed read of a piece of the segment's summary.
-    pub(crate) fn piece_failed(&mut self, core: &LogCore, error: &ReadError) {
+    pub(crate) fn piece_failed(&mut self, core: &WalCore, error: &ReadError) {
         self.reading -= 1;
         tracing::warn!(%error, "a segment's summary is damaged; its live entries are found by reading the segment");
         self.measure_by_refs(core);
@@ -375,7 +375,7 @@ impl Compaction {
     /// Handles the result of a read of live entries up to `last`.
     pub(crate) fn entries_read(
         &mut self,
-        core: &mut LogCore,
+        core: &mut WalCore,
         partition: PartitionId,
         last: Index,
         result: Result<Run, ReadError>,
@@ -418,7 +418,7 @@ impl Compaction {
     }
 
     /// Puts entries that were read into the empty growing batch. Returns `false` if nothing was put.
-    pub(crate) fn put(&mut self, core: &mut LogCore) -> bool {
+    pub(crate) fn put(&mut self, core: &mut WalCore) -> bool {
         if !self.is_ready(core) {
             return false;
         }

@@ -12,13 +12,13 @@
 use super::checkpoint::Checkpoints;
 use super::summary::Summaries;
 use crate::segment::allocator::Returned;
-use crate::wal::log_core::LogCore;
 use crate::wal::read::reader::Reader;
+use crate::wal::wal_core::WalCore;
 use tidelog_types::Lsn;
 
 /// Whether durable batches name the two checkpoints that are kept. Before that an opening would look for the
 /// two that were named before, and the older one of those may need segments that these do not.
-fn are_named(core: &LogCore, checkpoints: &Checkpoints) -> bool {
+fn are_named(core: &WalCore, checkpoints: &Checkpoints) -> bool {
     // On a full disk there may be no room for a batch until a segment is reclaimed. The last batch that had room may
     // name them.
     let nowhere =
@@ -27,7 +27,7 @@ fn are_named(core: &LogCore, checkpoints: &Checkpoints) -> bool {
 }
 
 /// Whether the oldest segment would be reclaimed if a batch named the checkpoints that are kept.
-pub(crate) fn waits_for_names(core: &LogCore, checkpoints: &Checkpoints) -> bool {
+pub(crate) fn waits_for_names(core: &WalCore, checkpoints: &Checkpoints) -> bool {
     let oldest = core.files.oldest().filter(|(base, _)| *base != core.active.base());
     let waits =
         oldest.is_some_and(|(_, oldest)| oldest.holds == 0 && oldest.end < checkpoints.replay_start());
@@ -46,7 +46,7 @@ impl Reclaim {
     /// Reclaims as many of the oldest segments as allowed.
     pub(crate) fn run(
         &mut self,
-        core: &mut LogCore,
+        core: &mut WalCore,
         checkpoints: &Checkpoints,
         summaries: &mut Summaries,
         reader: &mut Reader,

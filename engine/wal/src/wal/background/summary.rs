@@ -19,7 +19,7 @@ use crate::format::{SummaryHead, SummarySpan, encode_summary};
 use crate::index::span::LookupSpan;
 use crate::index::summary_cache::SegmentSpans;
 use crate::segment::table::{Piece, SegmentTable};
-use crate::wal::log_core::LogCore;
+use crate::wal::wal_core::WalCore;
 use std::collections::BTreeSet;
 use tidelog_types::limits::PAGED_PAYLOAD_BYTES;
 use tidelog_types::record::HEADER_BYTES;
@@ -78,7 +78,7 @@ pub(crate) struct Summaries {
 
 impl Summaries {
     /// Whether work is waiting, and there is room for it.
-    pub(crate) fn has_work(&self, core: &LogCore) -> bool {
+    pub(crate) fn has_work(&self, core: &WalCore) -> bool {
         let more = self.collecting.is_some() || self.writing.as_ref().is_some_and(|w| !w.left.is_empty());
         self.is_releasing() || (more && !core.is_full() && core.has_place(Class::Bulk))
     }
@@ -92,7 +92,7 @@ impl Summaries {
     }
 
     /// Puts a piece of a summary into the empty growing batch. Returns `false` if there is none, or no room for it.
-    pub(crate) fn put(&mut self, core: &mut LogCore) -> bool {
+    pub(crate) fn put(&mut self, core: &mut WalCore) -> bool {
         if self.writing.is_none() {
             self.collect(core);
         }
@@ -125,7 +125,7 @@ impl Summaries {
     /// Collects a segment's spans, a limited number of partitions per call, so that thousands of partitions do not
     /// delay appends. A truncation or a move meanwhile can only shorten a collected span, because nothing is appended
     /// to the segment any more.
-    fn collect(&mut self, core: &mut LogCore) {
+    fn collect(&mut self, core: &mut WalCore) {
         if self.collecting.is_none() {
             self.collecting = self.next_to_collect(core);
         }
@@ -151,7 +151,7 @@ impl Summaries {
     }
 
     /// The oldest segment whose spans need not stay in memory. One with damaged entries is retried after the next roll.
-    fn next_to_collect(&mut self, core: &mut LogCore) -> Option<Collecting> {
+    fn next_to_collect(&mut self, core: &mut WalCore) -> Option<Collecting> {
         let active = core.active.base();
         if self.postponed.0 != active {
             self.postponed = (active, BTreeSet::new());
@@ -175,7 +175,7 @@ impl Summaries {
     /// Begins to write the summary of the segment at `base`.
     fn write(
         &mut self,
-        core: &LogCore,
+        core: &WalCore,
         base: Lsn,
         segment_seq: u64,
         groups: &[(PartitionId, Vec<SummarySpan>)],
@@ -190,7 +190,7 @@ impl Summaries {
     }
 
     /// Begins to release the spans if the written summary is durable. Returns `true` if it replaced a damaged one.
-    pub(crate) fn settle(&mut self, core: &mut LogCore) -> bool {
+    pub(crate) fn settle(&mut self, core: &mut WalCore) -> bool {
         let durable = core.durable_seq;
         let Some(written) = self.writing.take_if(|w| w.left.is_empty() && durable >= w.seq) else {
             return false;
@@ -209,7 +209,7 @@ impl Summaries {
     }
 
     /// Turns the spans of a segment with a durable summary into refs, a limited number of partitions per call.
-    pub(crate) fn release_spans(&mut self, core: &mut LogCore) {
+    pub(crate) fn release_spans(&mut self, core: &mut WalCore) {
         let Some(Releasing { base, end, next }) = self.releasing.take() else { return };
         for (visited, (id, log)) in core.partitions.iter_mut_from(next).enumerate() {
             if visited == VISITS_MAX {
@@ -253,7 +253,7 @@ impl Summaries {
 
     /// Rewrites the summary of the segment at `base` if it is damaged. `found` has the spans that a full scan could
     /// read.
-    pub(crate) fn write_again(&mut self, core: &LogCore, base: Lsn, found: &SegmentSpans) {
+    pub(crate) fn write_again(&mut self, core: &WalCore, base: Lsn, found: &SegmentSpans) {
         if self.writing.is_some() || core.is_full() || !self.damaged.remove(&base) {
             return;
         }

@@ -18,11 +18,11 @@ use crate::index::summary_cache::{Block, SummaryCache};
 use crate::scan::segment_scan::SegmentScan;
 use crate::segment::table::Piece;
 use crate::wal::Wal;
-use crate::wal::log_core::LogCore;
 use crate::wal::operations::Pending;
 use crate::wal::read::extents::Extents;
 use crate::wal::read::job::{Purpose, READS_MAX, REPEATS_MAX, ReadJob, Stage, TRIES_MAX};
 use crate::wal::read::tail_cache::{Gather, TailCache};
+use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::{Io, IoError, Op, OpenMode, Output};
@@ -126,7 +126,7 @@ impl Reader {
     /// See [`Wal::cached`].
     pub(super) fn cached(
         &self,
-        core: &LogCore,
+        core: &WalCore,
         partition: PartitionId,
         first: Index,
         last: Index,

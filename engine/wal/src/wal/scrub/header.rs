@@ -10,8 +10,8 @@
 
 use super::Scrubber;
 use crate::format::SegmentHeader;
-use crate::wal::log_core::LogCore;
 use crate::wal::operations::Pending;
+use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog_io::{FileId, Io, IoError, Op, OpenMode, Output};
@@ -50,7 +50,7 @@ impl Scrubber {
     }
 
     /// Starts the next repair.
-    pub(crate) fn write_headers(&mut self, core: &mut LogCore, io: &mut dyn Io) {
+    pub(crate) fn write_headers(&mut self, core: &mut WalCore, io: &mut dyn Io) {
         while !core.fenced && self.headers.writing.is_none() {
             let Some(damaged) = self.headers.waiting.front() else { return };
             let (base, seq) = (damaged.base, damaged.header.segment_seq);
@@ -68,7 +68,7 @@ impl Scrubber {
 
     pub(crate) fn header_opened(
         &mut self,
-        core: &mut LogCore,
+        core: &mut WalCore,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) {
@@ -91,7 +91,7 @@ impl Scrubber {
 
     pub(crate) fn header_written(
         &mut self,
-        core: &mut LogCore,
+        core: &mut WalCore,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) {
@@ -99,7 +99,7 @@ impl Scrubber {
         self.header_done(core, io, result.err().as_ref());
     }
 
-    fn header_done(&mut self, core: &mut LogCore, io: &mut dyn Io, error: Option<&IoError>) {
+    fn header_done(&mut self, core: &mut WalCore, io: &mut dyn Io, error: Option<&IoError>) {
         let Some((base, file)) = self.headers.writing.take() else { return };
         if let Some(error) = error {
             tracing::warn!(segment = base.0, %error, "a copy of a segment's header could not be written again");

@@ -12,9 +12,9 @@ use crate::error::ReadError;
 use crate::event::WalEvent;
 use crate::event::{ReadId, Run};
 use crate::index::span::Place;
-use crate::wal::log_core::LogCore;
 use crate::wal::read::job::{DamagedEntries, Purpose, ReadJob};
 use crate::wal::scrub::verifier::Verifier;
+use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog_io::{IoError, IoErrorKind, Output};
@@ -27,7 +27,7 @@ const RESTATED_MAX: usize = 64;
 
 impl Scrubber {
     /// Queues the live entries that may lie in the damaged ranges of the segment at `base`.
-    pub(super) fn begin_entries(&mut self, core: &LogCore, base: Lsn) {
+    pub(super) fn begin_entries(&mut self, core: &WalCore, base: Lsn) {
         self.phase = Phase::Entries;
         if self.damaged.is_empty() {
             return;
@@ -60,7 +60,7 @@ impl Scrubber {
     }
 
     /// The read of the next live entries.
-    pub(super) fn read_entries(&mut self, core: &LogCore) -> Option<ReadJob> {
+    pub(super) fn read_entries(&mut self, core: &WalCore) -> Option<ReadJob> {
         let Some((partition, first, last)) = self.todo.pop_front() else {
             self.next_segment(core);
             return None;
@@ -94,7 +94,7 @@ impl Scrubber {
     /// Handles the result of a scrubber read. Returns the job if it must be planned again.
     pub(crate) fn read_done(
         &mut self,
-        core: &mut LogCore,
+        core: &mut WalCore,
         mut job: ReadJob,
         result: Result<Output, IoError>,
     ) -> Option<ReadJob> {
@@ -142,7 +142,7 @@ impl Scrubber {
 
     /// Whether a read begins in a damaged range. If so, the read is limited to the spans there. Otherwise the undamaged
     /// spans are skipped and the rest is queued again.
-    pub(crate) fn is_concerned(&mut self, core: &LogCore, job: &mut ReadJob) -> bool {
+    pub(crate) fn is_concerned(&mut self, core: &WalCore, job: &mut ReadJob) -> bool {
         let (concerned, last) = job.keep_alike(|from, to| self.overlaps(from, to));
         if concerned {
             self.charge(core, job.extent_bytes);
@@ -161,7 +161,7 @@ impl Scrubber {
     }
 
     /// Queues entries that were read from a damaged range for rewriting.
-    pub(crate) fn entries_read(&mut self, core: &LogCore, job: &ReadJob, run: Run) {
+    pub(crate) fn entries_read(&mut self, core: &WalCore, job: &ReadJob, run: Run) {
         self.reading = false;
         let (from, to) = job.range();
         self.counted(from, to);
@@ -172,7 +172,7 @@ impl Scrubber {
     }
 
     /// Reports entries of a damaged range that could not be read.
-    fn damage_found(&mut self, core: &mut LogCore, job: &ReadJob, damage: DamagedEntries) {
+    fn damage_found(&mut self, core: &mut WalCore, job: &ReadJob, damage: DamagedEntries) {
         self.reading = false;
         // Damage before the first requested entry hides that one as well.
         let first = damage.index.max(job.first);
@@ -188,7 +188,7 @@ impl Scrubber {
 
     fn tell_damaged(
         &mut self,
-        core: &mut LogCore,
+        core: &mut WalCore,
         job: &ReadJob,
         first: Index,
         last: Index,
@@ -208,7 +208,7 @@ impl Scrubber {
     }
 
     /// Handles a failed read.
-    pub(crate) fn read_failed(&mut self, core: &mut LogCore, job: &ReadJob, error: ReadError) {
+    pub(crate) fn read_failed(&mut self, core: &mut WalCore, job: &ReadJob, error: ReadError) {
         self.reading = false;
         if job.is_raw() {
             return match core.fenced {
@@ -236,13 +236,13 @@ impl Scrubber {
     // Rewriting.
 
     /// Whether something is waiting to be rewritten, and there is room for it.
-    pub(crate) fn has_work(&self, core: &LogCore) -> bool {
+    pub(crate) fn has_work(&self, core: &WalCore) -> bool {
         let more = !self.readable.is_empty() || !self.restate.is_empty();
         more && !core.is_full() && core.has_place(Class::Bulk)
     }
 
     /// Puts data rescued from damaged batches into the empty growing batch. Returns `false` if nothing was put.
-    pub(crate) fn put(&mut self, core: &mut LogCore) -> bool {
+    pub(crate) fn put(&mut self, core: &mut WalCore) -> bool {
         if core.is_full() {
             // The next pass finds it again.
             self.readable.clear();
@@ -286,7 +286,7 @@ impl Scrubber {
     }
 
     /// Rewrites the hard state and marks of partitions whose record, or its checkpoint, was damaged.
-    fn put_restated(&mut self, core: &mut LogCore) -> bool {
+    fn put_restated(&mut self, core: &mut WalCore) -> bool {
         let ids: Vec<_> = self.restate.iter().copied().take(RESTATED_MAX).collect();
         let records: Vec<_> = ids.iter().flat_map(|id| core.state_records(*id)).collect();
         if !records.is_empty() {

@@ -32,10 +32,10 @@ use crate::scan::scanner::belongs;
 use crate::wal::Wal;
 use crate::wal::background::checkpoint::Checkpoints;
 use crate::wal::background::summary::Summaries;
-use crate::wal::log_core::LogCore;
 use crate::wal::read::job::ReadJob;
 use crate::wal::scrub::header::Headers;
 use crate::wal::scrub::verifier::{Damage, Ends, Verifier};
+use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
@@ -182,7 +182,7 @@ impl Scrubber {
     }
 
     /// The time of the scrubber's next step. `crowded` says that so many reads are in progress that one must end first.
-    pub(crate) fn next_at(&self, core: &LogCore, crowded: bool) -> Option<Monotonic> {
+    pub(crate) fn next_at(&self, core: &WalCore, crowded: bool) -> Option<Monotonic> {
         let waits_for_room = !self.readable.is_empty();
         if core.options.scrub_rate == 0 || core.fenced || self.reading || waits_for_room || crowded {
             return None;
@@ -193,7 +193,7 @@ impl Scrubber {
     /// Advances by one step, and returns the read that it needs.
     fn step(
         &mut self,
-        core: &mut LogCore,
+        core: &mut WalCore,
         checkpoints: &mut Checkpoints,
         summaries: &mut Summaries,
     ) -> Option<ReadJob> {
@@ -222,7 +222,7 @@ impl Scrubber {
     }
 
     /// Moves to the next segment at or after the position, or ends the pass if there is none.
-    fn next_segment(&mut self, core: &LogCore) {
+    fn next_segment(&mut self, core: &WalCore) {
         self.close_segment();
         let base = core.files.iter().map(|(base, _)| base).find(|base| *base >= self.at);
         let base = base.filter(|base| *base < self.until);
@@ -252,7 +252,7 @@ impl Scrubber {
     }
 
     /// The current segment and the next one. Returns `None` if the current one was reclaimed.
-    fn segments(&self, core: &LogCore) -> Option<(Lsn, Option<Lsn>)> {
+    fn segments(&self, core: &WalCore) -> Option<(Lsn, Option<Lsn>)> {
         let at = self.at;
         core.files.peek(at)?;
         let next = core.files.iter().map(|(base, _)| base).find(|base| *base > at);
@@ -260,7 +260,7 @@ impl Scrubber {
     }
 
     /// The header pages to read: this segment's, or the next segment's with the header of its first batch.
-    fn header_extent(&self, core: &LogCore) -> Option<(Lsn, usize)> {
+    fn header_extent(&self, core: &WalCore) -> Option<(Lsn, usize)> {
         let (base, next) = self.segments(core)?;
         match self.phase {
             Phase::Head if self.header_pages.is_some() => Some((base, PAGE_BYTES)),
@@ -269,21 +269,21 @@ impl Scrubber {
         }
     }
 
-    fn read(&mut self, core: &LogCore, base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
+    fn read(&mut self, core: &WalCore, base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
         self.charge(core, bytes);
         self.reading = true;
         ReadJob::raw(base, extent, bytes)
     }
 
     /// Charges a read of `bytes` against the rate, which delays the next read.
-    fn charge(&mut self, core: &LogCore, bytes: usize) {
+    fn charge(&mut self, core: &WalCore, bytes: usize) {
         let nanos = bytes as u64 * 1_000_000_000 / core.options.scrub_rate.max(1);
         self.next_at = core.clock.now.after(Duration::from_nanos(nanos));
         self.stats.bytes += bytes as u64;
     }
 
     /// Handles the result of reading `asked` raw bytes of a segment. A short file returns fewer.
-    fn bytes_read(&mut self, core: &mut LogCore, base: Lsn, asked: usize, result: Result<&[u8], &IoError>) {
+    fn bytes_read(&mut self, core: &mut WalCore, base: Lsn, asked: usize, result: Result<&[u8], &IoError>) {
         self.reading = false;
         if core.fenced {
             return;
@@ -328,13 +328,13 @@ impl Scrubber {
     }
 
     /// Skips a segment that cannot be read for a reason other than damage.
-    fn pass_over(&mut self, core: &LogCore, base: Lsn, error: &dyn core::fmt::Display) {
+    fn pass_over(&mut self, core: &WalCore, base: Lsn, error: &dyn core::fmt::Display) {
         tracing::warn!(segment = base.0, %error, "scrubbing passes over a segment that it cannot read");
         (self.verifier, self.link, self.at) = (None, None, base.plus(1));
         self.next_segment(core);
     }
 
-    fn header_read(&mut self, core: &LogCore, base: Lsn, result: Result<&[u8], &IoError>) {
+    fn header_read(&mut self, core: &WalCore, base: Lsn, result: Result<&[u8], &IoError>) {
         let Some(known) = known_segment(core, base) else { return self.next_segment(core) };
         let pages = match (self.header_pages.take(), result) {
             (None, Ok(bytes)) => {
@@ -386,7 +386,7 @@ impl Scrubber {
     }
 
     /// Derives the end of this segment's batches from the start of the next segment.
-    fn next_read(&mut self, core: &LogCore, next: Lsn, result: Result<&[u8], &IoError>) {
+    fn next_read(&mut self, core: &WalCore, next: Lsn, result: Result<&[u8], &IoError>) {
         let epoch = core.files.peek(self.at).map(|file| file.epoch);
         let known = known_segment(core, next);
         let (Some(epoch), Some(known)) = (epoch, known) else { return self.next_segment(core) };
@@ -407,7 +407,7 @@ impl Scrubber {
 
     fn read_batches(
         &mut self,
-        core: &LogCore,
+        core: &WalCore,
         checkpoints: &mut Checkpoints,
         summaries: &mut Summaries,
     ) -> Option<ReadJob> {
@@ -436,7 +436,7 @@ impl Scrubber {
     }
 
     /// Records and logs a damaged place. An opening should avoid reading anything before `to`.
-    fn note_damage(&mut self, core: &LogCore, base: Lsn, lsn: Lsn, to: Lsn, what: &str) {
+    fn note_damage(&mut self, core: &WalCore, base: Lsn, lsn: Lsn, to: Lsn, what: &str) {
         let file = core.files.peek(base).map(|file| file.path.display().to_string()).unwrap_or_default();
         self.stats.last = format!("{file}: byte {}: {what}", lsn.0 - base.0);
         tracing::warn!(place = self.stats.last, "scrubbing found a bad place");
@@ -445,7 +445,7 @@ impl Scrubber {
 
     fn take_damage(
         &mut self,
-        core: &LogCore,
+        core: &WalCore,
         checkpoints: &mut Checkpoints,
         summaries: &mut Summaries,
         base: Lsn,
@@ -487,7 +487,7 @@ impl Scrubber {
     }
 
     /// Whether an opening would read a damaged place, or depend on a single checkpoint.
-    pub(crate) fn wants_checkpoint(&self, core: &LogCore, checkpoints: &Checkpoints) -> bool {
+    pub(crate) fn wants_checkpoint(&self, core: &WalCore, checkpoints: &Checkpoints) -> bool {
         let paced = core.clock.now >= checkpoints.begun_at().after(CHECKPOINT_EVERY);
         let behind = self.behind;
         let rests_on_damage =
@@ -497,7 +497,7 @@ impl Scrubber {
 }
 
 /// The segment's expected header, built from the segment table.
-fn known_segment(core: &LogCore, base: Lsn) -> Option<SegmentHeader> {
+fn known_segment(core: &WalCore, base: Lsn) -> Option<SegmentHeader> {
     let file = core.files.peek(base)?;
     Some(SegmentHeader {
         base,

@@ -15,7 +15,7 @@ const BURST: Duration = Duration::from_millis(100);
 
 /// The write load of the WAL, observed in each turn.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LogLoad {
+pub(crate) struct WalLoad {
     bytes: u64,
     idle_at: Monotonic,
     /// The start of the current window, and the bytes written by then.
@@ -23,7 +23,7 @@ pub(crate) struct LogLoad {
     rate: u64,
 }
 
-impl LogLoad {
+impl WalLoad {
     /// Updates the load. `bytes` is the total that the WAL has written since it was opened.
     pub(crate) fn observe(&mut self, now: Monotonic, bytes: u64) {
         if bytes != self.bytes {
@@ -66,7 +66,7 @@ impl CatchUp {
     }
 
     /// Returns how much of `bytes` may be read for a peer now. With 0, the read must wait until [`Self::next_at`].
-    pub(super) fn may_read(&self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) -> usize {
+    pub(super) fn may_read(&self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) -> usize {
         match self.is_paced(load, now) {
             false => bytes,
             true if now < self.next_at(peer) => 0,
@@ -75,7 +75,7 @@ impl CatchUp {
     }
 
     /// Whether the rate is limited now.
-    pub(super) fn is_paced(&self, load: &LogLoad, now: Monotonic) -> bool {
+    pub(super) fn is_paced(&self, load: &WalLoad, now: Monotonic) -> bool {
         self.rate > 0 && !load.is_idle(now)
     }
 
@@ -85,7 +85,7 @@ impl CatchUp {
     }
 
     /// Records that `bytes` were read for a peer.
-    pub(super) fn has_read(&mut self, load: &LogLoad, now: Monotonic, peer: NodeId, bytes: usize) {
+    pub(super) fn has_read(&mut self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) {
         let rate = self.rate.max(load.rate.saturating_mul(2)).max(1);
         let took = Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate);
         let earliest = Monotonic(now.0.saturating_sub(BURST.as_nanos() as u64));
@@ -104,11 +104,11 @@ mod tests {
     }
 
     /// Returns the bytes read for each of two peers in ten seconds, with one turn per millisecond, while the WAL writes
-    /// at `log_rate`.
-    fn read(rate: u64, log_rate: u64) -> u64 {
-        let (mut load, mut catch_up, mut sum) = (LogLoad::default(), CatchUp::new(rate), 0);
+    /// at `wal_rate`.
+    fn read(rate: u64, wal_rate: u64) -> u64 {
+        let (mut load, mut catch_up, mut sum) = (WalLoad::default(), CatchUp::new(rate), 0);
         for ms in 0..10_000 {
-            load.observe(at(ms), log_rate * (ms + 1) / 1000);
+            load.observe(at(ms), wal_rate * (ms + 1) / 1000);
             for peer in [2, 3].map(NodeId) {
                 let bytes = catch_up.may_read(&load, at(ms), peer, 3 << 20);
                 if bytes > 0 {

@@ -15,7 +15,7 @@ use tidelog_types::ShardId;
 
 /// A shard's identity file. Each shard writes its own, on its own ring.
 #[derive(Debug)]
-pub(super) struct LogRecord {
+pub(super) struct ShardIdentity {
     /// The content of the file. For shards other than 0, only the openings count.
     pub(super) identity: Identity,
     shard: ShardId,
@@ -25,9 +25,9 @@ pub(super) struct LogRecord {
     noted: bool,
 }
 
-impl LogRecord {
-    pub(super) fn new(identity: Identity, options: &Options) -> LogRecord {
-        LogRecord {
+impl ShardIdentity {
+    pub(super) fn new(identity: Identity, options: &Options) -> ShardIdentity {
+        ShardIdentity {
             identity,
             shard: options.shard,
             data_dir: options.data_dir.clone(),
@@ -44,7 +44,7 @@ impl LogRecord {
         io: &mut dyn Io,
         node: &Identity,
         options: &Options,
-    ) -> Result<LogRecord, Error> {
+    ) -> Result<ShardIdentity, Error> {
         let mut fg = Foreground::new(io);
         let loaded = Identity::load_of(&mut fg, &options.data_dir, options.shard)?;
         drop(fg.finish());
@@ -57,8 +57,8 @@ impl LogRecord {
             return Err(Error::Directory { path: options.data_dir.clone(), why });
         };
         is_in_place(&found.identity, lies, options, options.shard)?;
-        let Identity { incarnation, log_epoch, openings, place, skip_eras, .. } = found.identity;
-        if incarnation != node.incarnation && log_epoch > 0 {
+        let Identity { incarnation, wal_epoch, openings, place, skip_eras, .. } = found.identity;
+        if incarnation != node.incarnation && wal_epoch > 0 {
             let why = format!(
                 "its file `{}` belongs to another data directory. Restore the file of this directory, or replace the node",
                 file_name(options.shard)
@@ -67,16 +67,16 @@ impl LogRecord {
         }
         // A directory that was created for a bootstrap and then joined a cluster got a new incarnation before it had a
         // WAL.
-        let (log_epoch, openings) =
-            if incarnation == node.incarnation { (log_epoch, openings) } else { (0, Vec::new()) };
-        Ok(LogRecord::new(Identity { log_epoch, openings, place, skip_eras, ..node.clone() }, options))
+        let (wal_epoch, openings) =
+            if incarnation == node.incarnation { (wal_epoch, openings) } else { (0, Vec::new()) };
+        Ok(ShardIdentity::new(Identity { wal_epoch, openings, place, skip_eras, ..node.clone() }, options))
     }
 
     /// Takes over the node's new identity, keeping this shard's own fields.
     pub(super) fn follow(&mut self, node: &Identity) {
-        let Identity { log_epoch, place, skip_eras, .. } = self.identity;
+        let Identity { wal_epoch, place, skip_eras, .. } = self.identity;
         let openings = std::mem::take(&mut self.identity.openings);
-        self.identity = Identity { log_epoch, openings, place, skip_eras, ..node.clone() };
+        self.identity = Identity { wal_epoch, openings, place, skip_eras, ..node.clone() };
     }
 
     /// Makes the file durable.
@@ -93,17 +93,17 @@ impl LogRecord {
     /// # Errors
     /// If the WAL or a state machine cannot be used.
     pub(super) fn prepare(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
-        if self.identity.formed.is_some() { self.open_log(io, shard) } else { shard.make_first_machines() }
+        if self.identity.formed.is_some() { self.open_wal(io, shard) } else { shard.make_first_machines() }
     }
 
     /// Opens the WAL again if the shard asks for that, and tells the peers. Returns whether it tried.
     ///
     /// # Errors
-    /// As [`Self::open_log`].
+    /// As [`Self::open_wal`].
     pub(super) fn reopen(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<bool, Error> {
-        let is_due = shard.wants_log();
+        let is_due = shard.wants_wal();
         if is_due {
-            self.open_log(io, shard)?;
+            self.open_wal(io, shard)?;
             shard.introduce(io, &self.identity);
         }
         Ok(is_due)
@@ -113,17 +113,17 @@ impl LogRecord {
     ///
     /// # Errors
     /// If the WAL cannot be used, or its opening cannot be recorded.
-    pub(super) fn open_log(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
-        let Some(opened) = shard.open_log(io, &self.identity)? else { return Ok(()) };
+    pub(super) fn open_wal(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
+        let Some(opened) = shard.open_wal(io, &self.identity)? else { return Ok(()) };
         let before = self.identity.clone();
-        (self.identity.log_epoch, self.identity.skip_eras) = (opened.epoch(), 0);
+        (self.identity.wal_epoch, self.identity.skip_eras) = (opened.epoch(), 0);
         openings::begin(&mut self.identity.openings, opened.taken(), opened.epoch(), io.random());
         match self.store(io, shard) {
             Ok(()) => self.noted = true,
             // A node with a full disk must still vote, and a WAL that failed may still continue. Peers do not get the
             // name of such an opening, so they cannot detect a rollback of the directory to a state after it.
             Err(Error::Io(error)) if self.noted || error.kind == IoErrorKind::NoSpace => {
-                let never = before.log_epoch == 0;
+                let never = before.wal_epoch == 0;
                 self.identity = before;
                 if never {
                     shard.close_unused(io, opened, error.to_string());

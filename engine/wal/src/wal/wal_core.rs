@@ -25,7 +25,7 @@ use tidelog_types::{Clock, Generation, Index, Lsn, PartitionId, Position, Record
 
 /// The state that all parts of the running WAL share.
 #[derive(Debug)]
-pub(crate) struct LogCore {
+pub(crate) struct WalCore {
     pub(super) options: Options,
     pub(super) epoch: u64,
     pub(super) clock: Clock,
@@ -77,7 +77,7 @@ impl Turns {
     }
 }
 
-impl LogCore {
+impl WalCore {
     /// A WAL about to be written at the start of `active`.
     pub(super) fn new(
         options: Options,
@@ -87,9 +87,9 @@ impl LogCore {
         segments: SegmentAllocator,
         link: Link,
         clock: Clock,
-    ) -> LogCore {
+    ) -> WalCore {
         let first = active.clone();
-        let mut core = LogCore {
+        let mut core = WalCore {
             options,
             epoch,
             clock,
