@@ -25,7 +25,7 @@ struct Nothing;
 impl Replay for Nothing {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn cut(&mut self, _: PartitionId, _: Position) {}
-    fn promise(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
+    fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn damaged(&mut self, _: PartitionId, lost: Lost) {
         panic!("nothing was damaged: {lost:?}");
@@ -53,7 +53,7 @@ impl Log {
             .expect("a back-end");
         let options = Options::new(dir.path().join("wal"), NodeId(1), ShardId(0), Incarnation(1));
         let (mut wal, _, _) = Wal::open(&mut *io, options, &mut Nothing).expect("a fresh log opens");
-        wal.append_promise(Ticket(1), PARTITION, GENERATION, Some(NodeId(1)))
+        wal.append_hard_state(Ticket(1), PARTITION, GENERATION, Some(NodeId(1)))
             .expect("an empty batch has room");
         let mut log =
             Log { io, wal, index: 0, ticket: 1, completions: Vec::new(), events: Vec::new(), _dir: dir };

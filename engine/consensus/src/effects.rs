@@ -52,7 +52,7 @@ pub enum LogOpKind {
         payload: Vec<u8>,
     },
     /// Persist the hard state: generation and vote.
-    Promise {
+    HardState {
         /// The generation adopted.
         generation: Generation,
         /// The vote in that generation.

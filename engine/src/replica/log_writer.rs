@@ -23,7 +23,7 @@ pub(super) enum Source<'a> {
 /// One durable step. It owns its data, so that it can wait for room.
 #[derive(Debug)]
 enum Write {
-    Promise {
+    HardState {
         generation: Generation,
         vote: Option<NodeId>,
     },
@@ -91,8 +91,8 @@ impl LogWriter {
         source: &Source<'_>,
     ) {
         let write = match (kind, source) {
-            (LogOpKind::Promise { generation, vote }, _) => {
-                Write::Promise { generation: *generation, vote: *vote }
+            (LogOpKind::HardState { generation, vote }, _) => {
+                Write::HardState { generation: *generation, vote: *vote }
             }
             (LogOpKind::Cut { keep }, _) => Write::Cut { keep: *keep },
             (LogOpKind::SnapshotMark { covered }, _) => Write::SnapshotMark { covered: *covered },
@@ -227,7 +227,9 @@ impl Write {
     /// Returns `false` if the WAL has no room for the step now.
     fn try_into_log(&self, wal: &mut Wal, ticket: Ticket, partition: PartitionId) -> bool {
         let written = match self {
-            Write::Promise { generation, vote } => wal.append_promise(ticket, partition, *generation, *vote),
+            Write::HardState { generation, vote } => {
+                wal.append_hard_state(ticket, partition, *generation, *vote)
+            }
             Write::Cut { keep } => wal.append_cut(ticket, partition, *keep),
             Write::SnapshotMark { covered } => wal.append_snapshot_mark(ticket, partition, *covered),
             Write::LowWater { first } => wal.append_low_water(ticket, partition, *first),

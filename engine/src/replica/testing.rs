@@ -41,7 +41,7 @@ pub(super) fn run(first: u64, last: u64) -> Run {
 /// Node 1 of three voters, with ten committed entries. `more` adds to its log.
 pub(super) fn follower(more: impl FnOnce(&mut Restored)) -> Replica {
     let mut log = Restored::new();
-    log.promise(Generation(1), None);
+    log.hard_state(Generation(1), None);
     (1..=10).for_each(|index| log.entry(&header(index).meta()));
     log.high_water(Index(10));
     more(&mut log);

@@ -66,8 +66,8 @@ impl Replay for Recovering {
     fn cut(&mut self, partition: PartitionId, keep: Position) {
         self.of(partition).cut(keep);
     }
-    fn promise(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>) {
-        self.of(partition).promise(generation, vote);
+    fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>) {
+        self.of(partition).hard_state(generation, vote);
     }
     fn damaged(&mut self, partition: PartitionId, lost: Lost) {
         let Lost { first, last, generation, suspect, changes } = lost;

@@ -802,7 +802,7 @@ impl Replicas {
         if cx.wal.append_removed(id, added).is_err() {
             return cx.outbox.removed(id); // retried when there is room
         }
-        let mut restored = Restored::joining(added, Ticket(0), cx.wal.promised(id));
+        let mut restored = Restored::joining(added, Ticket(0), cx.wal.hard_state(id));
         restored.learn_members(partition.replica());
         restored.remove();
         self.former.insert(id, Former::of(&restored));
@@ -818,12 +818,12 @@ impl Replicas {
         id: PartitionId,
         added: Position,
     ) -> Option<Restored> {
-        let promise = cx.wal.promised(id);
+        let hard_state = cx.wal.hard_state(id);
         let ticket = cx.wal.append_joined(id, added).ok()?;
         self.kept_logs.forget(id);
         tracing::info!(partition = %id, added = %added.index, "the partition has a replica on this node from now on");
         self.drop_replica(cx, id);
-        Some(Restored::joining(added, ticket, promise))
+        Some(Restored::joining(added, ticket, hard_state))
     }
 
     /// Drops a replica, if there is one, and answers the requests that wait for it.

@@ -41,7 +41,7 @@ pub enum RecordKind {
     Configuration = 5,
     /// The hard state: generation and vote, durable before anything asserts them. `index` holds the voted node (0:
     /// none).
-    Promise = 64,
+    HardState = 64,
     /// A truncation, which removes all larger indexes at smaller LSNs. `index`, `generation`: the last entry kept.
     Cut = 65,
     /// High-water hint. `index`: the mark.
@@ -92,7 +92,7 @@ impl RecordKind {
             3 => K::SessionOpen,
             4 => K::LogStart,
             5 => K::Configuration,
-            64 => K::Promise,
+            64 => K::HardState,
             65 => K::Cut,
             66 => K::HighWater,
             67 => K::LowWater,
@@ -292,11 +292,11 @@ impl RecordHeader {
     }
 
     /// Returns the header of a hard-state record with `generation` and `vote`.
-    pub fn promise(partition: PartitionId, generation: Generation, vote: Option<NodeId>) -> RecordHeader {
+    pub fn hard_state(partition: PartitionId, generation: Generation, vote: Option<NodeId>) -> RecordHeader {
         RecordHeader {
             generation,
             index: Index(vote.map_or(0, NodeId::get)),
-            ..RecordHeader::new(RecordKind::Promise, partition)
+            ..RecordHeader::new(RecordKind::HardState, partition)
         }
     }
 

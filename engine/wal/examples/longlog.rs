@@ -28,7 +28,7 @@ impl Replay for Nothing {
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn cut(&mut self, _: PartitionId, _: Position) {}
-    fn promise(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
+    fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 }
@@ -88,7 +88,7 @@ impl Log {
             self.ticket += 1;
             if self.last[partition] == 0
                 && self.wal.last(id) == Position::ZERO
-                && self.wal.append_promise(Ticket(self.ticket), id, GENERATION, None).is_err()
+                && self.wal.append_hard_state(Ticket(self.ticket), id, GENERATION, None).is_err()
             {
                 self.turn(Wait::Forever);
                 continue;

@@ -78,7 +78,7 @@
 //! impl Replay for Nothing {
 //!     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
 //!     fn cut(&mut self, _: PartitionId, _: Position) {}
-//!     fn promise(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
+//!     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
 //!     fn high_water(&mut self, _: PartitionId, _: Index) {}
 //!     fn damaged(&mut self, _: PartitionId, lost: Lost) { panic!("{lost:?}") }
 //!     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
@@ -92,7 +92,7 @@
 //! assert!(report.fresh);
 //!
 //! let partition = PartitionId(0);
-//! wal.append_promise(Ticket(1), partition, Generation(1), None)?;
+//! wal.append_hard_state(Ticket(1), partition, Generation(1), None)?;
 //! let header = RecordHeader {
 //!     index: Index(1),
 //!     generation: Generation(1),

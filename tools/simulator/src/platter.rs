@@ -22,7 +22,7 @@ pub(crate) mod kind {
     pub(crate) const LOG_START: u8 = 4;
     /// An entry that changes the members.
     pub(crate) const MEMBERS: u8 = 5;
-    pub(crate) const PROMISE: u8 = 64;
+    pub(crate) const HARD_STATE: u8 = 64;
     pub(crate) const CUT: u8 = 65;
     pub(crate) const HIGH_WATER: u8 = 66;
     pub(crate) const LOW_WATER: u8 = 67;
@@ -322,7 +322,7 @@ mod tests {
         assert_eq!((batch.epoch, batch.lsn, batch.prev, batch.end), (2, 0x40_4000, 0x40_2000, 0x40_6000));
         let kinds: Vec<_> =
             batch.records.iter().map(|r| (r.kind, r.partition, r.index, r.generation)).collect();
-        assert_eq!(kinds, [(kind::PROMISE, 3, 1, 2), (kind::DATA, 3, 7, 2)]);
+        assert_eq!(kinds, [(kind::HARD_STATE, 3, 1, 2), (kind::DATA, 3, 7, 2)]);
         assert_eq!(batch.records[1].session, Some((4, 9)));
         assert_eq!(batch.records[1].prev_generation, 1);
     }

@@ -241,7 +241,7 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::SessionOpen => "session_open",
         RecordKind::LogStart => "log_start",
         RecordKind::Configuration => "configuration",
-        RecordKind::Promise => "promise",
+        RecordKind::HardState => "promise",
         RecordKind::Cut => "cut",
         RecordKind::HighWater => "high_water",
         RecordKind::LowWater => "low_water",

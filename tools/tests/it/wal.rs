@@ -15,7 +15,7 @@ struct Nothing;
 impl Replay for Nothing {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn cut(&mut self, _: PartitionId, _: Position) {}
-    fn promise(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
+    fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn damaged(&mut self, _: PartitionId, lost: Lost) {
         assert!(lost.suspect, "nothing was damaged: {lost:?}");
@@ -55,10 +55,12 @@ impl Writing {
         Ticket(self.ticket)
     }
 
-    fn promise(&mut self, partition: u64) {
+    fn hard_state(&mut self, partition: u64) {
         let ticket = self.ticket();
         let generation = Generation(self.generation[usize::try_from(partition).expect("0 or 1")]);
-        self.wal.append_promise(ticket, PartitionId(partition), generation, Some(NodeId(1))).expect("room");
+        self.wal
+            .append_hard_state(ticket, PartitionId(partition), generation, Some(NodeId(1)))
+            .expect("room");
     }
 
     fn entry(&mut self, partition: u64, payload: &[u8]) {
@@ -114,11 +116,11 @@ impl Writing {
 /// entry 3 of partition 0.
 fn three_batches(data_dir: &Path) -> Writing {
     let mut log = Writing::new(data_dir);
-    log.promise(0);
+    log.hard_state(0);
     log.entry(0, b"one");
     log.entry(0, &[0xFF; 5000]);
     log.batch();
-    log.promise(1);
+    log.hard_state(1);
     log.entry(1, b"other");
     log.batch();
     log.entry(0, &[b'x'; 9000]);
@@ -350,7 +352,7 @@ fn two_logs() -> [(tempfile::TempDir, Writing); 2] {
     [(), ()].map(|()| {
         let dir = tempfile::tempdir().expect("a directory");
         let mut log = Writing::new(dir.path());
-        log.promise(0);
+        log.hard_state(0);
         log.entry(0, b"one");
         log.entry(0, b"two");
         log.batch();
@@ -363,7 +365,7 @@ fn logs_that_are_the_same_or_one_the_beginning_of_the_other() {
     let [(a, mut a_log), (b, b_log)] = two_logs();
     a_log.entry(0, b"three");
     a_log.high_water(0, 3);
-    a_log.promise(1);
+    a_log.hard_state(1);
     a_log.entry(1, b"of another partition");
     a_log.batch();
     a_log.close();
@@ -390,7 +392,7 @@ fn logs_that_part_where_they_may_and_where_they_must_not() {
     a_log.entry(0, b"never committed");
     a_log.batch();
     b_log.generation = [2; 2];
-    b_log.promise(0);
+    b_log.hard_state(0);
     b_log.entry(0, b"committed");
     b_log.entry(0, b"and more");
     b_log.high_water(0, 4);

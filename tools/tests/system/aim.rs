@@ -22,7 +22,7 @@ pub(crate) enum Kind {
     Payload,
     FooterOwn,
     FooterEcho,
-    Promise,
+    HardState,
     NoOp,
     HighWater,
     Summary,
@@ -110,7 +110,7 @@ fn look(data: &Path) -> Option<Targets> {
                         add(Kind::RecordHeader, file(), header, batch);
                         add(Kind::Payload, file(), payload, batch);
                     }
-                    "promise" => add(Kind::Promise, file(), header, batch),
+                    "promise" => add(Kind::HardState, file(), header, batch),
                     "noop" => add(Kind::NoOp, file(), header, batch),
                     "high_water" => add(Kind::HighWater, file(), header, batch),
                     "summary" => add(Kind::Summary, file(), payload, batch),

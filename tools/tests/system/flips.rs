@@ -367,7 +367,7 @@ fn a_flip_in_the_identity_and_in_headers() {
 #[test]
 fn a_flip_in_records_and_footers() {
     use Kind::*;
-    flip_each(&[Payload, FooterOwn, FooterEcho, Promise, NoOp, HighWater]).end();
+    flip_each(&[Payload, FooterOwn, FooterEcho, HardState, NoOp, HighWater]).end();
 }
 
 #[test]

@@ -150,7 +150,7 @@ impl Replica {
         }
         // A log holds no entry of a generation above its hard state.
         if covered.generation > self.generation {
-            self.promise(clock, covered.generation, None, effects);
+            self.save_hard_state(clock, covered.generation, None, effects);
         }
         // The leader's snapshot matches the leader's log. Another replica's snapshot was not compared with that log.
         let verified = if self.contact.leader() == Some(from) { covered.index } else { self.verified };

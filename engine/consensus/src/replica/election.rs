@@ -135,8 +135,8 @@ impl Replica {
 
     /// Persists the next generation and asks for votes, after a won pre-vote or a leadership transfer.
     pub(super) fn stand(&mut self, clock: Clock, handed_over: bool, effects: &mut Effects) {
-        self.promise(clock, self.generation.next(), Some(self.config.node), effects);
-        let ticket = self.promised;
+        self.save_hard_state(clock, self.generation.next(), Some(self.config.node), effects);
+        let ticket = self.hard_state_ticket;
         self.contact.set_successor(handed_over.then_some(self.config.node));
         self.state = State::Candidate { votes: Votes::default(), ticket, deciding: None };
         effects.role_changed = true;
@@ -196,7 +196,7 @@ impl Replica {
             }
         } else if !granted && generation > self.generation {
             // This replica is behind. Its next campaign must use a generation that is new to the others.
-            self.promise(clock, generation, None, effects);
+            self.save_hard_state(clock, generation, None, effects);
         }
     }
 
@@ -224,7 +224,7 @@ impl Replica {
             let free = generation > self.generation || self.vote.is_none() || self.vote == Some(from.node);
             let granted = free && last >= self.log.last();
             if generation > self.generation || (granted && self.vote.is_none()) {
-                self.promise(clock, generation, granted.then_some(from.node), effects);
+                self.save_hard_state(clock, generation, granted.then_some(from.node), effects);
             }
             if handed_over {
                 self.contact.leadership_transferred();
@@ -256,7 +256,7 @@ impl Replica {
             return;
         }
         if generation > self.generation {
-            self.promise(clock, generation, None, effects);
+            self.save_hard_state(clock, generation, None, effects);
         } else if generation == self.generation && granted {
             self.count_vote(clock, from, Some(Witness::new(wall, clock.now)), effects);
         }
@@ -341,7 +341,7 @@ impl Replica {
         let member = self.configuration().names(from).then_some(from.node);
         let (most, asks) = self.generation_limit.exceed(clock.now, member, message.generation());
         if most > self.generation {
-            self.promise(clock, most, None, effects);
+            self.save_hard_state(clock, most, None, effects);
         }
         if asks {
             self.ask_pre_votes(effects); // the refusals carry the others' generations

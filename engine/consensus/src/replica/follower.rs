@@ -133,7 +133,7 @@ impl Replica {
         effects: &mut Effects,
     ) -> bool {
         if generation > self.generation {
-            self.promise(clock, generation, None, effects);
+            self.save_hard_state(clock, generation, None, effects);
         }
         if self.contact.leader().is_some_and(|leader| leader != from) {
             self.incidents.note_malformed("a second leader of one generation");

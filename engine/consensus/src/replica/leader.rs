@@ -418,7 +418,7 @@ impl Replica {
             return; // a reply to an earlier leadership
         }
         if reply.generation() > self.generation {
-            return self.promise(clock, reply.generation(), None, effects);
+            return self.save_hard_state(clock, reply.generation(), None, effects);
         }
         let last = self.log.last().index;
         let (round, matched) = match reply {

@@ -114,9 +114,9 @@ impl Replica {
         let vote = (chosen != self.config.node).then_some(NodeId::NOBODY);
         if next > self.generation || (next == self.generation && self.vote.is_none() && vote.is_some()) {
             self.vote = None;
-            self.promise(clock, next, vote, effects);
+            self.save_hard_state(clock, next, vote, effects);
         }
-        Ok(self.generation >= generation && self.tickets.is_durable(self.promised))
+        Ok(self.generation >= generation && self.tickets.is_durable(self.hard_state_ticket))
     }
 
     /// Whether this replica is prepared for another replica's recovery, and has no entry from after that recovery yet.
@@ -163,11 +163,11 @@ impl Replica {
             if self.generation != prepared || !is_before_recovery(self.log.last().generation, prepared) {
                 return Err(NoRecovery::Unprepared(self.generation));
             }
-            self.promise(clock, generation, Some(self.config.node), effects);
+            self.save_hard_state(clock, generation, Some(self.config.node), effects);
             if end != self.log.last() {
                 self.cut(clock, end.index, effects);
             }
-            self.state = State::GoesOnAlone(self.promised, kept.to_vec());
+            self.state = State::GoesOnAlone(self.hard_state_ticket, kept.to_vec());
             self.await_leader(clock);
         }
         Ok(entry)

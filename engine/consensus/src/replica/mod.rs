@@ -76,7 +76,7 @@ use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, Ti
 
 /// The most hard-state writes that may be pending at once. On a hung disk, each new generation of the peers would
 /// otherwise add one.
-const PROMISES_MAX: usize = 8;
+const HARD_STATES_MAX: usize = 8;
 
 /// The role of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -131,7 +131,7 @@ pub struct Replica {
     /// The vote in `generation`. Once given, it does not change.
     vote: Option<NodeId>,
     /// The ticket of the newest hard state. Messages that assert `generation` wait at least for it.
-    promised: Ticket,
+    hard_state_ticket: Ticket,
     generation_limit: GenerationLimit,
 
     log: Log,
@@ -183,7 +183,7 @@ impl Replica {
             state: State::Follower,
             generation,
             vote,
-            promised: ticket,
+            hard_state_ticket: ticket,
             generation_limit: GenerationLimit::new(generation, clock.now),
             tickets: Tickets::new(log.last().index, generation, ticket),
             log,
@@ -242,7 +242,7 @@ impl Replica {
             return self.incidents.note_malformed("its generation is one that no partition reaches");
         }
         self.end_turn_of_round();
-        if self.adopts(&message) && self.tickets.promises() >= PROMISES_MAX {
+        if self.adopts(&message) && self.tickets.hard_states() >= HARD_STATES_MAX {
             return; // the disk is far behind, and ignoring yet another generation is harmless
         }
         if message.generation() > self.generation_max(clock) {
@@ -559,7 +559,13 @@ impl Replica {
 
     /// Adopts `generation` and `vote` as the hard state. It is durable before any message asserts it (invariants 1, 2,
     /// 9).
-    fn promise(&mut self, clock: Clock, generation: Generation, vote: Option<NodeId>, effects: &mut Effects) {
+    fn save_hard_state(
+        &mut self,
+        clock: Clock,
+        generation: Generation,
+        vote: Option<NodeId>,
+        effects: &mut Effects,
+    ) {
         // The wait for a recovery carries over into later hard states.
         let vote = vote.or(self.awaits_recovery().then_some(NodeId::NOBODY));
         if generation > self.generation {
@@ -573,7 +579,7 @@ impl Replica {
         }
         self.generation = generation;
         self.vote = vote;
-        self.promised = self.order(LogOpKind::Promise { generation, vote }, effects);
+        self.hard_state_ticket = self.order(LogOpKind::HardState { generation, vote }, effects);
     }
 
     /// Becomes a follower without a leader, in the same generation. Requests that wait here are answered.
@@ -599,7 +605,7 @@ impl Replica {
 
     /// Queues a message that asserts the current generation and whatever else `ticket` makes durable.
     fn assert_to(&mut self, to: Member, ticket: Ticket, message: Asserting, effects: &mut Effects) {
-        let ticket = ticket.max(self.promised);
+        let ticket = ticket.max(self.hard_state_ticket);
         let ticket = if self.tickets.is_durable(ticket) { Ticket(0) } else { ticket };
         effects.send_when_durable.push((ticket, Outgoing { to, message }));
     }

@@ -271,7 +271,7 @@ impl Replica {
         {
             return None;
         }
-        self.promise(clock, self.generation.plus_eras(1), None, effects);
+        self.save_hard_state(clock, self.generation.plus_eras(1), None, effects);
         self.cut(clock, first.prev(), effects);
         self.timer.expire_at(clock.now);
         Some(first)

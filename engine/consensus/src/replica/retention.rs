@@ -172,7 +172,7 @@ mod tests {
 
     fn two_entries() -> Restored {
         let mut r = Restored::new();
-        r.promise(Generation(1), Some(NodeId(3)));
+        r.hard_state(Generation(1), Some(NodeId(3)));
         r.entry(&entry(1, 1, 0));
         r.entry(&entry(2, 1, 1));
         assert_eq!(r.check(), Ok(()));
@@ -200,7 +200,7 @@ mod tests {
     /// Entry 2 opens a session, entry 3 is its first request, a snapshot covers both.
     fn opened(lost: bool) -> Restored {
         let mut r = Restored::new();
-        r.promise(Generation(1), Some(NodeId(3)));
+        r.hard_state(Generation(1), Some(NodeId(3)));
         r.entry(&entry(1, 1, 0));
         let open =
             EntryMeta { kind: RecordKind::SessionOpen, session_key: Some(SessionKey(7)), ..entry(2, 1, 1) };

@@ -30,7 +30,7 @@ pub(super) struct Tickets {
     /// tickets.
     pending: VecDeque<Pending>,
     /// The pending tickets that change the generation.
-    promises: Rare<VecDeque<Ticket>>,
+    hard_states: Rare<VecDeque<Ticket>>,
     /// The generation of the newest ticket.
     newest: Generation,
 }
@@ -47,7 +47,7 @@ impl Tickets {
             index: last,
             generation: if begins.is_some() { Generation::ZERO } else { generation },
             pending: begins.into_iter().collect(),
-            promises: Rare::default(),
+            hard_states: Rare::default(),
             newest: generation,
         }
     }
@@ -57,7 +57,7 @@ impl Tickets {
         self.issued = Ticket(self.issued.0 + 1);
         self.pending.push_back(Pending { ticket: self.issued, last, generation });
         if core::mem::replace(&mut self.newest, generation) != generation {
-            self.promises.push_back(self.issued);
+            self.hard_states.push_back(self.issued);
         }
         self.issued
     }
@@ -82,14 +82,14 @@ impl Tickets {
             self.pending.pop_front();
         }
         self.reported = self.reported.max(ticket);
-        while self.promises.front().is_some_and(|promise| *promise <= ticket) {
-            self.promises.pop_front();
+        while self.hard_states.front().is_some_and(|hard_state| *hard_state <= ticket) {
+            self.hard_states.pop_front();
         }
     }
 
     /// The number of generation changes that are not durable yet.
-    pub(super) fn promises(&self) -> usize {
-        self.promises.len()
+    pub(super) fn hard_states(&self) -> usize {
+        self.hard_states.len()
     }
 
     /// Last index durable here.
@@ -124,7 +124,7 @@ impl Tickets {
     /// Frees unused memory.
     pub(super) fn shrink(&mut self) {
         self.pending.shrink_to_fit();
-        self.promises.shrink_if(VecDeque::is_empty);
+        self.hard_states.shrink_if(VecDeque::is_empty);
     }
 }
 
@@ -175,15 +175,15 @@ mod tests {
     fn generations_on_their_way_to_the_disk_are_counted() {
         let mut tickets = Tickets::new(Index(0), G, Ticket(0));
         tickets.issue(Index(1), G);
-        assert_eq!(tickets.promises(), 0);
+        assert_eq!(tickets.hard_states(), 0);
         let second = tickets.issue(Index(1), Generation(2));
         tickets.issue(Index(2), Generation(2));
         let third = tickets.issue(Index(2), Generation(4));
-        assert_eq!(tickets.promises(), 2);
+        assert_eq!(tickets.hard_states(), 2);
         tickets.report(second);
-        assert_eq!(tickets.promises(), 1);
+        assert_eq!(tickets.hard_states(), 1);
         tickets.report(third);
-        assert_eq!(tickets.promises(), 0);
+        assert_eq!(tickets.hard_states(), 0);
     }
 
     #[test]

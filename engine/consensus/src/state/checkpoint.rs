@@ -121,7 +121,7 @@ mod tests {
             payload_crc: 0,
         };
         match what {
-            0 => restored.promise(restored.generation.next(), Some(NodeId(number % 3 + 1))),
+            0 => restored.hard_state(restored.generation.next(), Some(NodeId(number % 3 + 1))),
             1 => restored.high_water(Index(number).min(last.index)),
             6 if restored.log.high_water() > restored.log.base().index => {
                 let covered = restored.log.high_water();

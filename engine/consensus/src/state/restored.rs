@@ -42,7 +42,7 @@ pub enum RestoreFault {
     },
     /// A hard state with a lower generation, or with another vote in the same generation.
     #[error("promise ({found}, {vote:?}) after generation {promised}")]
-    Promise {
+    HardState {
         /// The generation of the previous hard state.
         promised: Generation,
         /// The generation found.
@@ -360,7 +360,7 @@ impl Restored {
     }
 
     /// Replays a hard state.
-    pub fn promise(&mut self, generation: Generation, vote: Option<NodeId>) {
+    pub fn hard_state(&mut self, generation: Generation, vote: Option<NodeId>) {
         if self.fault.is_some() {
             return;
         }
@@ -369,7 +369,7 @@ impl Restored {
         if kept {
             (self.generation, self.vote) = (generation, vote);
         } else {
-            self.fault = Some(RestoreFault::Promise { promised: self.generation, found: generation, vote });
+            self.fault = Some(RestoreFault::HardState { promised: self.generation, found: generation, vote });
         }
     }
 

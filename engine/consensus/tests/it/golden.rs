@@ -35,13 +35,13 @@ fn entry(kind: RecordKind, index: u64, (prev, generation): (u64, u64)) -> EntryM
 fn restored() -> Restored {
     let request = |sequence| Some(SessionRef { session: SessionId(2), sequence: Sequence(sequence) });
     let mut restored = Restored::new();
-    restored.promise(Generation(1), None);
+    restored.hard_state(Generation(1), None);
     restored.entry(&entry(RecordKind::Noop, 1, (0, 1)));
     let key = Some(SessionKey(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10));
     let open = EntryMeta { session_expiry_ms: 3_600_000, ..entry(RecordKind::SessionOpen, 2, (1, 1)) };
     restored.entry(&EntryMeta { session_key: key, ..open });
     restored.entry(&EntryMeta { session: request(1), ..entry(RecordKind::Data, 3, (1, 1)) });
-    restored.promise(Generation(3), Some(NodeId(2)));
+    restored.hard_state(Generation(3), Some(NodeId(2)));
     restored.entry(&EntryMeta { session: request(2), ..entry(RecordKind::Data, 4, (1, 3)) });
     restored.high_water(Index(4));
     restored.snapshot_mark(Position::new(Index(3), Generation(1)));
@@ -161,7 +161,7 @@ fn the_payload_of_a_configuration() {
 fn the_payload_of_a_base() {
     const RECORD: &str = include_str!("../../../../docs/formats/record.md");
     let mut restored = Restored::new();
-    restored.promise(Generation(3), None);
+    restored.hard_state(Generation(3), None);
     restored.entry(&entry(RecordKind::Noop, 1, (0, 1)));
     restored.entry(&entry(RecordKind::Data, 2, (1, 1)));
     restored.entry(&entry(RecordKind::Noop, 3, (1, 3)));

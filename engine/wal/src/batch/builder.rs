@@ -494,13 +494,13 @@ mod tests {
         assert!(put(&mut growing, &mut log, &entry(6, 1, 1, b"", false), b""));
         let before = growing.freeze(&identity(0x40_2000), Link::default(), FLAG_OPEN | FLAG_DONE);
         growing.place_at(before.end(), 1 << 20);
-        let promise = RecordHeader {
+        let hard_state = RecordHeader {
             cluster: 0xc1a5_7e12,
-            ..RecordHeader::promise(PartitionId(3), Generation(2), Some(NodeId(1)))
+            ..RecordHeader::hard_state(PartitionId(3), Generation(2), Some(NodeId(1)))
         };
-        let plan = growing.plan(std::iter::once(Shape::of(&promise)), 1, Class::Control).unwrap();
+        let plan = growing.plan(std::iter::once(Shape::of(&hard_state)), 1, Class::Control).unwrap();
         growing.begin(plan);
-        growing.put_control(&promise);
+        growing.put_control(&hard_state);
         assert!(put(&mut growing, &mut log, &entry(7, 2, 1, b"hello", true), b"hello"));
         let link = Link { crc: 0xb0a7_0001, ..before.link };
         let got = bytes(&growing.freeze(&identity(0x40_3000), link, 0));

@@ -224,7 +224,7 @@ impl Replay for DamagedEntries {
     fn cut(&mut self, partition: PartitionId, keep: Position) {
         self.without(partition, keep.index.next(), Index(u64::MAX));
     }
-    fn promise(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
+    fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn damaged(&mut self, partition: PartitionId, lost: Lost) {
         self.without(partition, lost.first, lost.last);
         self.runs.entry(partition).or_default().push((lost.first, lost.last, lost.suspect));
@@ -407,7 +407,7 @@ impl Walk<'_> {
         // enough.
         for finding in &mut findings {
             let promised =
-                |span: &Span| span.kind == RecordKind::Promise && state.adopted.contains(&span.partition);
+                |span: &Span| span.kind == RecordKind::HardState && state.adopted.contains(&span.partition);
             let open = finding.spans.iter().any(|span| promised(span) || damaged.is_in(span));
             let old_damage =
                 matches!(finding.why, BadWhy::Short { .. }) || self.report.checkpoint > Some(finding.lsn);

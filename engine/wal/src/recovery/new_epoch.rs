@@ -257,9 +257,8 @@ impl Opening<'_, '_> {
             let header = match again {
                 Again::Invalid(parts) => {
                     for (nth, part) in parts.iter().enumerate() {
-                        let promise =
-                            matches!(&part.what, What::Control(record) if record.kind == RecordKind::Promise);
-                        if is_past(at, nth, part.partition) && !promise {
+                        let hard_state = matches!(&part.what, What::Control(record) if record.kind == RecordKind::HardState);
+                        if is_past(at, nth, part.partition) && !hard_state {
                             continue;
                         }
                         self.put_part(disk, wal, bytes, part)?;
@@ -286,7 +285,7 @@ impl Opening<'_, '_> {
                             moved.push((record, whole));
                         }
                     }
-                    kind if past && kind != RecordKind::Promise => {}
+                    kind if past && kind != RecordKind::HardState => {}
                     _ => {
                         self.put_again(disk, wal, &record, whole)?;
                         self.report.rewritten += 1;
@@ -305,10 +304,10 @@ impl Opening<'_, '_> {
                 "writing the window again changes where entries lie, not which there are"
             );
         }
-        for span in &judged.promises {
+        for span in &judged.hard_states {
             let vote = (span.a.0 != 0).then_some(NodeId(span.a.0));
-            if wal.raise_promise(span.partition, span.generation, vote) {
-                self.replay.promise(span.partition, span.generation, vote);
+            if wal.raise_hard_state(span.partition, span.generation, vote) {
+                self.replay.hard_state(span.partition, span.generation, vote);
                 judged.adopted.insert(span.partition);
             }
         }
@@ -318,11 +317,11 @@ impl Opening<'_, '_> {
             eras => (wal.partitions_with_entries(), eras),
         };
         for partition in lost_ends {
-            let (generation, vote) = wal.promised(partition);
+            let (generation, vote) = wal.hard_state(partition);
             let (generation, vote) =
                 (generation.plus_eras(eras), vote.filter(|vote| *vote == NodeId::NOBODY));
-            wal.raise_promise(partition, generation, vote);
-            self.replay.promise(partition, generation, vote);
+            wal.raise_hard_state(partition, generation, vote);
+            self.replay.hard_state(partition, generation, vote);
             judged.adopted.insert(partition);
         }
         // Write out the state that was known only from the spans of an invalid batch.

@@ -91,7 +91,7 @@ pub(crate) struct Judged {
     /// The batches after the proven end.
     pub(crate) window: Vec<Held>,
     /// The hard states of a suspect batch that was truncated.
-    pub(crate) promises: Vec<Span>,
+    pub(crate) hard_states: Vec<Span>,
     /// Partitions that had entries in the truncated suspect batch.
     pub(crate) shortened: BTreeSet<PartitionId>,
     /// Partitions whose hard state or marks are known only from the spans of an invalid batch.
@@ -537,8 +537,8 @@ impl Opening<'_, '_> {
                                     tracing::warn!(%finding, "cut, and there is no other voter to ask");
                                 }
                                 judged
-                                    .promises
-                                    .extend(finding.spans.iter().filter(|s| s.kind == RecordKind::Promise));
+                                    .hard_states
+                                    .extend(finding.spans.iter().filter(|s| s.kind == RecordKind::HardState));
                                 let entries = finding.spans.iter().filter(|s| s.is_of_entries());
                                 judged.shortened.extend(entries.map(|s| s.partition));
                                 self.report.findings.push(finding);

@@ -168,7 +168,7 @@ impl State {
                     replay.entry(record.partition, &record.meta(), payload);
                 }
                 kind => match self.control(batch.lsn, &record, payload, replay) {
-                    Ok(()) if kind == RecordKind::Promise => _ = self.adopted.remove(&record.partition),
+                    Ok(()) if kind == RecordKind::HardState => _ = self.adopted.remove(&record.partition),
                     Ok(()) => {}
                     Err(Some(what)) => return Err(wrong(what)),
                     Err(None) => {
@@ -205,10 +205,10 @@ impl State {
                 log.cut(record.position(), &mut self.files);
                 replay.cut(record.partition, record.position());
             }
-            RecordKind::Promise => {
+            RecordKind::HardState => {
                 log.generation = record.generation;
                 log.vote = (record.index.0 != 0).then_some(NodeId(record.index.0));
-                replay.promise(record.partition, log.generation, log.vote);
+                replay.hard_state(record.partition, log.generation, log.vote);
             }
             RecordKind::HighWater => {
                 log.high_water = log.high_water.max(record.index);

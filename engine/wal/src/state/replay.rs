@@ -10,7 +10,7 @@ pub trait Replay {
     /// A truncation, which removes every entry above `keep`.
     fn cut(&mut self, partition: PartitionId, keep: Position);
     /// A hard state: generation and vote.
-    fn promise(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>);
+    fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>);
     /// The bytes of entries are damaged. Either they follow the partition's last one, or they are in the log
     /// already and only their newest copies are damaged.
     fn damaged(&mut self, partition: PartitionId, lost: Lost);

@@ -145,7 +145,7 @@ impl Wal {
     ///
     /// # Panics
     /// If the generation goes back, or it is a second vote in one generation, or the ticket does not rise.
-    pub fn append_promise(
+    pub fn append_hard_state(
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
@@ -154,7 +154,7 @@ impl Wal {
     ) -> Result<(), Busy> {
         let header = RecordHeader {
             cluster: self.core.options.cluster_tag,
-            ..RecordHeader::promise(partition, generation, vote)
+            ..RecordHeader::hard_state(partition, generation, vote)
         };
         self.append_control(ticket, &header, |log, _| {
             assert!(
@@ -345,7 +345,7 @@ impl Wal {
     }
 
     /// The partition's newest hard state in this WAL, which may not be durable yet.
-    pub fn promised(&self, partition: PartitionId) -> (Generation, Option<NodeId>) {
+    pub fn hard_state(&self, partition: PartitionId) -> (Generation, Option<NodeId>) {
         self.core.partitions.get(partition).map_or((Generation::ZERO, None), |log| (log.generation, log.vote))
     }
 
@@ -372,7 +372,7 @@ impl Wal {
         let plan = core.place(shapes, 1 + usize::from(also.is_some()), Class::Control)?;
         let log = core.partitions.of(header.partition);
         change(log, &mut core.files);
-        if !matches!(header.kind, RecordKind::Promise | RecordKind::SnapshotMark) {
+        if !matches!(header.kind, RecordKind::HardState | RecordKind::SnapshotMark) {
             core.files.note_removal();
         }
         core.growing.begin(plan);

@@ -150,7 +150,7 @@ impl Wal {
     }
 
     /// Raises a partition's hard state if this one is newer. Returns whether it was.
-    pub(crate) fn raise_promise(
+    pub(crate) fn raise_hard_state(
         &mut self,
         partition: PartitionId,
         generation: Generation,

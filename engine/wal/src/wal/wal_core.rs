@@ -325,7 +325,7 @@ impl WalCore {
         let Some(log) = self.partitions.get(partition) else { return Vec::new() };
         let mut records = Vec::new();
         if log.generation > Generation::ZERO {
-            records.push(RecordHeader::promise(partition, log.generation, log.vote));
+            records.push(RecordHeader::hard_state(partition, log.generation, log.vote));
         }
         if log.snapshot > Position::ZERO {
             let mark = RecordHeader::new(RecordKind::SnapshotMark, partition);

@@ -56,7 +56,7 @@ fn high_water_marks_get_no_batch_of_their_own_while_entries_come() {
 fn a_replica_that_joined_and_began_behind_a_base_is_still_that_replica() {
     let mut rig = Rig::new(1, whole());
     rig.open().unwrap();
-    rig.promise(0, 1, 0).unwrap();
+    rig.hard_state(0, 1, 0).unwrap();
     rig.entry(0, &[1; 100]).unwrap();
     rig.drain();
     rig.join(0, (5, 1)).unwrap();
@@ -74,7 +74,7 @@ fn a_replica_that_joined_and_began_behind_a_base_is_still_that_replica() {
 fn a_replica_that_joined_and_left_is_still_that_replica() {
     let mut rig = Rig::new(1, whole());
     rig.open().unwrap();
-    rig.promise(0, 1, 0).unwrap();
+    rig.hard_state(0, 1, 0).unwrap();
     rig.join(0, (5, 1)).unwrap();
     rig.leave(0).unwrap();
     rig.drain();
@@ -92,7 +92,7 @@ fn script(rig: &mut Rig) {
         |r| _ = r.entry(1, &[2; 900]),
         |r| r.flush(),
         |r| _ = r.entry(0, &[3; 2000]),
-        |r| _ = r.promise(1, 3, 2),
+        |r| _ = r.hard_state(1, 3, 2),
         |r| r.drain(),
         |r| _ = r.records(1, &[(2, vec![4; 50]), (3, vec![5; 5000])]),
         |r| r.drain(),

@@ -19,7 +19,7 @@ fn closed_wal(seed: u64) -> Rig {
         rig.entry(1, &[i; 10]).unwrap();
         rig.drain();
     }
-    rig.promise(1, 5, 3).unwrap();
+    rig.hard_state(1, 5, 3).unwrap();
     rig.cut(1, 4).unwrap();
     rig.drain();
     rig.mark(0, 3);
@@ -274,9 +274,9 @@ fn one_unreadable_page_at_the_logs_end_is_not_all_that_is_left_of_a_batch() {
         let mut rig = closed_wal(6);
         rig.open().unwrap();
         rig.rest(std::time::Duration::from_millis(30));
-        rig.promise(1, 9, 2).unwrap();
+        rig.hard_state(1, 9, 2).unwrap();
         rig.drain();
-        let told = rig.part(1).promise;
+        let told = rig.part(1).hard_state;
         rig.world.kill(NODE);
         rig.wal = None;
         let (file, offset, len, _) = batches(&mut rig).last().unwrap().clone();
@@ -284,11 +284,11 @@ fn one_unreadable_page_at_the_logs_end_is_not_all_that_is_left_of_a_batch() {
         rig.world.make_unreadable(NODE, &file, offset + page * 4096, 4096);
         if page == 0 {
             rig.open().unwrap();
-            assert_eq!(rig.part(1).promise, told, "its footer tells of it");
+            assert_eq!(rig.part(1).hard_state, told, "its footer tells of it");
         } else {
             let opened = rig.open();
             assert!(opened.is_ok(), "the records are whole: {opened:?}");
-            assert_eq!(rig.part(1).promise, told);
+            assert_eq!(rig.part(1).hard_state, told);
         }
     }
 }
@@ -425,7 +425,7 @@ fn a_suspect_tail_of_a_quorum_member_is_kept_as_lost() {
     let [finding] = &report.findings[..] else { panic!("{:?}", report.findings) };
     assert_eq!(finding.verdict, Verdict::Suspect);
     assert!(finding.quarantined.is_some());
-    assert_eq!(rig.now[&1].promise, (9, 2), "its promise is kept");
+    assert_eq!(rig.now[&1].hard_state, (9, 2), "its promise is kept");
     assert_eq!(rig.now[&0].entries.len(), 2, "its entry is known");
     assert_eq!(rig.lost, [((0, 2), true)].into());
     rig.entry(0, &[3; 10]).unwrap(); // the leader's next entry
@@ -461,7 +461,7 @@ fn suspect_tail(mut rig: Rig) -> Rig {
     rig.drain();
     rig.rest(Duration::from_millis(20)); // sealed
     rig.entry(0, &[2; 5000]).unwrap();
-    rig.promise(1, 9, 2).unwrap();
+    rig.hard_state(1, 9, 2).unwrap();
     rig.flush();
     rig.poll(tidelog_io::Wait::Forever);
     rig.acked = 2;
@@ -479,7 +479,7 @@ fn a_suspect_tail_of_a_single_voter_is_set_aside_cut_and_reported() {
     rig.drain();
     rig.rest(Duration::from_millis(20)); // sealed
     rig.entry(0, &[2; 5000]).unwrap();
-    rig.promise(1, 9, 2).unwrap();
+    rig.hard_state(1, 9, 2).unwrap();
     rig.flush();
     // The last write loses a sector in the middle, and is never acknowledged.
     rig.poll(tidelog_io::Wait::Forever);
@@ -496,9 +496,9 @@ fn a_suspect_tail_of_a_single_voter_is_set_aside_cut_and_reported() {
     let copy = finding.quarantined.as_ref().expect("set aside");
     assert_eq!(rig.world.read_raw(NODE, copy).unwrap()[..8192], torn);
     assert_eq!(report.adopted, 2);
-    assert_eq!(rig.now[&1].promise, (9, 2), "its promise is kept");
+    assert_eq!(rig.now[&1].hard_state, (9, 2), "its promise is kept");
     assert_eq!(
-        rig.now[&0].promise.0 / tidelog_types::Generation::ERA,
+        rig.now[&0].hard_state.0 / tidelog_types::Generation::ERA,
         1,
         "the entry may have been acknowledged"
     );
@@ -581,7 +581,7 @@ fn a_walk_shows_what_is_there() {
     for (&partition, part) in &rig.now {
         let end = report.partitions[&PartitionId(partition)];
         assert_eq!(end.last, part.last());
-        assert_eq!((end.generation.0, end.vote.map_or(0, |v| v.0)), part.promise);
+        assert_eq!((end.generation.0, end.vote.map_or(0, |v| v.0)), part.hard_state);
         assert_eq!(end.first, Index(1));
     }
     assert!(ends[0] > Lsn(0));

@@ -106,7 +106,7 @@ fn a_full_disk_refuses_entries_and_takes_promises() {
     let mut rig = Rig::new(3, tiny());
     rig.open().unwrap();
     rig.entry(0, &[1; 100]).unwrap();
-    rig.promise(1, 1, 0).unwrap();
+    rig.hard_state(1, 1, 0).unwrap();
     rig.drain();
     let used = rig.world.disk_used(NODE);
     rig.world.set_capacity(NODE, Some(used + 64 * 1024));
@@ -125,7 +125,7 @@ fn a_full_disk_refuses_entries_and_takes_promises() {
     assert_eq!(rig.entry(0, &[3; 10]).unwrap_err().why, BusyWhy::Space);
     assert_eq!(rig.wal().room(), 0);
     for generation in 2..8 {
-        rig.promise(1, generation, 1).unwrap();
+        rig.hard_state(1, generation, 1).unwrap();
         rig.drain();
     }
     let left = rig.world.files(NODE).into_iter().filter(|f| f.0.ends_with(".tmp")).count();
@@ -137,8 +137,8 @@ fn a_full_disk_refuses_entries_and_takes_promises() {
     assert!(report.no_space);
     rig.tick();
     assert!(rig.full);
-    assert_eq!(rig.now[&1].promise, (7, 1));
-    rig.promise(1, 50, 2).unwrap();
+    assert_eq!(rig.now[&1].hard_state, (7, 1));
+    rig.hard_state(1, 50, 2).unwrap();
     rig.drain();
     assert!(rig.check_all());
 
@@ -184,12 +184,12 @@ fn a_full_disk_takes_entries_that_lead_to_a_log_start() {
     }
     assert!(taken > 0 && rig.full);
     for generation in 2..8 {
-        rig.promise(1, generation, 1).unwrap();
+        rig.hard_state(1, generation, 1).unwrap();
         rig.drain();
     }
     rig.world.crash(NODE);
     rig.open().unwrap();
-    assert_eq!(rig.now[&1].promise, (7, 1));
+    assert_eq!(rig.now[&1].hard_state, (7, 1));
     assert!(rig.check_all());
 }
 
@@ -227,8 +227,8 @@ fn a_full_disk_is_opened_again_and_again() {
         let report = rig.open().unwrap_or_else(|e| panic!("life {life}: {e}"));
         assert!(report.no_space, "life {life}: {report:?}");
         assert!(rig.check_all());
-        let generation = rig.part(1).promise.0 + 1;
-        rig.promise(1, generation, 1).unwrap();
+        let generation = rig.part(1).hard_state.0 + 1;
+        rig.hard_state(1, generation, 1).unwrap();
         rig.drain();
         rig.tick();
         assert!(rig.full, "life {life}");
@@ -254,7 +254,7 @@ fn a_full_disk_is_opened_again_and_again() {
 fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
     let mut rig = Rig::new(14, Options { segment_bytes: 1 << 20, ..whole() });
     rig.open().unwrap();
-    rig.promise(1, 1, 0).unwrap();
+    rig.hard_state(1, 1, 0).unwrap();
     // Too much for the epoch to be rewritten whole.
     for _ in 0..120 {
         rig.entry(0, &[1; 20_000]).unwrap();
@@ -291,8 +291,8 @@ fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
         // One segment always remains for this epoch's votes, and one for the next epoch.
         assert_eq!(rig.wal().stats().spares, 2, "life {life}");
         for _ in 0..3 {
-            let generation = rig.part(1).promise.0 + 1;
-            rig.promise(1, generation, 1).unwrap();
+            let generation = rig.part(1).hard_state.0 + 1;
+            rig.hard_state(1, generation, 1).unwrap();
             rig.drain();
         }
         assert!(rig.check_all());
@@ -329,8 +329,8 @@ fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
         rig.tick();
         assert!(rig.full);
         assert_eq!(rig.entry(0, b"later").unwrap_err().why, BusyWhy::Space);
-        let generation = rig.part(1).promise.0 + 1;
-        rig.promise(1, generation, 1).unwrap();
+        let generation = rig.part(1).hard_state.0 + 1;
+        rig.hard_state(1, generation, 1).unwrap();
         rig.drain();
         rig.rest(Duration::from_secs(3));
         assert!(!rig.full, "the doubt is over");
@@ -386,8 +386,8 @@ fn a_disk_too_small_for_a_log_says_so() {
 fn control_records_fit_beside_any_bulk() {
     let mut rig = Rig::new(5, tiny());
     rig.open().unwrap();
-    rig.promise(0, 1, 0).unwrap();
-    rig.promise(1, 1, 0).unwrap();
+    rig.hard_state(0, 1, 0).unwrap();
+    rig.hard_state(1, 1, 0).unwrap();
     let mut random = Random::new(5);
     let mut batches = 0;
     while batches < 40 {
@@ -396,8 +396,8 @@ fn control_records_fit_beside_any_bulk() {
             Ok(()) => {}
             Err(busy) => {
                 assert!(busy.room < len + 1 || busy.why != BusyWhy::Batch);
-                let generation = rig.part(1).promise.0 + 1;
-                rig.promise(1, generation, 0).expect("there is room for a promise");
+                let generation = rig.part(1).hard_state.0 + 1;
+                rig.hard_state(1, generation, 0).expect("there is room for a promise");
                 rig.flush();
                 rig.drain();
                 batches += 1;

@@ -34,10 +34,10 @@ fn session_entry() -> (RecordHeader, Vec<u8>) {
     (header, payload)
 }
 
-fn promise() -> RecordHeader {
+fn hard_state() -> RecordHeader {
     RecordHeader {
         cluster: 0xc1a5_7e12,
-        ..RecordHeader::promise(PartitionId(3), Generation(2), Some(NodeId(1)))
+        ..RecordHeader::hard_state(PartitionId(3), Generation(2), Some(NodeId(1)))
     }
 }
 
@@ -261,5 +261,5 @@ fn batch() {
     let header = BatchHeader::decode(&b).unwrap();
     let footer = Footer::decode(&b[header.footer_offset as usize..]).unwrap();
     assert_eq!((header.lsn, footer.lsn, footer.own.len()), (Lsn(0x40_4000), header.lsn, 2));
-    assert_eq!(encode(&promise(), &[]), b[128..192]);
+    assert_eq!(encode(&hard_state(), &[]), b[128..192]);
 }

@@ -21,7 +21,7 @@ impl Replay for Entries {
     fn cut(&mut self, _: PartitionId, keep: Position) {
         self.0.truncate(keep.index.0 as usize);
     }
-    fn promise(&mut self, _: PartitionId, generation: Generation, _: Option<NodeId>) {
+    fn hard_state(&mut self, _: PartitionId, generation: Generation, _: Option<NodeId>) {
         assert_eq!(generation, Generation(1));
     }
     fn high_water(&mut self, _: PartitionId, _: Index) {}
@@ -60,7 +60,7 @@ fn write_and_read_back(kind: BackEnd) {
     let io = io.as_mut();
     let (mut wal, report, _) = Wal::open(io, options(dir.path()), &mut Entries::default()).unwrap();
     assert!(report.fresh);
-    wal.append_promise(Ticket(1), PARTITION, Generation(1), None).unwrap();
+    wal.append_hard_state(Ticket(1), PARTITION, Generation(1), None).unwrap();
     let count = 600;
     let (mut told, mut durable) = (0, 0);
     while durable < count {

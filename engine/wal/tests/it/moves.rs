@@ -77,7 +77,7 @@ fn what_is_gone_when_it_is_put_is_dropped() {
     assert!(put_durably(&mut rig));
 
     let copies = read(&mut rig, 0, 1, 5);
-    rig.promise(0, 2, 1).unwrap();
+    rig.hard_state(0, 2, 1).unwrap();
     rig.cut(0, 3).unwrap();
     assert_eq!(put(&mut rig, 0, &copies), 3, "4 and 5 are cut, if only in the growing batch");
     rig.drain();

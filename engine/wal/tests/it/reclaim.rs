@@ -184,11 +184,11 @@ fn an_opening_without_a_good_checkpoint_reads_everything() {
     assert!(rig.check_all());
 }
 
-/// A full WAL whose last segment is also filled with hard states: `promises` of them, or as many as fit.
-fn filled_up(promises: u64) -> Rig {
+/// A full WAL whose last segment is also filled with hard states: `hard_states` of them, or as many as fit.
+fn filled_up(hard_states: u64) -> Rig {
     let mut rig = full_wal(Options { checkpoint_every: 96 << 10, ..tiny() });
-    for generation in 2..2 + promises {
-        if rig.promise(5, generation, 1).is_err() {
+    for generation in 2..2 + hard_states {
+        if rig.hard_state(5, generation, 1).is_err() {
             break;
         }
         rig.drain();
@@ -213,8 +213,8 @@ fn until_one_goes(rig: &mut Rig, most: Duration, busy: bool) -> bool {
             return true;
         }
         if busy && rig.wal().stats().in_flight == 0 {
-            let generation = rig.part(5).promise.0 + 1;
-            let _ = rig.promise(5, generation, 1);
+            let generation = rig.part(5).hard_state.0 + 1;
+            let _ = rig.hard_state(5, generation, 1);
         }
         rig.flush();
         rig.rest(Duration::from_micros(200));
@@ -240,10 +240,10 @@ fn has_room(rig: &mut Rig) -> bool {
 #[test]
 fn what_goes_when_there_is_no_room_for_a_batch() {
     let (mut named_first, mut nowhere, mut stuck) = (0, 0, 0);
-    for (promises, busy) in (20..90).flat_map(|promises| [(promises, false), (promises, true)]) {
-        let what = format!("{promises} promises, busy {busy}");
+    for (hard_states, busy) in (20..90).flat_map(|hard_states| [(hard_states, false), (hard_states, true)]) {
+        let what = format!("{hard_states} promises, busy {busy}");
         for damaged in [true, false] {
-            let mut rig = filled_up(promises);
+            let mut rig = filled_up(hard_states);
             if !until_one_goes(&mut rig, Duration::from_secs(2), busy) {
                 if damaged {
                     stuck += 1;

@@ -34,9 +34,9 @@ fn long_wal_of(seed: u64, options: &Options) -> Rig {
         }
         rig.drain();
         match i {
-            30 => rig.promise(0, 3, 2).unwrap(),
+            30 => rig.hard_state(0, 3, 2).unwrap(),
             60 => rig.cut(1, 15).unwrap(),
-            80 => rig.promise(1, 5, 0).unwrap(),
+            80 => rig.hard_state(1, 5, 0).unwrap(),
             90 => {
                 rig.mark(2, 60);
                 rig.low_water(2, 40).unwrap();
@@ -514,24 +514,24 @@ fn a_promise_in_a_bad_batch_is_written_again() {
     let options = scrubbed();
     let all = layout(&options);
     // The newest hard state of partition 1. Only damage to record, span and echo together would lose it.
-    let holder = all.iter().rfind(|b| b.kinds.contains(&RecordKind::Promise)).unwrap().clone();
+    let holder = all.iter().rfind(|b| b.kinds.contains(&RecordKind::HardState)).unwrap().clone();
     let mut rig = long_wal(&options);
     rig.world.flip(NODE, &holder.file, holder.offset + 128 + 9);
     pass(&mut rig);
     assert!(stats(&mut rig).last.contains(&holder.file));
     rig.close();
     rig.io = None;
-    let mut promises = Vec::new();
+    let mut hard_states = Vec::new();
     inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default(), &mut |item| {
         if let Item::Record { header, .. } = item
-            && header.kind == RecordKind::Promise
+            && header.kind == RecordKind::HardState
             && header.partition.0 == 1
         {
-            promises.push(header.generation.0);
+            hard_states.push(header.generation.0);
         }
     })
     .unwrap();
-    assert_eq!(promises.last(), Some(&5));
+    assert_eq!(hard_states.last(), Some(&5));
     rig.open().unwrap();
 }
 

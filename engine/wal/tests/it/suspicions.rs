@@ -146,7 +146,7 @@ fn a_slice_of_the_copies_at_the_logs_end_that_only_an_unproven_echo_names() {
 fn a_failed_read_names_all_that_a_bad_header_hides() {
     let mut rig = Rig::new(3, Options { cache_bytes_max: 0, ..common::whole() });
     rig.open().unwrap();
-    rig.promise(0, 1, 1).unwrap();
+    rig.hard_state(0, 1, 1).unwrap();
     let entries: Vec<_> = (0..40u8).map(|i| (1, vec![0xA0 + i % 16; 300])).collect();
     rig.records(0, &entries).unwrap();
     rig.drain();

@@ -233,7 +233,7 @@ impl Disk {
                 if record.kind < kind::ENTRIES {
                     contents.durable(self.node, self.log(record.partition).replica.0, &record)?;
                 }
-                if record.kind == kind::PROMISE {
+                if record.kind == kind::HARD_STATE {
                     self.voted(&record)?;
                 }
                 if record.kind == kind::BASE {
@@ -394,17 +394,19 @@ impl Disk {
         let Some(before) = self.before.take() else { return Ok(()) };
         for (partition, old) in &before {
             let new = self.log(*partition);
-            ensure(2, new.promise.0 >= old.promise.0, || {
+            ensure(2, new.hard_state.0 >= old.hard_state.0, || {
                 format!(
                     "node {} partition {partition}: recovery forgot generation {}",
-                    self.node, old.promise.0
+                    self.node, old.hard_state.0
                 )
             })?;
-            let voted = new.promise.0 > old.promise.0 || old.promise.1 == 0 || new.promise.1 == old.promise.1;
+            let voted = new.hard_state.0 > old.hard_state.0
+                || old.hard_state.1 == 0
+                || new.hard_state.1 == old.hard_state.1;
             ensure(1, voted, || {
                 format!(
                     "node {} partition {partition}: recovery forgot the vote in generation {}",
-                    self.node, old.promise.0
+                    self.node, old.hard_state.0
                 )
             })?;
             let later = |log: &DurableLog| (log.replica.0.1, log.replica.0.0, log.replica.1);
@@ -520,18 +522,18 @@ mod tests {
         let mut log = Log::new();
         assert_eq!(number(log.write(vec![entry(1, 1, 0)])), 2, "no promise");
         let mut log = Log::new();
-        log.write(vec![record(kind::PROMISE, 2, 1, 0), entry(1, 1, 0), entry(2, 1, 1)]).unwrap();
-        assert_eq!((log.disk.log(0).last(), log.disk.log(0).promise), (2, (1, 2)));
+        log.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0), entry(2, 1, 1)]).unwrap();
+        assert_eq!((log.disk.log(0).last(), log.disk.log(0).hard_state), (2, (1, 2)));
         assert_eq!(number(log.write(vec![entry(4, 1, 1)])), 3, "a gap");
         assert_eq!(number(log.write(vec![entry(3, 1, 9)])), 3, "another one before it");
-        assert_eq!(number(log.write(vec![record(kind::PROMISE, 0, 0, 0)])), 2, "a promise going back");
-        assert_eq!(number(log.write(vec![record(kind::PROMISE, 3, 1, 0)])), 1, "a second vote");
+        assert_eq!(number(log.write(vec![record(kind::HARD_STATE, 0, 0, 0)])), 2, "a promise going back");
+        assert_eq!(number(log.write(vec![record(kind::HARD_STATE, 3, 1, 0)])), 1, "a second vote");
     }
 
     #[test]
     fn a_batch_counts_once_all_before_it_do() {
         let mut log = Log::new();
-        let first = log.batch(false, vec![record(kind::PROMISE, 0, 1, 0), entry(1, 1, 0)]);
+        let first = log.batch(false, vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0)]);
         let second = log.batch(false, vec![entry(2, 1, 1)]);
         log.disk.durable(second.clone(), 0, &mut log.contents).unwrap();
         assert_eq!(log.disk.log(0).last(), 0);
@@ -544,7 +546,7 @@ mod tests {
     fn recovery_must_bring_back_what_was_durable() {
         let start = || {
             let mut log = Log::new();
-            log.write(vec![record(kind::PROMISE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
+            log.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
             let proven = log.at;
             log.write(vec![entry(2, 1, 1), entry(3, 1, 1)]).unwrap();
             (log, proven)
@@ -555,15 +557,15 @@ mod tests {
         let (mut log, proven) = start();
         assert_eq!(number(log.open(proven, vec![entry(2, 1, 1)])), 8, "an entry is lost");
         let (mut log, _) = start();
-        let promise = record(kind::PROMISE, 0, 1, 0);
-        let all = vec![promise, entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)];
+        let hard_state = record(kind::HARD_STATE, 0, 1, 0);
+        let all = vec![hard_state, entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)];
         assert_eq!(number(log.open(0, all)), 1, "the vote is lost");
     }
 
     #[test]
     fn what_an_opening_lost_is_the_same_at_the_next_one() {
         let mut log = Log::new();
-        log.write(vec![record(kind::PROMISE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
+        log.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
         let proven = log.at;
         log.write(vec![entry(2, 1, 1)]).unwrap();
         let lost = Record { count: 1, ..record(kind::LOST, 2, 1, 0) };
@@ -577,7 +579,7 @@ mod tests {
     #[test]
     fn an_opening_that_was_not_finished_does_not_count() {
         let mut log = Log::new();
-        log.write(vec![record(kind::PROMISE, 0, 1, 0), entry(1, 1, 0)]).unwrap();
+        log.write(vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0)]).unwrap();
         let proven = log.at;
         log.write(vec![entry(2, 1, 1)]).unwrap();
         (log.epoch, log.end, log.at) = (2, proven, log.at + (1 << 20));
@@ -590,10 +592,10 @@ mod tests {
     #[test]
     fn a_cut_that_was_under_way_at_a_crash_explains_what_is_missing() {
         let mut log = Log::new();
-        log.write(vec![record(kind::PROMISE, 0, 1, 0), entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)])
+        log.write(vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)])
             .unwrap();
         let proven = log.at;
-        log.open(proven, vec![record(kind::PROMISE, 0, 2, 0), record(kind::CUT, 1, 1, 0), entry(2, 2, 1)])
+        log.open(proven, vec![record(kind::HARD_STATE, 0, 2, 0), record(kind::CUT, 1, 1, 0), entry(2, 2, 1)])
             .unwrap();
         assert_eq!(log.disk.log(0).last(), 2);
         let removed: Vec<_> = log.disk.removed.iter().map(|r| (r.index, r.generation)).collect();

@@ -14,7 +14,7 @@ const LOST: u64 = 0;
 pub(crate) const ABSENT: u64 = 1;
 
 /// A hard state: the generation and the vote (0 for none).
-pub(crate) type Promise = (u64, u64);
+pub(crate) type HardState = (u64, u64);
 
 /// An entry on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct Stored {
 pub(crate) struct DurableLog {
     /// The entries. Element `i` is entry `i + 1`.
     entries: Vec<Stored>,
-    pub(crate) promise: Promise,
+    pub(crate) hard_state: HardState,
     /// The first live entry. 0 and 1 both mean that all entries are live.
     pub(crate) low_water: u64,
     /// The number of the replica, and whether it has left its partition.
@@ -76,7 +76,7 @@ impl DurableLog {
     pub(crate) const fn empty() -> DurableLog {
         DurableLog {
             entries: Vec::new(),
-            promise: (0, 0),
+            hard_state: (0, 0),
             low_water: 0,
             replica: ((0, 0), false),
             configured: Vec::new(),
@@ -193,14 +193,14 @@ impl DurableLog {
                 self.low_water = first;
                 Ok(())
             }
-            kind::PROMISE => {
-                ensure(2, record.generation >= self.promise.0, || {
+            kind::HARD_STATE => {
+                ensure(2, record.generation >= self.hard_state.0, || {
                     format!(
                         "node {node} partition {}: promise of generation {} behind one of {}",
-                        record.partition, record.generation, self.promise.0
+                        record.partition, record.generation, self.hard_state.0
                     )
                 })?;
-                self.promise = (record.generation, record.index);
+                self.hard_state = (record.generation, record.index);
                 Ok(())
             }
             kind::CUT => {
@@ -222,7 +222,7 @@ impl DurableLog {
                         record.partition, self.replica
                     )
                 })?;
-                *self = DurableLog { promise: self.promise, replica, ..DurableLog::default() };
+                *self = DurableLog { hard_state: self.hard_state, replica, ..DurableLog::default() };
                 Ok(())
             }
             k if k < kind::ENTRIES => {
@@ -239,10 +239,10 @@ impl DurableLog {
                         self.generation_at(last)
                     )
                 })?;
-                ensure(2, record.generation <= self.promise.0, || {
+                ensure(2, record.generation <= self.hard_state.0, || {
                     format!(
                         "node {node} partition {}: entry {} of generation {} before its promise (R10); promised is {}",
-                        record.partition, record.index, record.generation, self.promise.0
+                        record.partition, record.index, record.generation, self.hard_state.0
                     )
                 })?;
                 let Record { generation, hash, bytes, .. } = *record;

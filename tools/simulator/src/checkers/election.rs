@@ -140,18 +140,18 @@ impl Elections {
         self.seen.insert((node, partition), now);
         let here = || format!("node {node} partition {partition}");
         let durable = disk.log(partition);
-        ensure(2, generation >= durable.promise.0, || {
-            format!("{} is in generation {generation}, its disk promised {}", here(), durable.promise.0)
+        ensure(2, generation >= durable.hard_state.0, || {
+            format!("{} is in generation {generation}, its disk promised {}", here(), durable.hard_state.0)
         })?;
         let vote = replica.status().vote.map_or(0, |n| n.0);
         ensure(
             1,
-            generation > durable.promise.0 || durable.promise.1 == 0 || vote == durable.promise.1,
+            generation > durable.hard_state.0 || durable.hard_state.1 == 0 || vote == durable.hard_state.1,
             || {
                 format!(
                     "{} forgot its vote for {} in generation {generation}: it believes {vote}",
                     here(),
-                    durable.promise.1
+                    durable.hard_state.1
                 )
             },
         )?;
@@ -280,10 +280,10 @@ impl Elections {
         let partition = message.partition.0;
         let own = (node, number(message.ends.from));
         let promised = |generation: Generation, what: &str| {
-            ensure(9, disk.log(partition).promise.0 >= generation.0, || {
+            ensure(9, disk.log(partition).hard_state.0 >= generation.0, || {
                 format!(
                     "node {node} sent {what} of partition {partition} generation {generation} to node {to}, its disk promised {}",
-                    disk.log(partition).promise.0
+                    disk.log(partition).hard_state.0
                 )
             })
         };

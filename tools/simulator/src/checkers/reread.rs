@@ -21,7 +21,7 @@ pub(crate) fn compare(
     lost: &[(u64, u64, u64)],
 ) -> Verdict {
     let mut entries: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
-    let mut promises = BTreeMap::new();
+    let mut hard_states = BTreeMap::new();
     for batch in batches(world, id, shard) {
         let mut copies = 0;
         for record in batch.records {
@@ -30,8 +30,8 @@ pub(crate) fn compare(
             let key = (record.partition, record.index);
             match record.kind {
                 kind::MOVED => copies = record.index,
-                kind::PROMISE => {
-                    promises.insert(record.partition, (record.generation, record.index));
+                kind::HARD_STATE => {
+                    hard_states.insert(record.partition, (record.generation, record.index));
                 }
                 kind::CUT => {
                     let cut = (record.partition, record.index + 1)..=(record.partition, u64::MAX);
@@ -59,11 +59,11 @@ pub(crate) fn compare(
                 )
             })?;
         }
-        let newest = promises.get(&partition).copied().unwrap_or(log.promise);
-        ensure(2, newest == log.promise, || {
+        let newest = hard_states.get(&partition).copied().unwrap_or(log.hard_state);
+        ensure(2, newest == log.hard_state, || {
             format!(
                 "node {id} partition {partition}: the last promise of its files is {newest:?}, {:?} became durable",
-                log.promise
+                log.hard_state
             )
         })?;
     }

@@ -605,7 +605,7 @@ impl Words<'_> {
         if odd {
             let kinds = [
                 RecordKind::Cut,
-                RecordKind::Promise,
+                RecordKind::HardState,
                 RecordKind::LowWater,
                 RecordKind::Moved,
                 RecordKind::Lost,

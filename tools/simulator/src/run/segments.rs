@@ -108,11 +108,12 @@ impl Run {
         for (partition, log) in disk.logs() {
             let Some(replica) = shard.replica(PartitionId(partition)) else { continue };
             let here = || format!("node {id} partition {partition}, whose log lacks {missing:x?}");
-            let promise = (replica.generation().0, replica.status().vote.map_or(0, |node| node.0));
-            let kept = promise.0 > log.promise.0
-                || promise.0 == log.promise.0 && (log.promise.1 == 0 || promise.1 == log.promise.1);
+            let hard_state = (replica.generation().0, replica.status().vote.map_or(0, |node| node.0));
+            let kept = hard_state.0 > log.hard_state.0
+                || hard_state.0 == log.hard_state.0
+                    && (log.hard_state.1 == 0 || hard_state.1 == log.hard_state.1);
             ensure(20, kept, || {
-                format!("{}: it promised {:?}, and is opened with {promise:?}", here(), log.promise)
+                format!("{}: it promised {:?}, and is opened with {hard_state:?}", here(), log.hard_state)
             })?;
             // The record that begins a later replica was on its way to the disk. That replica owes no earlier entry.
             let (added, (index, generation)) = (replica.member().added, log.replica.0);

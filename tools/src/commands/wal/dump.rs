@@ -132,7 +132,7 @@ enum Line {
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Control {
-    Promise { promised_generation: u64, vote_for: Option<u64> },
+    HardState { promised_generation: u64, vote_for: Option<u64> },
     Cut { keeps_index: u64, keeps_generation: u64 },
     HighWater { high_water: u64 },
     LowWater { first_kept: u64 },
@@ -146,9 +146,10 @@ impl Control {
     fn of(header: &RecordHeader) -> Option<Control> {
         let (index, generation) = (header.index.get(), header.generation.get());
         Some(match header.kind {
-            RecordKind::Promise => {
-                Control::Promise { promised_generation: generation, vote_for: (index != 0).then_some(index) }
-            }
+            RecordKind::HardState => Control::HardState {
+                promised_generation: generation,
+                vote_for: (index != 0).then_some(index),
+            },
             RecordKind::Cut => Control::Cut { keeps_index: index, keeps_generation: generation },
             RecordKind::HighWater => Control::HighWater { high_water: index },
             RecordKind::LowWater => Control::LowWater { first_kept: index },
@@ -180,10 +181,10 @@ impl std::fmt::Display for Control {
                     "the log begins behind index {begins_behind_index} of generation {begins_behind_generation}"
                 )
             }
-            Control::Promise { promised_generation, vote_for: None } => {
+            Control::HardState { promised_generation, vote_for: None } => {
                 write!(f, "generation {promised_generation}, no vote")
             }
-            Control::Promise { promised_generation, vote_for: Some(node) } => {
+            Control::HardState { promised_generation, vote_for: Some(node) } => {
                 write!(f, "generation {promised_generation}, {}", super::vote(*node))
             }
             Control::Cut { keeps_index, keeps_generation } => {

@@ -352,7 +352,7 @@ struct Quiet;
 impl Replay for Quiet {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn cut(&mut self, _: PartitionId, _: Position) {}
-    fn promise(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
+    fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn damaged(&mut self, _: PartitionId, _: Lost) {}
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}

@@ -34,7 +34,8 @@ enum Kind {
     /// Change of the members of a partition
     Configuration,
     /// Hard state: a vote, or the newest generation that the node has seen
-    Promise,
+    #[value(name = "promise")]
+    HardState,
     /// Truncation of the entries after an index, because the leader has others
     Cut,
     /// Commit index as of that moment
@@ -71,7 +72,7 @@ impl Kind {
             Kind::Data => kind == RecordKind::Data,
             Kind::SessionOpen => kind == RecordKind::SessionOpen,
             Kind::Configuration => kind == RecordKind::Configuration,
-            Kind::Promise => kind == RecordKind::Promise,
+            Kind::HardState => kind == RecordKind::HardState,
             Kind::Cut => kind == RecordKind::Cut,
             Kind::HighWater => kind == RecordKind::HighWater,
             Kind::LowWater => kind == RecordKind::LowWater,
@@ -135,7 +136,7 @@ mod tests {
     #[test]
     fn all_filters_must_hold_and_one_value_of_each_is_enough() {
         let all = Selection::default();
-        assert!(all.is_all() && all.has(&record(RecordKind::Promise, 1, 9)));
+        assert!(all.is_all() && all.has(&record(RecordKind::HardState, 1, 9)));
         assert!(!all.has(&record(RecordKind::Pad, 1, 0)));
         let some = Selection {
             partitions: vec![1, 2],
@@ -149,7 +150,7 @@ mod tests {
             (RecordKind::Data, 3, 5, false),
             (RecordKind::Data, 1, 4, false),
             (RecordKind::Data, 1, 8, false),
-            (RecordKind::Promise, 1, 5, false),
+            (RecordKind::HardState, 1, 5, false),
         ] {
             assert_eq!(some.has(&record(kind, partition, index)), shown, "{kind:?} {partition} {index}");
         }
@@ -162,6 +163,6 @@ mod tests {
         for (keep, shown) in [(1, true), (4, true), (6, true), (7, false), (9, false)] {
             assert_eq!(some.has(&record(RecordKind::Cut, 1, keep)), shown, "keeps {keep}");
         }
-        assert!(!some.has(&record(RecordKind::Promise, 1, 6)), "its index is a node");
+        assert!(!some.has(&record(RecordKind::HardState, 1, 6)), "its index is a node");
     }
 }

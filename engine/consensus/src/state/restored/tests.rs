@@ -19,7 +19,7 @@ fn entry(index: u64, generation: u64, prev: u64) -> EntryMeta {
 
 fn two_entries() -> Restored {
     let mut r = Restored::new();
-    r.promise(Generation(1), Some(NodeId(3)));
+    r.hard_state(Generation(1), Some(NodeId(3)));
     r.entry(&entry(1, 1, 0));
     r.entry(&entry(2, 1, 1));
     assert_eq!(r.check(), Ok(()));
@@ -30,7 +30,7 @@ fn two_entries() -> Restored {
 fn the_log_is_replayed() {
     let mut r = two_entries();
     r.high_water(Index(1));
-    r.promise(Generation(4), None);
+    r.hard_state(Generation(4), None);
     r.cut(Position::new(Index(1), Generation(1)));
     r.entry(&entry(2, 4, 1));
     assert_eq!(r.check(), Ok(()));
@@ -57,7 +57,7 @@ fn a_log_start_that_was_cut_does_not_count() {
         r.entry(&EntryMeta { kind: RecordKind::LogStart, log_start: Some(Index(2)), ..entry(3, 1, 1) });
         if cut {
             r.cut(Position::new(Index(2), Generation(1)));
-            r.promise(Generation(2), None);
+            r.hard_state(Generation(2), None);
             r.entry(&entry(3, 2, 1));
         }
         r.high_water(Index(3));
@@ -77,7 +77,7 @@ fn lost_entries_keep_their_places_until_they_are_cut_or_found() {
     r.damaged(range(3, 4, 1));
     assert_eq!((r.check(), r.log.high_water()), (Ok(()), Index(4)), "a mark covers what is damaged, too");
     r.entry(&entry(5, 1, 1));
-    r.promise(Generation(2), None);
+    r.hard_state(Generation(2), None);
     r.suspect(range(6, 6, 2));
     r.cut(Position::new(Index(5), Generation(1)));
     assert!(r.log.damage().contains(Index(4)) && !r.log.damage().contains(Index(6)));
@@ -123,9 +123,12 @@ fn each_contradiction_is_named() {
     let session = SessionRef { session: SessionId(1), sequence: Sequence(1) };
     let lost = EntryMeta { session: Some(session), ..entry(3, 1, 1) };
     assert!(matches!(faulty(&|r| r.entry(&lost)), RestoreFault::Session { .. }));
-    assert!(matches!(faulty(&|r| r.promise(Generation(0), None)), RestoreFault::Promise { .. }));
-    assert!(matches!(faulty(&|r| r.promise(Generation(1), None)), RestoreFault::Promise { .. }));
-    assert!(matches!(faulty(&|r| r.promise(Generation(1), Some(NodeId(2)))), RestoreFault::Promise { .. }));
+    assert!(matches!(faulty(&|r| r.hard_state(Generation(0), None)), RestoreFault::HardState { .. }));
+    assert!(matches!(faulty(&|r| r.hard_state(Generation(1), None)), RestoreFault::HardState { .. }));
+    assert!(matches!(
+        faulty(&|r| r.hard_state(Generation(1), Some(NodeId(2)))),
+        RestoreFault::HardState { .. }
+    ));
     let keep = |i, g| Position::new(Index(i), Generation(g));
     assert!(matches!(faulty(&|r| r.cut(keep(3, 1))), RestoreFault::Cut { .. }));
     assert!(matches!(faulty(&|r| r.cut(keep(1, 2))), RestoreFault::Cut { .. }));

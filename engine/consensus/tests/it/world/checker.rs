@@ -10,7 +10,7 @@ use tidelog_types::{Generation, Index, NodeId, Position, RecordKind, Sequence, S
 struct Seen {
     high_water: Index,
     generation: Generation,
-    durable_promise: (Generation, Option<NodeId>),
+    durable_hard_state: (Generation, Option<NodeId>),
     /// Entries of its durable log already counted, for the replica of this number.
     counted: Vec<Position>,
     counted_for: Position,
@@ -88,8 +88,8 @@ impl Checker {
     /// Records that a replica was replaced or removed. Its log is gone, and its hard state stays.
     pub fn reset(&mut self, id: u64, disk: &Disk) {
         let seen = self.seen.get_mut(&id).unwrap();
-        assert!(disk.promise == seen.durable_promise, "invariant 2: node {id} forgets its promise");
-        *seen = Seen { durable_promise: seen.durable_promise, led: seen.led, ..Seen::default() };
+        assert!(disk.hard_state == seen.durable_hard_state, "invariant 2: node {id} forgets its promise");
+        *seen = Seen { durable_hard_state: seen.durable_hard_state, led: seen.led, ..Seen::default() };
     }
 
     /// The configurations of a log, with their entries' indexes.
@@ -143,12 +143,12 @@ impl Checker {
     pub fn disk_moved(&mut self, id: u64, disk: &Disk) {
         let member = Member { node: NodeId(id), added: disk.added };
         let seen = self.seen.get_mut(&id).unwrap();
-        let (was, is) = (seen.durable_promise, disk.promise);
+        let (was, is) = (seen.durable_hard_state, disk.hard_state);
         assert!(is.0 >= was.0, "invariant 2: node {id} promised {is:?} after {was:?}");
         if is.0 == was.0 {
             assert!(was.1.is_none() || was.1 == is.1, "invariant 1: node {id} voted {is:?} after {was:?}");
         }
-        seen.durable_promise = is;
+        seen.durable_hard_state = is;
         if let (generation, Some(to)) = is {
             let vote = *self.votes.entry((id, generation)).or_insert(to);
             assert!(vote == to, "invariant 1: node {id} voted for {vote} and {to} in {generation}");
@@ -237,7 +237,7 @@ impl Checker {
     /// Records that a node's disk was rolled back. Its own history restarts; what other nodes were told stays.
     pub fn rolled_back(&mut self, id: u64, disk: &Disk) {
         self.rolled_back = true;
-        self.seen.insert(id, Seen { durable_promise: disk.promise, ..Seen::default() });
+        self.seen.insert(id, Seen { durable_hard_state: disk.hard_state, ..Seen::default() });
     }
 
     pub fn life_ended(&mut self, id: u64) {
@@ -257,7 +257,10 @@ impl Checker {
         let committed = self.committed_index();
         let in_force = (marks.high_water > committed).then(|| self.in_force(disk, committed));
         let seen = self.seen.get_mut(&id).unwrap();
-        assert!(generation >= seen.durable_promise.0, "invariant 2, {event}: node {id} is at {generation}");
+        assert!(
+            generation >= seen.durable_hard_state.0,
+            "invariant 2, {event}: node {id} is at {generation}"
+        );
         seen.generation = generation;
         assert!(marks.high_water >= seen.high_water, "invariant 2, {event}: node {id} mark went back");
         let news = seen.high_water.0 + 1..=marks.high_water.0;
@@ -400,7 +403,7 @@ impl Checker {
     /// A packet leaves: what it asserts must be on the sender's disk (invariant 9).
     pub fn sent(&mut self, packet: &Packet, disk: &Disk, event: &str) {
         let (from, to) = (packet.from, packet.to);
-        let (promised, vote) = disk.promise;
+        let (promised, vote) = disk.hard_state;
         let claim = |holds: bool, what: &str| {
             assert!(holds, "invariant 9, {event}: {from} -> {to}: {what}: {:?}", packet.message);
         };

@@ -43,7 +43,7 @@ impl Stored {
 #[derive(Clone, Debug)]
 pub enum DiskOp {
     Append(Vec<Stored>),
-    Promise(Generation, Option<NodeId>),
+    HardState(Generation, Option<NodeId>),
     Cut(Position),
     /// Bytes of damaged entries, written back.
     Repair(Vec<Stored>),
@@ -95,7 +95,7 @@ pub struct Disk {
     /// The log as appended, and as durable.
     appended: Vec<Stored>,
     pub durable: Vec<Stored>,
-    pub promise: (Generation, Option<NodeId>),
+    pub hard_state: (Generation, Option<NodeId>),
     /// The highest durable ticket since the last start.
     pub reported: Ticket,
     /// The mark that the shard knows; a hint of it becomes durable with the next step.
@@ -125,7 +125,7 @@ fn apply(log: &mut Vec<Stored>, op: &DiskOp) {
             log.truncate(usize::try_from(keep.index.0).unwrap());
             assert_eq!(log.last().map_or(Position::ZERO, |e| e.meta.position), *keep, "a cut names its end");
         }
-        DiskOp::Promise(..)
+        DiskOp::HardState(..)
         | DiskOp::HighWater(_)
         | DiskOp::Repair(_)
         | DiskOp::SnapshotMark(..)
@@ -169,7 +169,7 @@ impl Disk {
             log_size: core::mem::take(&mut self.log_size),
             rotten: core::mem::take(&mut self.rotten),
             suspect: core::mem::take(&mut self.suspect),
-            promise: self.promise,
+            hard_state: self.hard_state,
             forgets_marks: self.forgets_marks,
             added: added.unwrap_or(self.added),
             removed: added.is_none(),
@@ -212,7 +212,7 @@ impl Disk {
             self.added_before = None;
         }
         match &op {
-            DiskOp::Promise(generation, vote) => self.promise = (*generation, *vote),
+            DiskOp::HardState(generation, vote) => self.hard_state = (*generation, *vote),
             DiskOp::SnapshotMark(covered, _) => self.snapshot = *covered,
             DiskOp::LowWater(first) => {
                 assert!(*first >= self.low_water, "invariant 2: low-water {first} after {}", self.low_water);
@@ -351,7 +351,7 @@ impl Disk {
                 let good = entries.iter().enumerate().filter(|(at, _)| !self.rotten.contains(&(step, *at)));
                 good.for_each(|(_, entry)| restored.moved(&entry.meta, &entry.change));
             }
-            DiskOp::Promise(generation, vote) => restored.promise(*generation, *vote),
+            DiskOp::HardState(generation, vote) => restored.hard_state(*generation, *vote),
             DiskOp::Cut(keep) => restored.cut(*keep),
             DiskOp::HighWater(mark) => restored.high_water(*mark),
             DiskOp::SnapshotMark(covered, _) => restored.snapshot_mark(*covered),
@@ -392,19 +392,19 @@ impl Disk {
         let DiskOp::SnapshotMark(covered, base) = &behind[0] else { panic!("that is what was looked for") };
         let base = SnapshotMeta::decode(base).expect("what was encoded");
         assert_eq!(base.position(), *covered);
-        let (mut log, mut promise, mut low_water) = (Vec::new(), None, Index::ZERO);
+        let (mut log, mut hard_state, mut low_water) = (Vec::new(), None, Index::ZERO);
         for op in before {
             apply(&mut log, op);
             match op {
-                DiskOp::Promise(generation, vote) => promise = Some((*generation, *vote)),
+                DiskOp::HardState(generation, vote) => hard_state = Some((*generation, *vote)),
                 DiskOp::LowWater(first) => low_water = *first,
                 _ => {}
             }
         }
         assert!(low_water.prev() <= covered.index, "a snapshot is of what is kept");
         let mut restored = Restored::behind(base, self.added);
-        if let Some((generation, vote)) = promise {
-            restored.promise(generation, vote);
+        if let Some((generation, vote)) = hard_state {
+            restored.hard_state(generation, vote);
         }
         for entry in &log[usize::try_from(covered.index.0).unwrap()..] {
             match entry.meta.kind {

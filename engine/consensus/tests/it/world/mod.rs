@@ -386,7 +386,7 @@ impl World {
                     }
                     DiskOp::Base { start, keeps, snapshot, base, prefix }
                 }
-                LogOpKind::Promise { generation, vote } => DiskOp::Promise(generation, vote),
+                LogOpKind::HardState { generation, vote } => DiskOp::HardState(generation, vote),
                 LogOpKind::Cut { keep } => {
                     self.checker.cut(id, keep, &node.disk, &self.event);
                     DiskOp::Cut(keep)

@@ -43,7 +43,12 @@ impl World {
                     }
                     None => {
                         let damaged = !replica.log().denies(Position::new(first, generation));
-                        Repair::Missing { generation, first, damaged, promised: self.node(to).disk.promise.0 }
+                        Repair::Missing {
+                            generation,
+                            first,
+                            damaged,
+                            promised: self.node(to).disk.hard_state.0,
+                        }
                     }
                 };
                 let count = if let Repair::Fetched { count, .. } = message { count } else { 0 };

@@ -469,7 +469,7 @@ impl Scrubber {
                     let state = spans.iter().filter(|span| {
                         matches!(
                             span.kind,
-                            RecordKind::Promise | RecordKind::LowWater | RecordKind::SnapshotMark
+                            RecordKind::HardState | RecordKind::LowWater | RecordKind::SnapshotMark
                         )
                     });
                     self.restate.extend(state.map(|span| span.partition));

@@ -120,11 +120,11 @@ fn foretold(
             for (partition, end) in &said.partitions {
                 let part = told.state.get(&partition.0).cloned().unwrap_or_default();
                 assert_eq!(end.last, part.last(), "invariant 23: the end of partition {partition}");
-                let promise = (end.generation.0, end.vote.map_or(0, |v| v.0));
+                let hard_state = (end.generation.0, end.vote.map_or(0, |v| v.0));
                 // A single voter adopts suspect hard state from beyond the end.
-                assert!(promise <= part.promise, "invariant 23: promise of partition {partition}");
+                assert!(hard_state <= part.hard_state, "invariant 23: promise of partition {partition}");
                 assert!(
-                    promise == part.promise || said.suspect_tail(),
+                    hard_state == part.hard_state || said.suspect_tail(),
                     "invariant 23: promise of partition {partition}"
                 );
             }
@@ -289,15 +289,15 @@ impl Rig {
             let (model, told) = (model.get(p).unwrap_or(&empty), told.get(p).unwrap_or(&empty));
             let later = || {
                 self.acts[at..].iter().any(|a| {
-                    matches!(a, Act::Promise { partition, generation, vote }
-                        if partition == p && (*generation, *vote) == told.promise)
+                    matches!(a, Act::HardState { partition, generation, vote }
+                        if partition == p && (*generation, *vote) == told.hard_state)
                 })
             };
             // A single voter that truncates suspect entries begins a new era.
             let is_cut = |a: &Act| matches!(a, Act::Entry { partition, .. } if partition == p);
             let new_era = self.options.single_voter
                 && self.acts[at..].iter().any(is_cut)
-                && told.promise == (model.promise.0 + Generation::ERA, 0);
+                && told.hard_state == (model.hard_state.0 + Generation::ERA, 0);
             let (kept, given) = (model.kept(), told.kept());
             let entries = kept.entries.len() == given.entries.len()
                 && kept.entries.iter().zip(&given.entries).zip(1..).all(|((model, told), at)| {
@@ -308,7 +308,7 @@ impl Rig {
                 && based
                 && model.added == told.added
                 && model.low == told.low
-                && (model.promise == told.promise || later() || new_era)
+                && (model.hard_state == told.hard_state || later() || new_era)
         })
     }
 
@@ -348,20 +348,20 @@ impl Rig {
         }
     }
 
-    pub fn promise(&mut self, partition: u64, generation: u64, vote: u64) -> Result<(), Busy> {
+    pub fn hard_state(&mut self, partition: u64, generation: u64, vote: u64) -> Result<(), Busy> {
         let ticket = self.ticket(partition);
         let vote_of = (vote != 0).then_some(NodeId(vote));
         let result =
-            self.wal().append_promise(ticket, PartitionId(partition), Generation(generation), vote_of);
-        self.told(Act::Promise { partition, generation, vote }, result)
+            self.wal().append_hard_state(ticket, PartitionId(partition), Generation(generation), vote_of);
+        self.told(Act::HardState { partition, generation, vote }, result)
     }
 
     /// Appends an entry as a leader, in the current generation. Writes a hard state first if there is none.
     pub fn entry(&mut self, partition: u64, payload: &[u8]) -> Result<(), Busy> {
-        if self.part(partition).promise.0 == 0 {
-            self.promise(partition, 1, 0)?;
+        if self.part(partition).hard_state.0 == 0 {
+            self.hard_state(partition, 1, 0)?;
         }
-        let generation = self.part(partition).promise.0;
+        let generation = self.part(partition).hard_state.0;
         let header = self.header(partition, generation, payload);
         let ticket = self.ticket(partition);
         let result = self.wal().append_entry(ticket, header, payload);
@@ -477,7 +477,7 @@ impl Rig {
     /// Begins the log after an entry that it has (`keeps`), or anew after a later or different one.
     pub fn begin(&mut self, partition: u64, index: u64, keeps: bool, base: &[u8]) -> Result<(), Busy> {
         let part = self.part(partition);
-        let start = Position::new(Index(index), Generation(part.promise.0));
+        let start = Position::new(Index(index), Generation(part.hard_state.0));
         let start = if keeps { part.position(index) } else { start };
         let ticket = self.ticket(partition);
         let result = self.wal().append_base(ticket, PartitionId(partition), start, keeps, false, base);

@@ -7,7 +7,7 @@ use tidelog_types::{Generation, Index, Position};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Part {
     pub entries: Vec<(u64, Vec<u8>)>,
-    pub promise: (u64, u64),
+    pub hard_state: (u64, u64),
     /// First index kept. 0 means that everything is kept.
     pub low: u64,
     /// The base after which the log begins, if any.
@@ -19,8 +19,8 @@ pub struct Part {
 impl Part {
     /// Encodes the state that a shard would save in a checkpoint.
     pub fn save(&self, mark: u64, out: &mut Vec<u8>) {
-        let (promise, added, count) = (self.promise, self.added, self.entries.len() as u64);
-        for number in [promise.0, promise.1, added.0, added.1, self.low, mark, count] {
+        let (hard_state, added, count) = (self.hard_state, self.added, self.entries.len() as u64);
+        for number in [hard_state.0, hard_state.1, added.0, added.1, self.low, mark, count] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         for (at, (generation, payload)) in self.entries.iter().enumerate() {
@@ -45,10 +45,10 @@ impl Part {
             *bytes = rest;
             u64::from_le_bytes(*head)
         };
-        let promise = (number(&mut bytes), number(&mut bytes));
+        let hard_state = (number(&mut bytes), number(&mut bytes));
         let added = (number(&mut bytes), number(&mut bytes));
         let (low, mark, count) = (number(&mut bytes), number(&mut bytes), number(&mut bytes));
-        let mut part = Part { promise, added, low, ..Part::default() };
+        let mut part = Part { hard_state, added, low, ..Part::default() };
         for _ in 0..count {
             let (generation, len) = (number(&mut bytes), number(&mut bytes));
             let (payload, rest) = bytes.split_at(len as usize);
@@ -60,7 +60,7 @@ impl Part {
     }
     /// Replaces the replica by a new one. Only the hard state stays.
     pub fn join(&mut self, added: (u64, u64)) {
-        *self = Part { promise: self.promise, added, ..Part::default() };
+        *self = Part { hard_state: self.hard_state, added, ..Part::default() };
     }
     /// Begins the log after an entry.
     pub fn begin(&mut self, index: u64, generation: u64, keeps: bool, base: &[u8]) {
@@ -89,7 +89,7 @@ pub enum Act {
         generation: u64,
         payload: Vec<u8>,
     },
-    Promise {
+    HardState {
         partition: u64,
         generation: u64,
         vote: u64,
@@ -124,8 +124,8 @@ pub fn apply(state: &mut State, act: &Act) {
         Act::Entry { partition, generation, payload } => {
             state.entry(*partition).or_default().entries.push((*generation, payload.clone()));
         }
-        Act::Promise { partition, generation, vote } => {
-            state.entry(*partition).or_default().promise = (*generation, *vote);
+        Act::HardState { partition, generation, vote } => {
+            state.entry(*partition).or_default().hard_state = (*generation, *vote);
         }
         Act::Cut { partition, keep } => {
             state.entry(*partition).or_default().entries.truncate(*keep as usize);
@@ -150,7 +150,7 @@ pub fn brief(state: &State) -> BTreeMap<u64, String> {
         .iter()
         .map(|(p, part)| {
             let runs: Vec<_> = part.entries.iter().map(|e| format!("{}:{}", e.0, e.1.len())).collect();
-            (*p, format!("promise {:?} entries {}", part.promise, runs.join(" ")))
+            (*p, format!("promise {:?} entries {}", part.hard_state, runs.join(" ")))
         })
         .collect()
 }

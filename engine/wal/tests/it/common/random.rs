@@ -10,9 +10,9 @@ impl Rig {
     /// One random act or wait.
     pub fn random_step(&mut self, random: &mut Random, partitions: u64, payload_max: u64) {
         let partition = random.below(partitions);
-        let (last, promise) = {
+        let (last, hard_state) = {
             let part = self.part(partition);
-            (part.last(), part.promise)
+            (part.last(), part.hard_state)
         };
         let mark = self.marks.get(&partition).copied().unwrap_or(0);
         let payload = |random: &mut Random| {
@@ -24,17 +24,19 @@ impl Rig {
         let kept = self.marked.get(&partition).copied().unwrap_or(0);
         let result = match random.below(21) {
             0..=7 => self.entry(partition, &payload(random)),
-            8..=9 if promise.0 > 0 => {
+            8..=9 if hard_state.0 > 0 => {
                 let mut generation = last.generation.0.max(1);
                 let mut entries = Vec::new();
                 for _ in 0..=random.below(5) {
-                    generation += random.below(promise.0 - generation + 1);
+                    generation += random.below(hard_state.0 - generation + 1);
                     entries.push((generation, payload(random)));
                 }
                 self.records(partition, &entries)
             }
-            10 => self.promise(partition, promise.0 + 1 + random.below(2), random.below(4)),
-            11 if promise.0 > 0 && promise.1 == 0 => self.promise(partition, promise.0, 1 + random.below(3)),
+            10 => self.hard_state(partition, hard_state.0 + 1 + random.below(2), random.below(4)),
+            11 if hard_state.0 > 0 && hard_state.1 == 0 => {
+                self.hard_state(partition, hard_state.0, 1 + random.below(3))
+            }
             12 => self.cut(partition, random.between((kept.min(last.index.0), last.index.0))),
             13 => {
                 self.mark(partition, random.between((mark, last.index.0)));
@@ -44,7 +46,7 @@ impl Rig {
                 self.flush();
                 Ok(())
             }
-            20 if promise.0 > 0 && last.index.0 > 0 && random.below(3) == 0 => {
+            20 if hard_state.0 > 0 && last.index.0 > 0 && random.below(3) == 0 => {
                 let (base, anew) = (payload(random), kept.max(low) + 1 + random.below(8));
                 match random.coin() {
                     true => {

@@ -53,8 +53,8 @@ impl Replay for Told {
         }
         assert_eq!(entry.1, payload, "a copy has the same bytes");
     }
-    fn promise(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>) {
-        self.state.entry(partition.0).or_default().promise = (generation.0, vote.map_or(0, |v| v.0));
+    fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>) {
+        self.state.entry(partition.0).or_default().hard_state = (generation.0, vote.map_or(0, |v| v.0));
     }
     fn low_water(&mut self, partition: PartitionId, first: Index) {
         let part = self.state.entry(partition.0).or_default();
