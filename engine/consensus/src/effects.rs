@@ -59,7 +59,7 @@ pub enum LogOpKind {
         vote: Option<NodeId>,
     },
     /// Remove every entry above `keep`.
-    Cut {
+    Truncate {
         /// The last entry kept.
         keep: Position,
     },

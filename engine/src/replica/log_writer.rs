@@ -27,7 +27,7 @@ enum Write {
         generation: Generation,
         vote: Option<NodeId>,
     },
-    Cut {
+    Truncate {
         keep: Position,
     },
     SnapshotMark {
@@ -94,7 +94,7 @@ impl LogWriter {
             (LogOpKind::HardState { generation, vote }, _) => {
                 Write::HardState { generation: *generation, vote: *vote }
             }
-            (LogOpKind::Cut { keep }, _) => Write::Cut { keep: *keep },
+            (LogOpKind::Truncate { keep }, _) => Write::Truncate { keep: *keep },
             (LogOpKind::SnapshotMark { covered }, _) => Write::SnapshotMark { covered: *covered },
             (LogOpKind::LowWater { first }, _) => Write::LowWater { first: *first },
             (LogOpKind::Base { start, keeps, snapshot, base }, _) => {
@@ -230,7 +230,7 @@ impl Write {
             Write::HardState { generation, vote } => {
                 wal.append_hard_state(ticket, partition, *generation, *vote)
             }
-            Write::Cut { keep } => wal.append_cut(ticket, partition, *keep),
+            Write::Truncate { keep } => wal.append_truncation(ticket, partition, *keep),
             Write::SnapshotMark { covered } => wal.append_snapshot_mark(ticket, partition, *covered),
             Write::LowWater { first } => wal.append_low_water(ticket, partition, *first),
             Write::Base { start, keeps, snapshot, base } => {

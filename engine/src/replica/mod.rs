@@ -325,7 +325,7 @@ impl PartitionReplica {
         let mut effects = std::mem::take(&mut cx.scratch.effects);
         for op in effects.append.drain(..) {
             match op.kind {
-                LogOpKind::Cut { .. } => self.replicator.forget_all(),
+                LogOpKind::Truncate { .. } => self.replicator.forget_all(),
                 LogOpKind::Base { start, keeps, snapshot, .. } => {
                     self.begin_log_at(start.index.next(), keeps, snapshot)
                 }

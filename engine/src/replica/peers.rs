@@ -383,7 +383,7 @@ impl PartitionReplica {
     pub(crate) fn seek_repair(&mut self, cx: &mut Context<'_>) {
         if self.is_damaged()
             && (self.replica.is_alone() || self.repairer.hopeless(&self.replica).is_some())
-            && let Some(first) = self.replica.cut_torn_write(cx.clock, &mut cx.scratch.effects)
+            && let Some(first) = self.replica.truncate_torn_write(cx.clock, &mut cx.scratch.effects)
         {
             tracing::warn!(partition = %self.id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is cut before it");
             self.settle(cx, Source::None);

@@ -63,8 +63,8 @@ impl Replay for Recovering {
             _ => self.of(partition).entry(meta),
         }
     }
-    fn cut(&mut self, partition: PartitionId, keep: Position) {
-        self.of(partition).cut(keep);
+    fn truncate(&mut self, partition: PartitionId, keep: Position) {
+        self.of(partition).truncate(keep);
     }
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>) {
         self.of(partition).hard_state(generation, vote);

@@ -43,7 +43,7 @@ pub enum RecordKind {
     /// none).
     HardState = 64,
     /// A truncation, which removes all larger indexes at smaller LSNs. `index`, `generation`: the last entry kept.
-    Cut = 65,
+    Truncate = 65,
     /// High-water hint. `index`: the mark.
     HighWater = 66,
     /// First index still kept. `index`: that index.
@@ -93,7 +93,7 @@ impl RecordKind {
             4 => K::LogStart,
             5 => K::Configuration,
             64 => K::HardState,
-            65 => K::Cut,
+            65 => K::Truncate,
             66 => K::HighWater,
             67 => K::LowWater,
             68 => K::SnapshotMark,

@@ -27,7 +27,7 @@ impl Replay for Nothing {
     }
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
-    fn cut(&mut self, _: PartitionId, _: Position) {}
+    fn truncate(&mut self, _: PartitionId, _: Position) {}
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}

@@ -56,7 +56,7 @@ pub enum ReadError {
     },
     /// The entries were repeatedly truncated while they were read.
     #[error("the entries were cut while they were read")]
-    Cut,
+    Truncated,
     /// Too many reads are in flight, or the entry's batch is not submitted yet. Retry later.
     #[error("not to be read at this moment")]
     Busy,

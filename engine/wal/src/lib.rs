@@ -77,7 +77,7 @@
 //! struct Nothing;
 //! impl Replay for Nothing {
 //!     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
-//!     fn cut(&mut self, _: PartitionId, _: Position) {}
+//!     fn truncate(&mut self, _: PartitionId, _: Position) {}
 //!     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
 //!     fn high_water(&mut self, _: PartitionId, _: Index) {}
 //!     fn damaged(&mut self, _: PartitionId, lost: Lost) { panic!("{lost:?}") }

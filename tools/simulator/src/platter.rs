@@ -23,7 +23,7 @@ pub(crate) mod kind {
     /// An entry that changes the members.
     pub(crate) const MEMBERS: u8 = 5;
     pub(crate) const HARD_STATE: u8 = 64;
-    pub(crate) const CUT: u8 = 65;
+    pub(crate) const TRUNCATE: u8 = 65;
     pub(crate) const HIGH_WATER: u8 = 66;
     pub(crate) const LOW_WATER: u8 = 67;
     pub(crate) const SNAPSHOT_MARK: u8 = 68;

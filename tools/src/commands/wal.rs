@@ -242,7 +242,7 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::LogStart => "log_start",
         RecordKind::Configuration => "configuration",
         RecordKind::HardState => "promise",
-        RecordKind::Cut => "cut",
+        RecordKind::Truncate => "cut",
         RecordKind::HighWater => "high_water",
         RecordKind::LowWater => "low_water",
         RecordKind::SnapshotMark => "snapshot_mark",

@@ -14,7 +14,7 @@ use tidelog_wal::{Lost, Options, Replay, Wal, WalEvent};
 struct Nothing;
 impl Replay for Nothing {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
-    fn cut(&mut self, _: PartitionId, _: Position) {}
+    fn truncate(&mut self, _: PartitionId, _: Position) {}
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn damaged(&mut self, _: PartitionId, lost: Lost) {
@@ -88,10 +88,10 @@ impl Writing {
         self.wal.note_high_water(PartitionId(partition), Index(mark));
     }
 
-    fn cut(&mut self, partition: u64, keep: u64) {
+    fn truncate(&mut self, partition: u64, keep: u64) {
         let ticket = self.ticket();
         let keep_position = Position { index: Index(keep), generation: Generation(1) };
-        self.wal.append_cut(ticket, PartitionId(partition), keep_position).expect("room");
+        self.wal.append_truncation(ticket, PartitionId(partition), keep_position).expect("room");
         let at = usize::try_from(partition).expect("0 or 1");
         (self.last[at], self.last_generation[at]) = (keep, 1);
     }
@@ -169,7 +169,7 @@ fn overwrite(file: &Path, offset: u64, bytes: &[u8]) {
 fn a_whole_log_is_shown_and_sound() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut log = three_batches(dir.path());
-    log.cut(0, 2);
+    log.truncate(0, 2);
     log.batch();
     log.close();
 
@@ -284,7 +284,7 @@ fn a_dump_shows_what_is_asked_for() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut log = three_batches(dir.path());
     log.high_water(0, 2);
-    log.cut(0, 2);
+    log.truncate(0, 2);
     log.batch();
     log.close();
     let shown = |args: &[&str]| -> Vec<(String, u64, u64)> {
@@ -415,7 +415,7 @@ fn logs_that_part_where_they_may_and_where_they_must_not() {
     let [(a, mut a_log), _] = two_logs();
     a_log.entry(0, b"never committed");
     a_log.batch();
-    a_log.cut(0, 2);
+    a_log.truncate(0, 2);
     a_log.batch();
     let (code, answer) = diff(a.path(), b.path());
     assert_eq!((code, &answer["outcome"]), (0, &"same".into()), "{answer}");

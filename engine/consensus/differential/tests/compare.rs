@@ -136,9 +136,9 @@ impl Both {
     fn happens(&mut self, event: &Event) {
         let before: Vec<(u64, Vec<Entry>)> = self.members().map(|id| (id, self.log(id))).collect();
         self.carry_out(event);
-        let is_cut =
+        let is_truncation =
             |(id, log): &(u64, Vec<Entry>)| !self.removed.contains(id) && !self.log(*id).starts_with(log);
-        self.seen.cut += u32::from(before.iter().any(is_cut));
+        self.seen.truncated += u32::from(before.iter().any(is_truncation));
     }
 
     fn carry_out(&mut self, event: &Event) {
@@ -282,7 +282,7 @@ struct Seen {
     /// Two leaders at once.
     disputed: u32,
     /// A new leader truncated entries of an earlier one.
-    cut: u32,
+    truncated: u32,
     handed_over: u32,
     removed: u32,
     /// A node campaigned and was not elected.
@@ -303,7 +303,7 @@ fn the_same_events_lead_to_the_same_logs() {
         let (all, this) = (&mut *seen.borrow_mut(), &both.seen);
         for (all, this) in [
             (&mut all.disputed, this.disputed),
-            (&mut all.cut, this.cut),
+            (&mut all.truncated, this.truncated),
             (&mut all.handed_over, this.handed_over),
             (&mut all.removed, this.removed),
             (&mut all.refused, this.refused),
@@ -317,9 +317,9 @@ fn the_same_events_lead_to_the_same_logs() {
     }
     let seen = seen.into_inner();
     println!("{cases} runs; those with each kind of event: {seen:?}");
-    let Seen { disputed, cut, handed_over, removed, refused } = seen;
+    let Seen { disputed, truncated, handed_over, removed, refused } = seen;
     assert!(
-        [disputed, cut, handed_over, removed, refused].iter().all(|runs| *runs > cases / 100),
+        [disputed, truncated, handed_over, removed, refused].iter().all(|runs| *runs > cases / 100),
         "{seen:?}"
     );
 }

@@ -173,7 +173,7 @@ impl Replica {
         let log_start = self.log_start();
         self.log.restart(base);
         self.verified = start.index;
-        self.tickets.cut(Index::ZERO);
+        self.tickets.truncate(Index::ZERO);
 
         self.follow_configuration(clock.now);
         self.need_no_snapshot();

@@ -171,7 +171,7 @@ impl Replica {
             return false; // replicated time must not go back between messages either
         }
         if first <= self.log.last().index {
-            self.cut(clock, first.prev(), effects);
+            self.truncate(clock, first.prev(), effects);
         }
         if !self.log.append_all(new, |index| came.change_at(index), self.membership.initial()) {
             return false;
@@ -197,7 +197,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn cut(&mut self, clock: Clock, keep: Index, effects: &mut Effects) {
+    pub(super) fn truncate(&mut self, clock: Clock, keep: Index, effects: &mut Effects) {
         // Invariant 8. An append was compared with the committed entries before.
         assert!(
             keep >= self.log.high_water(),
@@ -207,13 +207,13 @@ impl Replica {
             keep.next(),
             self.log.high_water(),
         );
-        tidelog_types::Branch::LogCut.mark();
-        tidelog_types::Branch::ConfigurationCut.mark_if(self.log.configured_at().index > keep);
+        tidelog_types::Branch::LogTruncated.mark();
+        tidelog_types::Branch::ConfigurationTruncated.mark_if(self.log.configured_at().index > keep);
         let generation = self.log.generation_at(keep).expect("a cut keeps an entry of the log");
         self.log.truncate(keep);
-        self.tickets.cut(keep);
+        self.tickets.truncate(keep);
         self.follow_configuration(clock.now);
-        self.order(LogOpKind::Cut { keep: Position::new(keep, generation) }, effects);
+        self.order(LogOpKind::Truncate { keep: Position::new(keep, generation) }, effects);
     }
 
     /// Handles the leader's report that this replica lost a confirmed entry.
@@ -442,7 +442,7 @@ mod tests {
             is_well_formed(&append(position(4, 1), 1), &[entry])
         };
         assert!(late(STAMP_MAX.0) && !late(STAMP_MAX.0 + 1) && !late(u64::MAX), "no such time");
-        assert!(!spoiled(&|e| e.kind = RecordKind::Cut));
+        assert!(!spoiled(&|e| e.kind = RecordKind::Truncate));
         assert!(!spoiled(&|e| e.kind = RecordKind::SessionOpen));
         assert!(!spoiled(&|e| e.session_key = Some(SessionKey(1))));
         let start =

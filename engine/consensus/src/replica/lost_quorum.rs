@@ -165,7 +165,7 @@ impl Replica {
             }
             self.save_hard_state(clock, generation, Some(self.config.node), effects);
             if end != self.log.last() {
-                self.cut(clock, end.index, effects);
+                self.truncate(clock, end.index, effects);
             }
             self.state = State::GoesOnAlone(self.hard_state_ticket, kept.to_vec());
             self.await_leader(clock);

@@ -247,9 +247,9 @@ impl Replica {
             deciding.by.push(from.node);
         }
         if configuration.is_denied(|node| deciding.by.contains(&node)) {
-            self.cut(clock, entry.index.prev(), effects);
+            self.truncate(clock, entry.index.prev(), effects);
             self.elected(clock, effects);
-            tidelog_types::Branch::CutByDenials.mark();
+            tidelog_types::Branch::TruncatedByDenials.mark();
         }
     }
 
@@ -257,7 +257,7 @@ impl Replica {
     /// entries, and the caller knows that no learner has them. Returns the first truncated index.
     ///
     /// The write may have been complete, and damaged later. So a new era begins.
-    pub fn cut_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
+    pub fn truncate_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
         let first = self
             .log
             .damage()
@@ -272,7 +272,7 @@ impl Replica {
             return None;
         }
         self.save_hard_state(clock, self.generation.plus_eras(1), None, effects);
-        self.cut(clock, first.prev(), effects);
+        self.truncate(clock, first.prev(), effects);
         self.timer.expire_at(clock.now);
         Some(first)
     }

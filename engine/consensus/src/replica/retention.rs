@@ -251,9 +251,9 @@ mod tests {
             (meta.position(), Index(2), ReplicatedMs(20))
         );
         again.entry(&entry(3, 1, 1));
-        again.cut(meta.position());
+        again.truncate(meta.position());
         assert_eq!(again.check(), Ok(()));
-        again.cut(Position::new(Index(1), Generation(1)));
-        assert!(matches!(again.check(), Err(RestoreFault::Cut { .. })));
+        again.truncate(Position::new(Index(1), Generation(1)));
+        assert!(matches!(again.check(), Err(RestoreFault::Truncate { .. })));
     }
 }

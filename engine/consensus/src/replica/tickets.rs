@@ -63,7 +63,7 @@ impl Tickets {
     }
 
     /// Records a truncation above `keep`. No ticket issued so far may credit the removed entries.
-    pub(super) fn cut(&mut self, keep: Index) {
+    pub(super) fn truncate(&mut self, keep: Index) {
         self.index = self.index.min(keep);
         for pending in self.pending.iter_mut().rev() {
             if pending.last <= keep {
@@ -151,14 +151,14 @@ mod tests {
     fn a_completion_does_not_credit_what_was_cut_since() {
         let mut tickets = Tickets::new(Index(4), G, Ticket(0));
         let old = tickets.issue(Index(10), G);
-        tickets.cut(Index(8));
-        let cut = tickets.issue(Index(8), G);
+        tickets.truncate(Index(8));
+        let truncated = tickets.issue(Index(8), G);
         let new = tickets.issue(Index(10), Generation(2));
         tickets.report(old);
         assert_eq!(tickets.index(), Index(8), "9 and 10 are other entries now");
         assert_eq!(tickets.covering(Index(8)), Ticket(0));
         assert_eq!(tickets.covering(Index(9)), new);
-        tickets.report(cut);
+        tickets.report(truncated);
         assert_eq!((tickets.index(), tickets.generation()), (Index(8), G));
         tickets.report(new);
         assert_eq!((tickets.index(), tickets.generation()), (Index(10), Generation(2)));
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn a_cut_takes_durable_entries_with_it() {
         let mut tickets = Tickets::new(Index(10), G, Ticket(0));
-        tickets.cut(Index(7));
+        tickets.truncate(Index(7));
         assert_eq!(tickets.index(), Index(7));
     }
 
@@ -216,7 +216,7 @@ mod tests {
                     0 => {
                         let keep = (log.len() as u64).saturating_sub(number);
                         log.truncate(keep as usize);
-                        tickets.cut(Index(keep));
+                        tickets.truncate(Index(keep));
                         issued = tickets.issue(Index(keep), G).0;
                     }
                     1 => {

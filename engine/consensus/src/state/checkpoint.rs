@@ -150,7 +150,7 @@ mod tests {
             2 => {
                 let keep = Index(number).min(last.index).max(restored.log.high_water());
                 let generation = restored.log.generation_at(keep).unwrap();
-                restored.cut(Position::new(keep, generation));
+                restored.truncate(Position::new(keep, generation));
                 sessions.retain(|s| *s <= keep.0);
             }
             _ if restored.generation == Generation::ZERO => {}

@@ -129,8 +129,8 @@ impl Configurations {
     }
 
     /// Removes everything above `keep`.
-    pub(crate) fn cut(&mut self, keep: Index) {
-        self.unknown.cut(keep);
+    pub(crate) fn truncate(&mut self, keep: Index) {
+        self.unknown.truncate(keep);
         while self.entries.last().is_some_and(|(at, _)| at.index > keep) {
             self.entries.pop();
         }
@@ -222,16 +222,16 @@ mod tests {
         let mut all = two();
         let found = [1, 4, 5, 7, 8, 99].map(|index| learners_at(&all, index));
         assert_eq!(found, [0, 0, 1, 1, 2, 2].map(Some));
-        all.cut(Index(7));
+        all.truncate(Index(7));
         assert_eq!((all.newest_at(), learners_at(&all, 99)), (position(5), Some(1)));
-        all.cut(Index(4));
+        all.truncate(Index(4));
         assert_eq!((all.newest_at(), learners_at(&all, 99)), (Position::ZERO, Some(0)));
     }
 
     #[test]
     fn a_lost_one_hides_those_that_hold_behind_it() {
         let mut all = two();
-        all.cut(Index(5));
+        all.truncate(Index(5));
         all.lose(Index(8));
         assert!(all.is_uncertain());
         assert_eq!([7, 8, 20].map(|index| learners_at(&all, index)), [Some(1), None, None]);

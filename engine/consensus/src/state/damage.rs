@@ -104,9 +104,9 @@ impl Damage {
     }
 
     /// Drops the damage and the repairs above `keep`.
-    pub(crate) fn cut(&mut self, keep: Index) {
-        self.all.cut(keep);
-        self.suspect.cut(keep);
+    pub(crate) fn truncate(&mut self, keep: Index) {
+        self.all.truncate(keep);
+        self.suspect.truncate(keep);
         self.torn = self.torn.filter(|torn| *torn <= keep);
         self.repairs.retain(|repair| repair.first <= keep);
         for repair in &mut self.repairs {

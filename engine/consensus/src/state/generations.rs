@@ -135,7 +135,7 @@ impl Generations {
     }
 
     /// Removes everything above `keep`.
-    pub(crate) fn cut(&mut self, keep: Index) {
+    pub(crate) fn truncate(&mut self, keep: Index) {
         assert!(keep <= self.last, "a cut keeps what is there: {keep} of {}", self.last);
         assert!(keep >= self.base.index, "a cut to {keep}, below the base {:?}", self.base);
         let runs = self.runs.partition_point(|run| run.first <= keep);
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!(log.last_within(position(4, 9)), Some(position(4, 4)));
         assert_eq!(log.last_within(position(3, 9)), None);
         assert_eq!(log.last_within(position(6, 3)), None, "that would be entry 2");
-        log.cut(Index(4));
+        log.truncate(Index(4));
         assert_eq!((log.last(), log.generation_at(Index(4))), (position(4, 4), Some(Generation(4))));
         log.push(position(5, 7));
         assert_eq!(log.last_within(position(9, 6)), Some(position(4, 4)));
@@ -255,7 +255,7 @@ mod tests {
     fn a_cut_below_the_base_is_a_bug() {
         let mut log = log(&[1, 1, 1]);
         log.begin_behind(Index(2));
-        log.cut(Index(1));
+        log.truncate(Index(1));
     }
 
     #[test]
@@ -279,7 +279,7 @@ mod tests {
                     0 => {
                         let keep = number.min(model.len() as u64).max(base);
                         model.truncate(keep as usize);
-                        log.cut(Index(keep));
+                        log.truncate(Index(keep));
                     }
                     7 if number % 4 == 0 => {
                         base = (base + number).min(model.len() as u64);

@@ -94,7 +94,7 @@ impl IndexSet {
     }
 
     /// Removes everything above `keep`.
-    pub(crate) fn cut(&mut self, keep: Index) {
+    pub(crate) fn truncate(&mut self, keep: Index) {
         self.remove(keep.next(), Index(u64::MAX));
     }
 }
@@ -113,7 +113,7 @@ mod tests {
                 let (first, last) = (Index(first), Index(first + more));
                 match what {
                     0 => {
-                        ranges.cut(first);
+                        ranges.truncate(first);
                         model.retain(|i| *i <= first.0);
                     }
                     1 => {

@@ -322,8 +322,8 @@ impl Log {
             if self.sessions.apply(entry, self.high_water).is_err()
                 || !self.take_change(entry, change_at(entry.position.index), initial)
             {
-                self.sessions.cut(self.last().index);
-                self.configurations.cut(self.last().index);
+                self.sessions.truncate(self.last().index);
+                self.configurations.truncate(self.last().index);
                 return false;
             }
         }
@@ -388,13 +388,13 @@ impl Log {
 
     /// Removes everything above `keep`.
     pub(crate) fn truncate(&mut self, keep: Index) {
-        self.generations.cut(keep);
-        self.sessions.cut(keep);
-        self.configurations.cut(keep);
-        self.starts.cut(keep);
-        self.size.cut(keep);
+        self.generations.truncate(keep);
+        self.sessions.truncate(keep);
+        self.configurations.truncate(keep);
+        self.starts.truncate(keep);
+        self.size.truncate(keep);
         if let Some(damage) = self.damage.used() {
-            damage.cut(keep);
+            damage.truncate(keep);
         }
     }
 

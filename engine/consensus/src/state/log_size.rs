@@ -124,7 +124,7 @@ impl LogSize {
     }
 
     /// Removes everything above `keep`. Truncated bytes between the last kept sample and the next one stay counted.
-    pub(crate) fn cut(&mut self, keep: Index) {
+    pub(crate) fn truncate(&mut self, keep: Index) {
         while let Some(sample) = self.samples.back().filter(|sample| sample.index > keep) {
             self.end = sample.before;
             self.samples.pop_back();
@@ -308,7 +308,7 @@ mod tests {
     #[test]
     fn cuts_and_a_later_start_are_followed() {
         let mut log_size = log_size(100, LARGE);
-        log_size.cut(Index(50));
+        log_size.truncate(Index(50));
         assert_eq!(
             (log_size.bytes_from(Index(41)), log_size.first_after(ReplicatedMs(9999))),
             (10 * DISTANCE_MIN, Index(51))

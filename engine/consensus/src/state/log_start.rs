@@ -64,7 +64,7 @@ impl LogStarts {
     }
 
     /// Removes everything above `keep`.
-    pub(crate) fn cut(&mut self, keep: Index) {
+    pub(crate) fn truncate(&mut self, keep: Index) {
         while self.pending.back().is_some_and(|(at, _)| *at > keep) {
             self.pending.pop_back();
         }

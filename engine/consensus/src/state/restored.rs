@@ -52,7 +52,7 @@ pub enum RestoreFault {
     },
     /// A truncation at an entry that is not in the log, or of committed entries.
     #[error("cut to {keep:?} of a log that ends at {last:?} with high-water mark {high_water}")]
-    Cut {
+    Truncate {
         /// The last entry to keep.
         keep: Position,
         /// The log's end.
@@ -346,14 +346,14 @@ impl Restored {
     }
 
     /// Replays a truncation of everything above `keep`.
-    pub fn cut(&mut self, keep: Position) {
+    pub fn truncate(&mut self, keep: Position) {
         if self.fault.is_some() {
             return;
         }
         let there = self.log.contains(keep);
         if !there || keep.index < self.log.high_water() {
             let (last, high_water) = (self.log.last(), self.log.high_water());
-            self.fault = Some(RestoreFault::Cut { keep, last, high_water });
+            self.fault = Some(RestoreFault::Truncate { keep, last, high_water });
             return;
         }
         self.log.truncate(keep.index);

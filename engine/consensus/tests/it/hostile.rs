@@ -32,7 +32,7 @@ fn content() -> impl Strategy<Value = EntryMeta> {
         2 => Just(RecordKind::SessionOpen),
         2 => Just(RecordKind::LogStart),
         2 => Just(RecordKind::Configuration),
-        1 => Just(RecordKind::Cut)
+        1 => Just(RecordKind::Truncate)
     ];
     let session = proptest::option::of((number(), number()));
     let key = proptest::option::of(0u128..3);
@@ -76,7 +76,7 @@ fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
                     position: Position::new(Index(at + i), Generation(generation)),
                     prev_generation: Generation(if i == 1 { prev_generation } else { generation }),
                     // Each kind has its own fields and no others.
-                    kind: if content.kind == RecordKind::Cut { RecordKind::Data } else { content.kind },
+                    kind: if content.kind == RecordKind::Truncate { RecordKind::Data } else { content.kind },
                     session: content.session.filter(|_| content.kind == RecordKind::Data),
                     session_key: (content.kind == RecordKind::SessionOpen)
                         .then(|| content.session_key.unwrap_or_default()),

@@ -29,7 +29,7 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
         commits,
         elections,
         crashes,
-        cuts,
+        truncations,
         reads,
         retries,
         snapshots,
@@ -57,7 +57,7 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
         reads_elsewhere: _,
     } = totals;
     println!(
-        "{voters} voters, {count} seeds: {commits} commits, {elections} elections, {crashes} crashes, {cuts} cuts, {reads} reads, {retries} session requests, {snapshots} snapshots, {raised} low-water marks, {starts} log starts, {rotted} rotten entries, {suspects} suspect writes, {decided} decided by denials, {hangs} hung disks, {handed_over} vote requests after a hand-over, {transfers} planned transfers, {aborted} of them aborted, {busy} appends refused meanwhile, {late} late answers, {expired} sessions expired, {reused} sequences used by another, {changes} changes of the members and {unchanged} refused, {left} replicas left and {joined} joined, {joint} leaders in a joint configuration, {begun} logs began behind a base and {recovered} were made whole by one, {installed} snapshots of peers were installed"
+        "{voters} voters, {count} seeds: {commits} commits, {elections} elections, {crashes} crashes, {truncations} cuts, {reads} reads, {retries} session requests, {snapshots} snapshots, {raised} low-water marks, {starts} log starts, {rotted} rotten entries, {suspects} suspect writes, {decided} decided by denials, {hangs} hung disks, {handed_over} vote requests after a hand-over, {transfers} planned transfers, {aborted} of them aborted, {busy} appends refused meanwhile, {late} late answers, {expired} sessions expired, {reused} sequences used by another, {changes} changes of the members and {unchanged} refused, {left} replicas left and {joined} joined, {joint} leaders in a joint configuration, {begun} logs began behind a base and {recovered} were made whole by one, {installed} snapshots of peers were installed"
     );
     // A campaign in which nothing happened proves nothing.
     if short {
@@ -87,7 +87,7 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
         "{hangs} {late} {handed_over}"
     );
     // A partition that begins with one voter has a single log for much of its time.
-    assert!(voters == 1 || cuts > count / 20, "only {cuts} cuts");
+    assert!(voters == 1 || truncations > count / 20, "only {truncations} cuts");
     assert!(!damage || (rotted > 10 * count && suspects > count / 10 && (decided > 0 || spares > 0)));
     assert!(
         voters < 3 || (transfers > count / 2 && aborted > count / 10 && busy > count / 10),
@@ -234,7 +234,7 @@ fn a_seed_replays_exactly() {
             77,
             &mut totals,
         );
-        (totals.commits, totals.elections, totals.crashes, totals.cuts, totals.reads, totals.retries)
+        (totals.commits, totals.elections, totals.crashes, totals.truncations, totals.reads, totals.retries)
     };
     assert_eq!(trace(), trace());
 }

@@ -170,7 +170,7 @@ impl PartitionLog {
     }
 
     /// Forgets every entry above `keep`.
-    pub(crate) fn cut(&mut self, keep: Position, holds: &mut impl Holds) {
+    pub(crate) fn truncate(&mut self, keep: Position, holds: &mut impl Holds) {
         while let Some(span) = self.spans.back().copied().filter(|s| s.first > keep.index) {
             self.spans.pop_back();
             holds.let_go(span.lsn);
@@ -201,7 +201,7 @@ impl PartitionLog {
     /// Forgets all entries and marks. The hard state stays.
     pub(crate) fn clear(&mut self, holds: &mut impl Holds) {
         self.low_water = Index::ZERO;
-        self.cut(Position::ZERO, holds);
+        self.truncate(Position::ZERO, holds);
         (self.high_water, self.high_water_written) = (Index::ZERO, Index::ZERO);
         self.snapshot = Position::ZERO;
         self.runs.clear();
@@ -486,7 +486,7 @@ mod tests {
             log.note(position(index, 1), Lsn(8192 + index * 64), 64, Lsn(8192), &mut holds);
         }
         log.trim(Index(2), &mut holds);
-        log.cut(position(1, 1), &mut holds);
+        log.truncate(position(1, 1), &mut holds);
         assert!(holds.0.is_empty());
     }
 
@@ -509,7 +509,7 @@ mod tests {
                     0 => {
                         let keep = keep.min(model.len() as u64).max(low_water - 1);
                         model.truncate(keep as usize);
-                        log.cut(position(keep, model.last().map_or(0, |m| m.0)), &mut holds);
+                        log.truncate(position(keep, model.last().map_or(0, |m| m.0)), &mut holds);
                     }
                     1 => generation += 1,
                     2 => { batch = lsn + amount * 64; lsn = batch + 128; }

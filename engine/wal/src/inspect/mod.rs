@@ -221,7 +221,7 @@ impl DamagedEntries {
 
 impl Replay for DamagedEntries {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
-    fn cut(&mut self, partition: PartitionId, keep: Position) {
+    fn truncate(&mut self, partition: PartitionId, keep: Position) {
         self.without(partition, keep.index.next(), Index(u64::MAX));
     }
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}

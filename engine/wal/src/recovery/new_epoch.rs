@@ -203,7 +203,7 @@ impl Opening<'_, '_> {
                             RecordKind::Joined | RecordKind::Left | RecordKind::Base => {
                                 rewind(record.partition, Index::ZERO, Some(Generation::ZERO), wal);
                             }
-                            RecordKind::Cut => {
+                            RecordKind::Truncate => {
                                 rewind(record.partition, record.index, Some(record.generation), wal);
                             }
                             RecordKind::Lost | RecordKind::LostConfiguration => {
@@ -236,7 +236,7 @@ impl Opening<'_, '_> {
                             What::Damaged { first, moved: false, .. } => {
                                 rewind(part.partition, first.prev(), None, wal);
                             }
-                            What::Control(record) if record.kind == RecordKind::Cut => {
+                            What::Control(record) if record.kind == RecordKind::Truncate => {
                                 rewind(part.partition, record.index, Some(record.generation), wal);
                             }
                             What::Control(record)

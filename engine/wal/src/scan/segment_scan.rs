@@ -124,7 +124,7 @@ impl SegmentScan {
                     self.entry(&record, lsn, len, batch.lsn, moved > 0);
                     moved = moved.saturating_sub(1);
                 }
-                RecordKind::Cut => self.cut(&record),
+                RecordKind::Truncate => self.truncate(&record),
                 RecordKind::Joined | RecordKind::Left | RecordKind::Base => self.clear(record.partition),
                 _ => {}
             }
@@ -145,7 +145,7 @@ impl SegmentScan {
                     self.entry(&record, lsn, len, Lsn(u64::MAX), moved);
                     self.found.entry(record.partition).or_default().close();
                 }
-                What::Control(record) if record.kind == RecordKind::Cut => self.cut(&record),
+                What::Control(record) if record.kind == RecordKind::Truncate => self.truncate(&record),
                 What::Control(record) if matches!(record.kind, RecordKind::Joined | RecordKind::Left) => {
                     self.clear(record.partition);
                 }
@@ -167,13 +167,13 @@ impl SegmentScan {
         if record.index <= log.last.index {
             // An unreadable range in between held a truncation.
             let before = Position::new(record.index.prev(), record.prev_generation);
-            log.cut(before, &mut Uncounted);
+            log.truncate(before, &mut Uncounted);
         }
         log.note(record.position(), lsn, len, batch, &mut Uncounted);
     }
 
-    fn cut(&mut self, record: &RecordHeader) {
-        self.found.entry(record.partition).or_default().cut(record.position(), &mut Uncounted);
+    fn truncate(&mut self, record: &RecordHeader) {
+        self.found.entry(record.partition).or_default().truncate(record.position(), &mut Uncounted);
     }
 
     fn clear(&mut self, partition: PartitionId) {

@@ -194,7 +194,7 @@ impl State {
     ) -> Result<(), Option<&'static str>> {
         let log = self.partitions.of(record.partition);
         match record.kind {
-            RecordKind::Cut => {
+            RecordKind::Truncate => {
                 if record.index > log.last.index || log.generation_at(record.index) != Some(record.generation)
                 {
                     return Err(Some("a cut does not keep an entry of the log: entries are lost"));
@@ -202,8 +202,8 @@ impl State {
                 if record.index < log.high_water {
                     return Err(Some("a cut goes below the high-water mark"));
                 }
-                log.cut(record.position(), &mut self.files);
-                replay.cut(record.partition, record.position());
+                log.truncate(record.position(), &mut self.files);
+                replay.truncate(record.partition, record.position());
             }
             RecordKind::HardState => {
                 log.generation = record.generation;

@@ -8,7 +8,7 @@ pub trait Replay {
     /// An entry that follows the partition's last one.
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]);
     /// A truncation, which removes every entry above `keep`.
-    fn cut(&mut self, partition: PartitionId, keep: Position);
+    fn truncate(&mut self, partition: PartitionId, keep: Position);
     /// A hard state: generation and vote.
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>);
     /// The bytes of entries are damaged. Either they follow the partition's last one, or they are in the log
@@ -29,12 +29,12 @@ pub trait Replay {
     /// except the hard state.
     fn joined(&mut self, partition: PartitionId, added: Position) {
         let _ = added;
-        self.cut(partition, Position::ZERO);
+        self.truncate(partition, Position::ZERO);
     }
     /// The end of the replica that the entry `added` had added. Everything is discarded, except the hard state.
     fn left(&mut self, partition: PartitionId, added: Position) {
         let _ = added;
-        self.cut(partition, Position::ZERO);
+        self.truncate(partition, Position::ZERO);
     }
     /// The removal of the replica that the entry `added` had added. Its entries stay in the WAL, and their marks,
     /// copies and damage are still replayed.
@@ -47,7 +47,7 @@ pub trait Replay {
     fn base(&mut self, partition: PartitionId, start: Position, keeps: bool, base: Option<&[u8]>) {
         let _ = base;
         if !keeps {
-            self.cut(partition, Position::ZERO);
+            self.truncate(partition, Position::ZERO);
         }
         self.low_water(partition, start.index.next());
     }

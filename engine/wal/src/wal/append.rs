@@ -175,12 +175,17 @@ impl Wal {
     /// # Panics
     /// If `keep` is not an entry of the log, or below the partition's high-water mark, or
     /// the ticket does not rise.
-    pub fn append_cut(&mut self, ticket: Ticket, partition: PartitionId, keep: Position) -> Result<(), Busy> {
+    pub fn append_truncation(
+        &mut self,
+        ticket: Ticket,
+        partition: PartitionId,
+        keep: Position,
+    ) -> Result<(), Busy> {
         let header = RecordHeader {
             index: keep.index,
             generation: keep.generation,
             cluster: self.core.options.cluster_tag,
-            ..RecordHeader::new(RecordKind::Cut, partition)
+            ..RecordHeader::new(RecordKind::Truncate, partition)
         };
         self.append_control(ticket, &header, |log, files| {
             assert!(keep.index <= log.last.index, "a cut keeps an entry of the log");
@@ -191,7 +196,7 @@ impl Wal {
             );
             assert!(keep.index.next() >= log.low_water, "what is not kept any more was never to be cut");
             assert!(keep.index >= log.high_water, "nothing at or below the high-water mark is ever cut");
-            log.cut(keep, files);
+            log.truncate(keep, files);
         })
     }
 

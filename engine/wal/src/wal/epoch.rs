@@ -61,7 +61,7 @@ impl Wal {
         let core = &mut self.core;
         if let Some(log) = core.partitions.get_mut(partition) {
             let generation = generation.or_else(|| log.generation_at(keep)).unwrap_or_default();
-            log.cut(Position::new(keep, generation), &mut core.files);
+            log.truncate(Position::new(keep, generation), &mut core.files);
         }
     }
 
@@ -102,7 +102,7 @@ impl Wal {
             return true;
         }
         match record.kind {
-            RecordKind::Cut => log.cut(record.position(), &mut core.files),
+            RecordKind::Truncate => log.truncate(record.position(), &mut core.files),
             RecordKind::LowWater => log.trim(record.index, &mut core.files),
             RecordKind::Joined | RecordKind::Left => log.clear(&mut core.files),
             RecordKind::Base => log.begin_behind(record.position(), &mut core.files),

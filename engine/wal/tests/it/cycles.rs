@@ -96,7 +96,7 @@ fn script(rig: &mut Rig) {
         |r| r.drain(),
         |r| _ = r.records(1, &[(2, vec![4; 50]), (3, vec![5; 5000])]),
         |r| r.drain(),
-        |r| _ = r.cut(1, 1).and_then(|()| r.records(1, &[(3, vec![6; 70])])),
+        |r| _ = r.truncate(1, 1).and_then(|()| r.records(1, &[(3, vec![6; 70])])),
         |r| r.mark(0, 1),
         |r| r.drain(),
         |r| r.rest(Duration::from_millis(120)),
@@ -207,7 +207,7 @@ fn every_crash_point_with_four_batches_in_flight() {
             }
             let _ = rig.entry(u64::from(i % 3), &vec![i; 1500]);
             if i == 7 {
-                let _ = rig.cut(1, 1);
+                let _ = rig.truncate(1, 1);
             }
             rig.flush();
         }

@@ -20,7 +20,7 @@ fn closed_wal(seed: u64) -> Rig {
         rig.drain();
     }
     rig.hard_state(1, 5, 3).unwrap();
-    rig.cut(1, 4).unwrap();
+    rig.truncate(1, 4).unwrap();
     rig.drain();
     rig.mark(0, 3);
     rig.rest(Duration::from_millis(130));
@@ -441,7 +441,7 @@ fn a_suspect_tail_of_a_quorum_member_is_kept_as_lost() {
     // A lost entry that is truncated no longer counts.
     let mut rig = suspect_tail(Rig::new(11, whole()));
     rig.open().unwrap();
-    rig.cut(0, 1).unwrap();
+    rig.truncate(0, 1).unwrap();
     rig.entry(0, &[4; 10]).unwrap();
     rig.drain();
     rig.close();

@@ -18,7 +18,7 @@ impl Replay for Entries {
         assert_eq!(partition, PARTITION);
         self.0.push((meta.position.index.0, payload.to_vec()));
     }
-    fn cut(&mut self, _: PartitionId, keep: Position) {
+    fn truncate(&mut self, _: PartitionId, keep: Position) {
         self.0.truncate(keep.index.0 as usize);
     }
     fn hard_state(&mut self, _: PartitionId, generation: Generation, _: Option<NodeId>) {

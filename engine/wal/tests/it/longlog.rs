@@ -59,7 +59,7 @@ fn old_segments_are_read_by_their_summaries() {
     assert!(rig.check_all());
     // A truncation reaches into old segments, and the entries appended after it are found.
     rig.hard_state(0, 2, 1).unwrap();
-    rig.cut(0, 5).unwrap();
+    rig.truncate(0, 5).unwrap();
     stream(&mut rig, 1, 3, 1 << 40);
     assert!(rig.check_all());
     rig.world.crash(NODE);

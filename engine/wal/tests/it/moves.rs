@@ -78,7 +78,7 @@ fn what_is_gone_when_it_is_put_is_dropped() {
 
     let copies = read(&mut rig, 0, 1, 5);
     rig.hard_state(0, 2, 1).unwrap();
-    rig.cut(0, 3).unwrap();
+    rig.truncate(0, 3).unwrap();
     assert_eq!(put(&mut rig, 0, &copies), 3, "4 and 5 are cut, if only in the growing batch");
     rig.drain();
     // An entry of another generation takes the place of one that was read.
@@ -165,7 +165,7 @@ fn every_crash_point_of_putting_copies() {
             return;
         }
         assert_eq!(put(rig, 0, copies), 3, "a copy of a copy");
-        if rig.cut(0, 3).and_then(|()| rig.entry(0, &[50; 600])).is_ok() && put_durably(rig) {
+        if rig.truncate(0, 3).and_then(|()| rig.entry(0, &[50; 600])).is_ok() && put_durably(rig) {
             rig.rest(Duration::from_millis(20));
         }
     };

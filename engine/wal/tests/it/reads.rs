@@ -82,7 +82,7 @@ fn a_cut_that_races_a_read_wins() {
     let (all, gone) = (rig.start_read(0, 1, 20, 1 << 20), rig.start_read(0, 8, 12, 1 << 20));
     assert_eq!(rig.wal().stats().reads, 2);
     rig.hard_state(0, 2, 0).unwrap();
-    rig.cut(0, 5).unwrap();
+    rig.truncate(0, 5).unwrap();
     for i in 0..3u8 {
         rig.entry(0, &[100 + i; 50]).unwrap();
     }

@@ -35,7 +35,7 @@ fn long_wal_of(seed: u64, options: &Options) -> Rig {
         rig.drain();
         match i {
             30 => rig.hard_state(0, 3, 2).unwrap(),
-            60 => rig.cut(1, 15).unwrap(),
+            60 => rig.truncate(1, 15).unwrap(),
             80 => rig.hard_state(1, 5, 0).unwrap(),
             90 => {
                 rig.mark(2, 60);
@@ -476,7 +476,7 @@ fn a_summary_of_a_segment_with_an_unreadable_cut() {
     let mut rig = long_wal(&options);
     rig.close();
     let summed = summaries(&mut rig);
-    let cut = all.iter().find(|batch| batch.kinds.contains(&RecordKind::Cut)).unwrap();
+    let cut = all.iter().find(|batch| batch.kinds.contains(&RecordKind::Truncate)).unwrap();
     let (_, places) = summed.iter().find(|(base, _)| segment(**base) == cut.file).expect("it is summed up");
     for place in [9, 128 + 9, cut.footer + 10] {
         let mut rig = long_wal(&options);

@@ -32,7 +32,7 @@ pub(crate) struct Decided {
     denials: BTreeMap<Denied, BTreeSet<Member>>,
     /// The number of candidates that truncated their log in the generation that they were elected for. No other node
     /// leads that generation.
-    pub(crate) cut: u64,
+    pub(crate) truncated: u64,
     /// The number of candidates that became leader with the damaged entry repaired.
     pub(crate) healed: u64,
 }
@@ -65,7 +65,7 @@ impl Decided {
             && (seen.life, seen.generation) == (life, generation)
         {
             let there = replica.log().generation_at(seen.lost.index) == Some(seen.lost.generation);
-            self.cut += u64::from(!there);
+            self.truncated += u64::from(!there);
             self.healed += u64::from(there && replica.is_leader());
             // The first truncated entry may be an earlier one that was found damaged only in this turn.
             let denied = |first: Index| {

@@ -67,9 +67,9 @@ pub(crate) struct Disk {
     retain_before: u64,
     /// The lowest index kept in each partition by truncations that this opening found and that were not known to be
     /// durable.
-    cuts: BTreeMap<u64, u64>,
+    truncations: BTreeMap<u64, u64>,
     /// Truncations behind `retain_before` that were known to be durable.
-    known_cuts: BTreeSet<u64>,
+    known_truncations: BTreeSet<u64>,
     /// The entries that each base stands for, by the hash of the base's record.
     bases: BTreeMap<u64, Vec<(Stored, bool)>>,
     /// The records with which a peer's base replaced damaged or forgotten entries.
@@ -293,13 +293,13 @@ impl Disk {
             return Ok(());
         }
         let prefix = self.bases.get(&record.hash).filter(|_| record.kind == kind::BASE);
-        if record.kind == kind::CUT || prefix.is_some() {
+        if record.kind == kind::TRUNCATE || prefix.is_some() {
             let kept = |log: &DurableLog| prefix.map_or(index, |prefix| log.shared(prefix));
             // A truncation that was in progress at a crash shows only when the WAL is reopened.
-            let found = self.before.as_ref().filter(|_| !self.known_cuts.contains(&record.hash));
+            let found = self.before.as_ref().filter(|_| !self.known_truncations.contains(&record.hash));
             if let Some(old) = found.map(|before| before.get(&partition).unwrap_or(&EMPTY)) {
                 let index = kept(old);
-                let least = self.cuts.entry(partition).or_insert(index);
+                let least = self.truncations.entry(partition).or_insert(index);
                 *least = index.min(*least);
                 if let Some(generation) = old.generation_at(index + 1) {
                     self.removed.push(Removed { partition, index: index + 1, generation });
@@ -378,10 +378,10 @@ impl Disk {
             }
         }
         self.retain_before = prev_epoch_end;
-        self.cuts.clear();
-        let cuts = |kind| matches!(kind, kind::CUT | kind::BASE);
-        let behind = self.written.iter().filter(|w| w.lsn >= prev_epoch_end && cuts(w.record.kind));
-        self.known_cuts = behind.map(|w| w.record.hash).collect();
+        self.truncations.clear();
+        let truncations = |kind| matches!(kind, kind::TRUNCATE | kind::BASE);
+        let behind = self.written.iter().filter(|w| w.lsn >= prev_epoch_end && truncations(w.record.kind));
+        self.known_truncations = behind.map(|w| w.record.hash).collect();
         Ok(())
     }
 
@@ -419,7 +419,7 @@ impl Disk {
             if new.replica != old.replica {
                 continue; // The replica was being removed when the process ended.
             }
-            let must = self.cuts.get(partition).map_or(old.last(), |kept| old.last().min(*kept));
+            let must = self.truncations.get(partition).map_or(old.last(), |kept| old.last().min(*kept));
             // A base also stands for entries that were lost on this disk.
             let lost: BTreeSet<u64> =
                 if new.base > old.base { old.lost().collect() } else { BTreeSet::new() };
@@ -595,8 +595,11 @@ mod tests {
         log.write(vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)])
             .unwrap();
         let proven = log.at;
-        log.open(proven, vec![record(kind::HARD_STATE, 0, 2, 0), record(kind::CUT, 1, 1, 0), entry(2, 2, 1)])
-            .unwrap();
+        log.open(
+            proven,
+            vec![record(kind::HARD_STATE, 0, 2, 0), record(kind::TRUNCATE, 1, 1, 0), entry(2, 2, 1)],
+        )
+        .unwrap();
         assert_eq!(log.disk.log(0).last(), 2);
         let removed: Vec<_> = log.disk.removed.iter().map(|r| (r.index, r.generation)).collect();
         assert!(removed.contains(&(2, 1)), "{removed:?}");

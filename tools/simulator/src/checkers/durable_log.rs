@@ -203,7 +203,7 @@ impl DurableLog {
                 self.hard_state = (record.generation, record.index);
                 Ok(())
             }
-            kind::CUT => {
+            kind::TRUNCATE => {
                 let keep = usize::try_from(record.index).unwrap_or(usize::MAX);
                 self.entries.truncate(keep);
                 self.configured.retain(|(index, _)| *index <= record.index);

@@ -249,7 +249,7 @@ impl Checkers {
     /// Returns how often a candidate truncated damaged entries that the others denied, and how often it led with them
     /// repaired.
     pub(crate) fn decided(&self) -> (u64, u64) {
-        (self.decided.cut, self.decided.healed)
+        (self.decided.truncated, self.decided.healed)
     }
 
     /// Returns the number of committed membership changes.
@@ -289,11 +289,11 @@ impl Checkers {
         }
         for shard in 0..node.shards {
             let Some(disk) = disks.get_mut(&(id, shard)) else { continue };
-            for cut in std::mem::take(&mut disk.removed) {
+            for truncated in std::mem::take(&mut disk.removed) {
                 if alone.is_some() {
                     continue; // `Alone` checks committed entries itself.
                 }
-                commits.removed(id, cut.partition, cut.index, cut.generation)?;
+                commits.removed(id, truncated.partition, truncated.index, truncated.generation)?;
             }
             disk.given_up(node.take_released(shard));
             let epoch = node.life_of(shard).1;

@@ -33,9 +33,9 @@ pub(crate) fn compare(
                 kind::HARD_STATE => {
                     hard_states.insert(record.partition, (record.generation, record.index));
                 }
-                kind::CUT => {
-                    let cut = (record.partition, record.index + 1)..=(record.partition, u64::MAX);
-                    entries.extract_if(cut, |_, _| true).for_each(drop);
+                kind::TRUNCATE => {
+                    let truncated = (record.partition, record.index + 1)..=(record.partition, u64::MAX);
+                    entries.extract_if(truncated, |_, _| true).for_each(drop);
                 }
                 kind::JOINED | kind::LEFT | kind::BASE => {
                     entries.retain(|(partition, _), _| *partition != record.partition)

@@ -604,7 +604,7 @@ impl Words<'_> {
     fn kind(&mut self, odd: bool) -> RecordKind {
         if odd {
             let kinds = [
-                RecordKind::Cut,
+                RecordKind::Truncate,
                 RecordKind::HardState,
                 RecordKind::LowWater,
                 RecordKind::Moved,
@@ -612,7 +612,7 @@ impl Words<'_> {
                 // Its payload names no members.
                 RecordKind::Configuration,
             ];
-            return *self.random.pick(&kinds).unwrap_or(&RecordKind::Cut);
+            return *self.random.pick(&kinds).unwrap_or(&RecordKind::Truncate);
         }
         match self.random.below(8) {
             0 => RecordKind::Noop,

@@ -107,7 +107,7 @@ fn from_log<T>(
         let log = logs.entry(header.partition.get()).or_default();
         match header.kind {
             RecordKind::Data => drop(log.insert(header.index.get(), keep(payload))),
-            RecordKind::Cut => drop(log.split_off(&header.index.next().get())),
+            RecordKind::Truncate => drop(log.split_off(&header.index.next().get())),
             _ => {}
         }
     })

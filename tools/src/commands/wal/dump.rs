@@ -133,7 +133,7 @@ enum Line {
 #[serde(untagged)]
 enum Control {
     HardState { promised_generation: u64, vote_for: Option<u64> },
-    Cut { keeps_index: u64, keeps_generation: u64 },
+    Truncate { keeps_index: u64, keeps_generation: u64 },
     HighWater { high_water: u64 },
     LowWater { first_kept: u64 },
     SnapshotMark { covers_index: u64, covers_generation: u64 },
@@ -150,7 +150,7 @@ impl Control {
                 promised_generation: generation,
                 vote_for: (index != 0).then_some(index),
             },
-            RecordKind::Cut => Control::Cut { keeps_index: index, keeps_generation: generation },
+            RecordKind::Truncate => Control::Truncate { keeps_index: index, keeps_generation: generation },
             RecordKind::HighWater => Control::HighWater { high_water: index },
             RecordKind::LowWater => Control::LowWater { first_kept: index },
             RecordKind::SnapshotMark => {
@@ -187,7 +187,7 @@ impl std::fmt::Display for Control {
             Control::HardState { promised_generation, vote_for: Some(node) } => {
                 write!(f, "generation {promised_generation}, {}", super::vote(*node))
             }
-            Control::Cut { keeps_index, keeps_generation } => {
+            Control::Truncate { keeps_index, keeps_generation } => {
                 write!(f, "keeps up to index {keeps_index} of generation {keeps_generation}")
             }
             Control::HighWater { high_water } => write!(f, "committed up to index {high_water} at least"),

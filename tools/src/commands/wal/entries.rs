@@ -41,7 +41,7 @@ pub(super) fn take(logs: &mut Logs, header: &RecordHeader) {
     let of = |logs| BTreeMap::entry(logs, header.partition).or_insert_with(Entries::default);
     match header.kind {
         kind if kind.is_entry() => Entries::put(of(logs), header),
-        RecordKind::Cut => Entries::cut(of(logs), header.index),
+        RecordKind::Truncate => Entries::truncate(of(logs), header.index),
         // A new replica begins or the old one is deleted, so earlier entries are gone.
         RecordKind::Joined | RecordKind::Left => *of(logs) = Entries::default(),
         RecordKind::Base => {
@@ -86,7 +86,7 @@ impl Entries {
         self.last = self.last.max(header.index);
     }
 
-    fn cut(&mut self, keep: Index) {
+    fn truncate(&mut self, keep: Index) {
         let (chunk, at) = place(keep.next());
         drop(self.chunks.split_off(&(chunk + u64::from(at > 0))));
         if at > 0
@@ -146,7 +146,7 @@ mod tests {
             take(&mut logs, &entry(index, 1, 0));
         }
         for (keep, left) in [(2500, 2500), (2048, 2048), (2047, 2047), (1000, 1000)] {
-            take(&mut logs, &control(RecordKind::Cut, keep));
+            take(&mut logs, &control(RecordKind::Truncate, keep));
             assert_eq!(
                 (indexes(&logs[&PartitionId(0)]).len(), logs[&PartitionId(0)].last),
                 (left, Index(keep))

@@ -104,7 +104,8 @@ enum Step {
     /// A file that is not part of the WAL is removed.
     RemoveFile { file: String, why: &'static str },
     /// The WAL's own recovery truncates the tail, as the next start would.
-    CutTail { file: String, offset: u64, verdict: String, bytes: u64, text: String },
+    #[serde(rename = "cut_tail")]
+    TruncateTail { file: String, offset: u64, verdict: String, bytes: u64, text: String },
 }
 
 /// A problem that this command does not repair.
@@ -219,7 +220,7 @@ impl Plan {
         let spares = names.iter().filter(|name| name.starts_with("free-") && name.ends_with(".wal")).count();
         let shard = dir.file_name().and_then(|name| name.to_str()?.strip_prefix("shard-")?.parse().ok());
         let Some((shard, formed)) = shard.zip(identity.formed.as_ref()) else { return Ok(()) };
-        self.steps.push(Step::CutTail {
+        self.steps.push(Step::TruncateTail {
             file: finding.file.display().to_string(),
             offset: finding.offset,
             verdict: finding.verdict.to_string(),
@@ -252,7 +253,7 @@ impl Plan {
             match step {
                 Step::RewriteHeader { copy } => drop(touched.insert(copy.file.clone())),
                 Step::RemoveFile { file, .. } => drop(touched.insert(file.into())),
-                Step::CutTail { .. } => {}
+                Step::TruncateTail { .. } => {}
             }
         }
         touched.extend(self.recovery.iter().flat_map(|recovery| recovery.touched.clone()));
@@ -271,7 +272,7 @@ impl Plan {
                     fg.run(Op::Remove { path: file.into() }).map_err(failed)?;
                     fg.run(Op::SyncDir { path: dir.to_owned() }).map_err(failed)?;
                 }
-                Step::CutTail { .. } => {}
+                Step::TruncateTail { .. } => {}
             }
         }
         if let Some(recovery) = &self.recovery {
@@ -326,7 +327,7 @@ impl std::fmt::Display for Step {
                 )
             }
             Step::RemoveFile { file, why } => write!(f, "remove {file}: {why}"),
-            Step::CutTail { text, .. } => write!(f, "cut the tail, as the next start would: {text}"),
+            Step::TruncateTail { text, .. } => write!(f, "cut the tail, as the next start would: {text}"),
         }
     }
 }
@@ -351,7 +352,7 @@ struct Quiet;
 
 impl Replay for Quiet {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
-    fn cut(&mut self, _: PartitionId, _: Position) {}
+    fn truncate(&mut self, _: PartitionId, _: Position) {}
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn damaged(&mut self, _: PartitionId, _: Lost) {}
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}

@@ -37,7 +37,8 @@ enum Kind {
     #[value(name = "promise")]
     HardState,
     /// Truncation of the entries after an index, because the leader has others
-    Cut,
+    #[value(name = "cut")]
+    Truncate,
     /// Commit index as of that moment
     HighWater,
     /// First entry that the node keeps
@@ -73,7 +74,7 @@ impl Kind {
             Kind::SessionOpen => kind == RecordKind::SessionOpen,
             Kind::Configuration => kind == RecordKind::Configuration,
             Kind::HardState => kind == RecordKind::HardState,
-            Kind::Cut => kind == RecordKind::Cut,
+            Kind::Truncate => kind == RecordKind::Truncate,
             Kind::HighWater => kind == RecordKind::HighWater,
             Kind::LowWater => kind == RecordKind::LowWater,
             Kind::SnapshotMark => kind == RecordKind::SnapshotMark,
@@ -114,7 +115,7 @@ impl Selection {
         }
         let index = record.index.get();
         match record.kind {
-            RecordKind::Cut => index < to,
+            RecordKind::Truncate => index < to,
             RecordKind::HighWater | RecordKind::LowWater | RecordKind::SnapshotMark => {
                 (from..=to).contains(&index)
             }
@@ -140,7 +141,7 @@ mod tests {
         assert!(!all.has(&record(RecordKind::Pad, 1, 0)));
         let some = Selection {
             partitions: vec![1, 2],
-            kinds: vec![Kind::Entry, Kind::Cut],
+            kinds: vec![Kind::Entry, Kind::Truncate],
             from: Some(5),
             to: Some(7),
         };
@@ -161,7 +162,7 @@ mod tests {
     fn a_cut_concerns_what_it_may_have_removed() {
         let some = Selection { from: Some(5), to: Some(7), ..Selection::default() };
         for (keep, shown) in [(1, true), (4, true), (6, true), (7, false), (9, false)] {
-            assert_eq!(some.has(&record(RecordKind::Cut, 1, keep)), shown, "keeps {keep}");
+            assert_eq!(some.has(&record(RecordKind::Truncate, 1, keep)), shown, "keeps {keep}");
         }
         assert!(!some.has(&record(RecordKind::HardState, 1, 6)), "its index is a node");
     }

@@ -31,7 +31,7 @@ fn the_log_is_replayed() {
     let mut r = two_entries();
     r.high_water(Index(1));
     r.hard_state(Generation(4), None);
-    r.cut(Position::new(Index(1), Generation(1)));
+    r.truncate(Position::new(Index(1), Generation(1)));
     r.entry(&entry(2, 4, 1));
     assert_eq!(r.check(), Ok(()));
     assert_eq!(r.last(), Position::new(Index(2), Generation(4)));
@@ -52,17 +52,17 @@ fn a_mark_may_come_before_its_entries_but_not_without_them() {
 /// The committed entry at its index is another one, which sets no log start.
 #[test]
 fn a_log_start_that_was_cut_does_not_count() {
-    for cut in [false, true] {
+    for truncated in [false, true] {
         let mut r = two_entries();
         r.entry(&EntryMeta { kind: RecordKind::LogStart, log_start: Some(Index(2)), ..entry(3, 1, 1) });
-        if cut {
-            r.cut(Position::new(Index(2), Generation(1)));
+        if truncated {
+            r.truncate(Position::new(Index(2), Generation(1)));
             r.hard_state(Generation(2), None);
             r.entry(&entry(3, 2, 1));
         }
         r.high_water(Index(3));
         assert_eq!(r.check(), Ok(()));
-        assert_eq!(r.log.starts().committed(), if cut { Index::ZERO } else { Index(2) });
+        assert_eq!(r.log.starts().committed(), if truncated { Index::ZERO } else { Index(2) });
     }
 }
 
@@ -79,7 +79,7 @@ fn lost_entries_keep_their_places_until_they_are_cut_or_found() {
     r.entry(&entry(5, 1, 1));
     r.hard_state(Generation(2), None);
     r.suspect(range(6, 6, 2));
-    r.cut(Position::new(Index(5), Generation(1)));
+    r.truncate(Position::new(Index(5), Generation(1)));
     assert!(r.log.damage().contains(Index(4)) && !r.log.damage().contains(Index(6)));
     r.moved(&entry(4, 1, 1), &[]);
     r.moved(&entry(5, 1, 1), &[]); // not damaged
@@ -130,13 +130,13 @@ fn each_contradiction_is_named() {
         RestoreFault::HardState { .. }
     ));
     let keep = |i, g| Position::new(Index(i), Generation(g));
-    assert!(matches!(faulty(&|r| r.cut(keep(3, 1))), RestoreFault::Cut { .. }));
-    assert!(matches!(faulty(&|r| r.cut(keep(1, 2))), RestoreFault::Cut { .. }));
+    assert!(matches!(faulty(&|r| r.truncate(keep(3, 1))), RestoreFault::Truncate { .. }));
+    assert!(matches!(faulty(&|r| r.truncate(keep(1, 2))), RestoreFault::Truncate { .. }));
     let below_mark = |r: &mut Restored| {
         r.high_water(Index(2));
-        r.cut(keep(1, 1));
+        r.truncate(keep(1, 1));
     };
-    assert!(matches!(faulty(&below_mark), RestoreFault::Cut { .. }));
+    assert!(matches!(faulty(&below_mark), RestoreFault::Truncate { .. }));
 }
 
 #[test]

@@ -110,7 +110,7 @@ impl Fences {
     }
 
     /// Undoes the changes of entries above `keep`.
-    pub(super) fn cut(&mut self, keep: Index) {
+    pub(super) fn truncate(&mut self, keep: Index) {
         while let Some(raise) = self.raises.back().filter(|raise| raise.index > keep).copied() {
             self.raises.pop_back();
             match raise.before {

@@ -353,14 +353,14 @@ impl Sessions {
 
     /// Undoes all entries above `keep`. `keep` is at or above every high-water mark given to [`Sessions::apply`], so
     /// none of these entries was forgotten.
-    pub(crate) fn cut(&mut self, keep: Index) {
+    pub(crate) fn truncate(&mut self, keep: Index) {
         let keep = keep.max(self.forgotten); // what was adopted is committed
         let before = self.sessions.len();
         self.sessions.retain(|id, _| id.0 <= keep.0);
-        self.unknown.cut(keep);
-        self.time.cut(keep);
-        self.fences.cut(keep);
-        self.sessions.values_mut().for_each(|session| session.cut(keep));
+        self.unknown.truncate(keep);
+        self.time.truncate(keep);
+        self.fences.truncate(keep);
+        self.sessions.values_mut().for_each(|session| session.truncate(keep));
         // Drop sessions that were known only from the truncated entries.
         self.sessions
             .retain(|_, session| session.key.is_some() || !session.runs.is_empty() || session.forgotten > 0);
@@ -404,7 +404,7 @@ impl Sessions {
         };
         (known && self.forgotten <= index && self.sessions.iter().all(told)).then(|| {
             let mut table = self.clone();
-            table.cut(index);
+            table.truncate(index);
             table
         })
     }
@@ -528,7 +528,7 @@ mod tests {
         interleaved(&mut sessions, 3001, 3001, Index(6002));
         assert_eq!(at(&sessions, 1, 1), Standing::TooOld);
         assert_eq!(at(&sessions, 1, 3001), Standing::At(Index(6003)));
-        sessions.cut(Index(6002));
+        sessions.truncate(Index(6002));
         assert_eq!(at(&sessions, 1, 3001), Standing::Next);
         assert_eq!(at(&sessions, 1, 3000), Standing::At(Index(6001)));
     }
@@ -545,7 +545,7 @@ mod tests {
         assert_eq!(standing(101, 5), Standing::At(Index(102)));
         assert_eq!(standing(101, 6), Standing::Reused(Index(102)));
         let mut cut = sessions.clone();
-        cut.cut(Index(last - 50));
+        cut.truncate(Index(last - 50));
         assert_eq!(at(&cut, 1, last - 50), Standing::Next);
         assert_eq!(
             cut.standing(request(1, last - 51), ReplicatedMs(0), 6),
@@ -585,7 +585,7 @@ mod tests {
                     0 => {
                         let keep = (log.len() as u64).saturating_sub(number);
                         log.truncate(keep as usize);
-                        sessions.cut(Index(keep));
+                        sessions.truncate(Index(keep));
                         now = log.last().map_or(0, |e| e.timestamp.0);
                         None
                     }

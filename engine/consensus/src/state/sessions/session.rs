@@ -97,7 +97,7 @@ impl Session {
     }
 
     /// Undoes all entries above `keep`.
-    pub(super) fn cut(&mut self, keep: Index) {
+    pub(super) fn truncate(&mut self, keep: Index) {
         let before = self.next();
         while let Some(run) = self.runs.back_mut().filter(|run| run.last_index() > keep.0) {
             if run.index > keep.0 {
@@ -108,7 +108,7 @@ impl Session {
         }
         let gone = usize::try_from(before - self.next()).unwrap_or(usize::MAX);
         self.sums.truncate(self.sums.len().saturating_sub(gone));
-        self.used.cut(keep);
+        self.used.truncate(keep);
     }
 
     /// Forgets the indexes of all but the newest `count` sequences. All sequences must be known and committed.

@@ -54,7 +54,7 @@ impl Times {
     }
 
     /// Removes everything above `keep`.
-    pub(super) fn cut(&mut self, keep: Index) {
+    pub(super) fn truncate(&mut self, keep: Index) {
         while self.0.back().is_some_and(|(at, _)| *at > keep) {
             self.0.pop_back();
         }
@@ -130,7 +130,7 @@ mod tests {
             prop_assert_eq!(&of(&shuffled), &times);
             prop_assert_eq!(times.last(), log.last().map(|(_, stamp, _)| *stamp));
             log.retain(|(index, ..)| index.0 <= keep);
-            times.cut(Index(keep));
+            times.truncate(Index(keep));
             prop_assert_eq!(&times, &of(&log));
             prop_assert_eq!(times.at(Index(keep)).map(|(_, s)| s), log.last().map(|(_, stamp, _)| *stamp));
         }

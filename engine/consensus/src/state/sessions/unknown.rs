@@ -398,7 +398,7 @@ mod tests {
             log in log(),
             lost in proptest::collection::vec(1u64..60, 1..12),
             early in 0usize..12,
-            cut in proptest::option::of(0u64..60),
+            truncated in proptest::option::of(0u64..60),
         ) {
             let mut log = log;
             let mut lost: Vec<u64> = lost.into_iter().filter(|i| *i <= log.len() as u64).collect();
@@ -406,9 +406,9 @@ mod tests {
             for index in lost.drain(..early.min(lost.len())) {
                 sessions.patch(&log[index as usize - 1], Index::ZERO).unwrap();
             }
-            if let Some(keep) = cut.filter(|keep| *keep <= log.len() as u64) {
+            if let Some(keep) = truncated.filter(|keep| *keep <= log.len() as u64) {
                 log.truncate(keep as usize);
-                sessions.cut(Index(keep));
+                sessions.truncate(Index(keep));
                 lost.retain(|i| *i <= keep);
             }
             for index in lost {
@@ -470,7 +470,7 @@ mod tests {
             prop_assert_eq!(&read, &table);
             let keep = keep.max(high_water.0).min(last.0);
             log.truncate(keep as usize);
-            table.cut(Index(keep));
+            table.truncate(Index(keep));
             prop_assert!(holds(&table, &log), "{table:?}");
         }
 

@@ -77,7 +77,7 @@ pub struct Totals {
     pub commits: u64,
     pub elections: u64,
     pub crashes: u64,
-    pub cuts: u64,
+    pub truncations: u64,
     pub reads: u64,
     /// The reads that non-leaders served.
     pub reads_elsewhere: u64,
@@ -569,7 +569,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
     }
     totals.commits += world.checker.committed_index().0;
     totals.elections += world.checker.elections;
-    totals.cuts += world.checker.cuts;
+    totals.truncations += world.checker.truncations;
     totals.decided += world.decided;
     totals.handed_over += world.handed_over;
     totals.left += world.left;

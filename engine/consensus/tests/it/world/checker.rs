@@ -40,7 +40,7 @@ pub struct Checker {
     /// New configuration entries that are not checked yet.
     changes: Vec<Stored>,
     pub elections: u64,
-    pub cuts: u64,
+    pub truncations: u64,
     /// Elections of leaders in a joint configuration.
     pub joint: u64,
     /// Whether a disk was rolled back. Before that, no replica can have lost confirmed entries.
@@ -64,7 +64,7 @@ impl Checker {
             seen: (1..=voters + spares).map(|id| (id, Seen::default())).collect(),
             changes: Vec::new(),
             elections: 0,
-            cuts: 0,
+            truncations: 0,
             joint: 0,
             rolled_back: false,
         }
@@ -206,8 +206,8 @@ impl Checker {
     }
 
     /// Checks a truncation that a node is about to make.
-    pub fn cut(&mut self, id: u64, keep: Position, disk: &Disk, event: &str) {
-        self.cuts += 1;
+    pub fn truncate(&mut self, id: u64, keep: Position, disk: &Disk, event: &str) {
+        self.truncations += 1;
         let mark = self.seen[&id].high_water;
         assert!(keep.index >= mark, "invariant 8, {event}: node {id} cuts to {keep:?}, its mark is {mark}");
         for entry in &disk.log()[usize::try_from(keep.index.0).unwrap()..] {
@@ -230,7 +230,7 @@ impl Checker {
         let same = disk.log().iter().zip(prefix).take_while(|(a, b)| a == b).count();
         if same < disk.log().len() {
             let keep = same.checked_sub(1).map_or(Position::ZERO, |at| prefix[at].meta.position);
-            self.cut(id, keep, disk, event);
+            self.truncate(id, keep, disk, event);
         }
     }
 

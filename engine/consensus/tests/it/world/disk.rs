@@ -44,7 +44,7 @@ impl Stored {
 pub enum DiskOp {
     Append(Vec<Stored>),
     HardState(Generation, Option<NodeId>),
-    Cut(Position),
+    Truncate(Position),
     /// Bytes of damaged entries, written back.
     Repair(Vec<Stored>),
     HighWater(Index),
@@ -121,7 +121,7 @@ fn apply(log: &mut Vec<Stored>, op: &DiskOp) {
                 log.push(entry.clone());
             }
         }
-        DiskOp::Cut(keep) => {
+        DiskOp::Truncate(keep) => {
             log.truncate(usize::try_from(keep.index.0).unwrap());
             assert_eq!(log.last().map_or(Position::ZERO, |e| e.meta.position), *keep, "a cut names its end");
         }
@@ -218,7 +218,7 @@ impl Disk {
                 assert!(*first >= self.low_water, "invariant 2: low-water {first} after {}", self.low_water);
                 self.low_water = *first;
             }
-            DiskOp::Cut(keep) => self.damaged.retain(|i| *i <= keep.index.0),
+            DiskOp::Truncate(keep) => self.damaged.retain(|i| *i <= keep.index.0),
             DiskOp::Base { start, keeps, snapshot, .. } => {
                 self.damaged.retain(|i| *keeps && *i > start.index.0);
                 self.low_water = self.low_water.max(start.index.next());
@@ -352,7 +352,7 @@ impl Disk {
                 good.for_each(|(_, entry)| restored.moved(&entry.meta, &entry.change));
             }
             DiskOp::HardState(generation, vote) => restored.hard_state(*generation, *vote),
-            DiskOp::Cut(keep) => restored.cut(*keep),
+            DiskOp::Truncate(keep) => restored.truncate(*keep),
             DiskOp::HighWater(mark) => restored.high_water(*mark),
             DiskOp::SnapshotMark(covered, _) => restored.snapshot_mark(*covered),
             DiskOp::LowWater(first) => restored.low_water(*first),

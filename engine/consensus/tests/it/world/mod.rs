@@ -387,9 +387,9 @@ impl World {
                     DiskOp::Base { start, keeps, snapshot, base, prefix }
                 }
                 LogOpKind::HardState { generation, vote } => DiskOp::HardState(generation, vote),
-                LogOpKind::Cut { keep } => {
-                    self.checker.cut(id, keep, &node.disk, &self.event);
-                    DiskOp::Cut(keep)
+                LogOpKind::Truncate { keep } => {
+                    self.checker.truncate(id, keep, &node.disk, &self.event);
+                    DiskOp::Truncate(keep)
                 }
             };
             node.disk.order(op.ticket, op_kind);

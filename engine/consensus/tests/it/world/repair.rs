@@ -68,7 +68,7 @@ impl World {
                 });
             }
             Repair::Missing { generation, first, damaged, promised } => {
-                let cut = self.input(to, &[], |replica, clock, effects| {
+                let truncated = self.input(to, &[], |replica, clock, effects| {
                     if !damaged {
                         let entry = Position::new(first, generation);
                         replica.denied(
@@ -79,9 +79,9 @@ impl World {
                             effects,
                         );
                     }
-                    effects.append.iter().any(|op| matches!(op.kind, LogOpKind::Cut { .. }))
+                    effects.append.iter().any(|op| matches!(op.kind, LogOpKind::Truncate { .. }))
                 });
-                self.decided += u64::from(cut == Some(true));
+                self.decided += u64::from(truncated == Some(true));
             }
         }
     }

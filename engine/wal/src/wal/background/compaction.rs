@@ -395,7 +395,7 @@ impl Compaction {
             Err(error) => {
                 // Entries that were released or truncated meanwhile are not a disk failure. The segment is measured
                 // again.
-                let gone = matches!(error, ReadError::NotHere { .. } | ReadError::Cut);
+                let gone = matches!(error, ReadError::NotHere { .. } | ReadError::Truncated);
                 if !self.failed && !gone {
                     tracing::warn!(%partition, %error, "an entry cannot be moved; its segment stays for now");
                 }

@@ -503,7 +503,7 @@ impl Wal {
         if !there {
             self.release(&job);
             if job.tries >= TRIES_MAX {
-                return self.answer(&job, Err(ReadError::Cut));
+                return self.answer(&job, Err(ReadError::Truncated));
             }
             let first = job.first;
             if first > self.sequenced(job.partition) {

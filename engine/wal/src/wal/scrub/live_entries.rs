@@ -229,7 +229,9 @@ impl Scrubber {
                 tracing::warn!(%error, "scrubbing cannot read an entry; the next pass tries again");
                 self.go_on(job, job.first);
             }
-            ReadError::NotHere { .. } | ReadError::Cut | ReadError::Closed => self.go_on(job, job.first),
+            ReadError::NotHere { .. } | ReadError::Truncated | ReadError::Closed => {
+                self.go_on(job, job.first)
+            }
         }
     }
 

@@ -294,9 +294,9 @@ impl Rig {
                 })
             };
             // A single voter that truncates suspect entries begins a new era.
-            let is_cut = |a: &Act| matches!(a, Act::Entry { partition, .. } if partition == p);
+            let is_truncation = |a: &Act| matches!(a, Act::Entry { partition, .. } if partition == p);
             let new_era = self.options.single_voter
-                && self.acts[at..].iter().any(is_cut)
+                && self.acts[at..].iter().any(is_truncation)
                 && told.hard_state == (model.hard_state.0 + Generation::ERA, 0);
             let (kept, given) = (model.kept(), told.kept());
             let entries = kept.entries.len() == given.entries.len()
@@ -408,11 +408,11 @@ impl Rig {
         Ok(())
     }
 
-    pub fn cut(&mut self, partition: u64, keep: u64) -> Result<(), Busy> {
+    pub fn truncate(&mut self, partition: u64, keep: u64) -> Result<(), Busy> {
         let position = self.part(partition).position(keep);
         let ticket = self.ticket(partition);
-        let result = self.wal().append_cut(ticket, PartitionId(partition), position);
-        self.told(Act::Cut { partition, keep }, result)
+        let result = self.wal().append_truncation(ticket, PartitionId(partition), position);
+        self.told(Act::Truncate { partition, keep }, result)
     }
 
     /// Repairs every lost entry, one by one, as a peer would.

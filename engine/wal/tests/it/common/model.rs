@@ -94,7 +94,7 @@ pub enum Act {
         generation: u64,
         vote: u64,
     },
-    Cut {
+    Truncate {
         partition: u64,
         keep: u64,
     },
@@ -127,7 +127,7 @@ pub fn apply(state: &mut State, act: &Act) {
         Act::HardState { partition, generation, vote } => {
             state.entry(*partition).or_default().hard_state = (*generation, *vote);
         }
-        Act::Cut { partition, keep } => {
+        Act::Truncate { partition, keep } => {
             state.entry(*partition).or_default().entries.truncate(*keep as usize);
         }
         Act::Moved => {}

@@ -37,7 +37,7 @@ impl Rig {
             11 if hard_state.0 > 0 && hard_state.1 == 0 => {
                 self.hard_state(partition, hard_state.0, 1 + random.below(3))
             }
-            12 => self.cut(partition, random.between((kept.min(last.index.0), last.index.0))),
+            12 => self.truncate(partition, random.between((kept.min(last.index.0), last.index.0))),
             13 => {
                 self.mark(partition, random.between((mark, last.index.0)));
                 Ok(())

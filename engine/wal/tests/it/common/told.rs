@@ -26,7 +26,7 @@ impl Replay for Told {
         assert_eq!(meta.prev_generation, part.last().generation);
         part.entries.push((meta.position.generation.0, payload.to_vec()));
     }
-    fn cut(&mut self, partition: PartitionId, keep: Position) {
+    fn truncate(&mut self, partition: PartitionId, keep: Position) {
         let part = self.state.entry(partition.0).or_default();
         assert_eq!(part.position(keep.index.0), keep, "a cut keeps an entry");
         part.entries.truncate(keep.index.0 as usize);
