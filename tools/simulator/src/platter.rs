@@ -69,7 +69,7 @@ pub(crate) struct Record {
     pub(crate) generation: u64,
     pub(crate) prev_generation: u64,
     /// Replicated time.
-    pub(crate) stamp: u64,
+    pub(crate) timestamp: u64,
     /// (session, sequence) of a data entry.
     pub(crate) session: Option<(u64, u64)>,
     /// The fence of a data entry.
@@ -262,7 +262,7 @@ pub(crate) fn record(bytes: &[u8]) -> Result<(Record, usize), String> {
         index: u64_at(head, 24),
         generation: u64_at(head, 32),
         prev_generation: u64_at(head, 40),
-        stamp: u64_at(head, 48),
+        timestamp: u64_at(head, 48),
         session,
         fence,
         log_start,

@@ -39,7 +39,7 @@ impl Replica {
             "clients append data or open sessions, and name what that takes"
         );
         if let Some(request) = session {
-            let at = self.next_stamp(clock);
+            let at = self.next_timestamp(clock);
             match self.log.sessions().standing(request, at, payload_crc) {
                 Standing::Next => {}
                 Standing::At(index) => return Ok(Admitted::Known(self.position(index))),
@@ -64,7 +64,7 @@ impl Replica {
             return Err(Refused::Mismatch { end });
         }
         if let Some(key) = session_key {
-            let at = self.next_stamp(clock);
+            let at = self.next_timestamp(clock);
             if let Some(id) = self.log.sessions().by_key(key, at) {
                 return Ok(Admitted::Known(self.position(Index(id.0))));
             }
@@ -84,9 +84,9 @@ impl Replica {
     }
 
     /// Returns the timestamp for an entry created now.
-    fn next_stamp(&mut self, clock: Clock) -> ReplicatedMs {
+    fn next_timestamp(&mut self, clock: Clock) -> ReplicatedMs {
         let State::Leader(leader) = &mut self.state else { panic!("only a leader stamps entries") };
-        leader.stamp(clock, self.log.newest_timestamp(), &self.membership)
+        leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership)
     }
 
     /// Refuses a request whose session has expired at `at`. The log must contain an entry that proves the expiry.

@@ -20,7 +20,7 @@ use tidelog_types::{
 
 /// The highest accepted timestamp: the end of the year 9999. No majority of clocks can show a later time, and
 /// replicated time could never go back from it.
-const STAMP_MAX: ReplicatedMs = ReplicatedMs(253_402_300_799_999);
+const TIMESTAMP_MAX: ReplicatedMs = ReplicatedMs(253_402_300_799_999);
 
 impl Replica {
     pub(super) fn on_append(
@@ -344,7 +344,7 @@ fn is_well_formed(append: &Append, entries: &[EntryMeta]) -> bool {
         && (append.prev.index == Index::ZERO) == (append.prev.generation == Generation::ZERO)
         && append.generation > Generation::ZERO;
     let mut before = append.prev;
-    let mut stamp = None;
+    let mut timestamp = None;
     numbers
         && entries.iter().all(|entry| {
             let at = entry.position;
@@ -353,10 +353,10 @@ fn is_well_formed(append: &Append, entries: &[EntryMeta]) -> bool {
                 && at.generation >= before.generation
                 && at.generation > Generation::ZERO
                 && at.generation <= append.generation
-                && Some(entry.timestamp) >= stamp
-                && entry.timestamp <= STAMP_MAX;
+                && Some(entry.timestamp) >= timestamp
+                && entry.timestamp <= TIMESTAMP_MAX;
             before = at;
-            stamp = Some(entry.timestamp);
+            timestamp = Some(entry.timestamp);
             let kind = match entry.kind {
                 RecordKind::Data => entry.session_key.is_none(),
                 RecordKind::SessionOpen => entry.session.is_none() && entry.session_key.is_some(),
@@ -437,11 +437,11 @@ mod tests {
         assert!(!spoiled(&|e| e.position.generation = Generation(4)));
         assert!(!spoiled(&|e| e.prev_generation = Generation(1)));
         assert!(!spoiled(&|e| e.timestamp = ReplicatedMs(3)));
-        let late = |stamp| {
-            let entry = EntryMeta { timestamp: ReplicatedMs(stamp), ..entry(5, 2, 1) };
+        let late = |timestamp| {
+            let entry = EntryMeta { timestamp: ReplicatedMs(timestamp), ..entry(5, 2, 1) };
             is_well_formed(&append(position(4, 1), 1), &[entry])
         };
-        assert!(late(STAMP_MAX.0) && !late(STAMP_MAX.0 + 1) && !late(u64::MAX), "no such time");
+        assert!(late(TIMESTAMP_MAX.0) && !late(TIMESTAMP_MAX.0 + 1) && !late(u64::MAX), "no such time");
         assert!(!spoiled(&|e| e.kind = RecordKind::Truncate));
         assert!(!spoiled(&|e| e.kind = RecordKind::SessionOpen));
         assert!(!spoiled(&|e| e.session_key = Some(SessionKey(1))));

@@ -23,7 +23,7 @@
 use super::election::Votes;
 use super::progress::{Bounds, Progress, Turn};
 use super::read_index::{Reader, Reads};
-use super::replicated_time::{Stamps, Witness};
+use super::replicated_time::{Timestamps, Witness};
 use super::transfer::{HandOver, Transfers};
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
@@ -77,7 +77,7 @@ pub(super) struct Leader {
     /// Sizes of its own entries that are not committed, in order.
     pub(super) uncommitted: VecDeque<u32>,
     pub(super) uncommitted_bytes: u64,
-    stamps: Stamps,
+    timestamps: Timestamps,
     pub(super) reads: Reads,
     /// Refusals that wait until the entries they are based on can no longer change.
     pub(super) refusals: Reads,
@@ -136,7 +136,7 @@ impl Replica {
             progress,
             uncommitted: VecDeque::new(),
             uncommitted_bytes: 0,
-            stamps: Stamps::default(),
+            timestamps: Timestamps::default(),
             reads: Reads::default(),
             refusals: Reads::default(),
             sessions_full_until: ReplicatedMs(0),
@@ -175,7 +175,7 @@ impl Replica {
             session_key,
             session_expiry_ms: if session_key.is_some() { expiry } else { 0 },
             log_start,
-            timestamp: leader.stamp(clock, self.log.newest_timestamp(), &self.membership),
+            timestamp: leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership),
             record_bytes,
             payload_crc,
         };
@@ -547,14 +547,14 @@ impl Replica {
 
 impl Leader {
     /// Returns the timestamp for a new entry whose predecessor has the timestamp `last`.
-    pub(super) fn stamp(
+    pub(super) fn assign_timestamp(
         &mut self,
         clock: Clock,
         last: ReplicatedMs,
         membership: &Membership,
     ) -> ReplicatedMs {
-        let Leader { stamps, progress, .. } = self;
-        stamps.stamp(clock, last, membership, |peer| progress.get(peer)?.witness)
+        let Leader { timestamps, progress, .. } = self;
+        timestamps.timestamp(clock, last, membership, |peer| progress.get(peer)?.witness)
     }
 
     /// Returns the highest value that a majority has reached. `own` is this node's value, and `of` gives a peer's.

@@ -33,26 +33,26 @@ impl Witness {
 
 /// A leader's source of timestamps.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Stamps {
+pub(super) struct Timestamps {
     /// The time of the latest turn and its timestamp. All entries of a turn get the same one.
     made: Option<(Monotonic, ReplicatedMs)>,
     /// The last timestamp taken from the clocks, or the first of this leadership, with its monotonic time.
     anchor: Option<(Monotonic, ReplicatedMs)>,
 }
 
-impl Stamps {
+impl Timestamps {
     /// Returns the timestamp for the entry after one with timestamp `last`. `witness` gives a peer's clock, if known.
-    pub(super) fn stamp(
+    pub(super) fn timestamp(
         &mut self,
         clock: Clock,
         last: ReplicatedMs,
         membership: &Membership,
         witness: impl Fn(NodeId) -> Option<Witness>,
     ) -> ReplicatedMs {
-        if let Some((at, stamp)) = self.made
+        if let Some((at, timestamp)) = self.made
             && at == clock.now
         {
-            return stamp.max(last);
+            return timestamp.max(last);
         }
         let estimate = |peer| witness(peer).map_or(0, |witness| witness.estimate(clock.now));
         let agreed = membership.agreed(clock.wall.0, estimate);
@@ -62,9 +62,9 @@ impl Stamps {
         if agreed > least {
             self.anchor = Some((clock.now, ReplicatedMs(agreed)));
         }
-        let stamp = ReplicatedMs(agreed.max(least)).max(last);
-        self.made = Some((clock.now, stamp));
-        stamp
+        let timestamp = ReplicatedMs(agreed.max(least)).max(last);
+        self.made = Some((clock.now, timestamp));
+        timestamp
     }
 }
 
@@ -85,33 +85,33 @@ mod tests {
         Membership::new(Member::founder(NodeId(0)), configuration.into())
     }
 
-    fn stamp(clock: Clock, last: u64, walls: &[u64]) -> u64 {
+    fn timestamp(clock: Clock, last: u64, walls: &[u64]) -> u64 {
         let wall = |peer: NodeId| walls[peer.0 as usize - 1];
         let witness = |peer| (wall(peer) > 0).then(|| Witness::new(WallMs(wall(peer)), Monotonic(0)));
-        Stamps::default().stamp(clock, ReplicatedMs(last), &leader(walls.len() as u64), witness).0
+        Timestamps::default().timestamp(clock, ReplicatedMs(last), &leader(walls.len() as u64), witness).0
     }
 
     #[test]
     fn one_wrong_clock_moves_nothing() {
-        assert_eq!(stamp(clock(0, 1000), 0, &[1001, 999]), 1000);
-        assert_eq!(stamp(clock(0, u64::MAX), 0, &[1001, 999]), 1001, "the leader's own, ahead");
-        assert_eq!(stamp(clock(0, 5), 0, &[1001, 999]), 999, "the leader's own, behind");
-        assert_eq!(stamp(clock(0, 1000), 0, &[u64::MAX, 999]), 1000);
-        assert_eq!(stamp(clock(0, 1000), 0, &[3, 999]), 999);
+        assert_eq!(timestamp(clock(0, 1000), 0, &[1001, 999]), 1000);
+        assert_eq!(timestamp(clock(0, u64::MAX), 0, &[1001, 999]), 1001, "the leader's own, ahead");
+        assert_eq!(timestamp(clock(0, 5), 0, &[1001, 999]), 999, "the leader's own, behind");
+        assert_eq!(timestamp(clock(0, 1000), 0, &[u64::MAX, 999]), 1000);
+        assert_eq!(timestamp(clock(0, 1000), 0, &[3, 999]), 999);
     }
 
     #[test]
     fn time_goes_on_between_reports_and_never_back() {
-        assert_eq!(stamp(clock(250, 7), 0, &[1001, 999]), 1249);
-        assert_eq!(stamp(clock(0, 1000), 5000, &[1001, 999]), 5000);
-        assert_eq!(stamp(clock(u64::MAX / MS, 1), 0, &[u64::MAX, u64::MAX]), u64::MAX, "saturates");
+        assert_eq!(timestamp(clock(250, 7), 0, &[1001, 999]), 1249);
+        assert_eq!(timestamp(clock(0, 1000), 5000, &[1001, 999]), 5000);
+        assert_eq!(timestamp(clock(u64::MAX / MS, 1), 0, &[u64::MAX, u64::MAX]), u64::MAX, "saturates");
     }
 
     #[test]
     fn a_log_that_is_ahead_of_the_clocks_goes_on_slowly_until_they_reach_it() {
-        let (mut stamps, mut last) = (Stamps::default(), ReplicatedMs(5000));
+        let (mut timestamps, mut last) = (Timestamps::default(), ReplicatedMs(5000));
         let mut at = |ms: u64| {
-            last = stamps.stamp(clock(ms, 1000 + ms), last, &leader(0), |_| None);
+            last = timestamps.timestamp(clock(ms, 1000 + ms), last, &leader(0), |_| None);
             last.0
         };
         assert_eq!([0, 1, 2, 1000, 80_000, 90_000].map(&mut at), [5000, 5000, 5001, 5950, 81_000, 91_000]);
@@ -119,19 +119,19 @@ mod tests {
 
     #[test]
     fn a_single_voter_has_only_its_own_clock() {
-        assert_eq!(stamp(clock(0, 1000), 0, &[]), 1000);
+        assert_eq!(timestamp(clock(0, 1000), 0, &[]), 1000);
     }
 
     #[test]
     fn a_clock_never_heard_of_does_not_advance_time() {
-        assert_eq!(stamp(clock(0, 1000), 10, &[0, 0]), 10);
+        assert_eq!(timestamp(clock(0, 1000), 10, &[0, 0]), 10);
     }
 
     #[test]
     fn a_turn_has_one_time() {
-        let mut stamps = Stamps::default();
-        let first = stamps.stamp(clock(1, 1000), ReplicatedMs(0), &leader(0), |_| None);
-        assert_eq!(stamps.stamp(clock(1, 2000), first, &leader(0), |_| None), first);
-        assert_eq!(stamps.stamp(clock(2, 2000), first, &leader(0), |_| None), ReplicatedMs(2000));
+        let mut timestamps = Timestamps::default();
+        let first = timestamps.timestamp(clock(1, 1000), ReplicatedMs(0), &leader(0), |_| None);
+        assert_eq!(timestamps.timestamp(clock(1, 2000), first, &leader(0), |_| None), first);
+        assert_eq!(timestamps.timestamp(clock(2, 2000), first, &leader(0), |_| None), ReplicatedMs(2000));
     }
 }

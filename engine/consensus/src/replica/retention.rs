@@ -141,7 +141,7 @@ impl Replica {
     /// Returns the current replicated time, or `None` if this replica does not lead.
     fn agreed_time(&mut self, clock: Clock) -> Option<ReplicatedMs> {
         let State::Leader(leader) = &mut self.state else { return None };
-        Some(leader.stamp(clock, self.log.newest_timestamp(), &self.membership))
+        Some(leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership))
     }
 }
 

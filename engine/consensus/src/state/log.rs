@@ -37,7 +37,7 @@ pub struct Log {
     starts: LogStarts,
     size: LogSize,
     /// An upper bound on the timestamp of every entry that was ever in this log.
-    stamp: ReplicatedMs,
+    timestamp: ReplicatedMs,
     /// The commit index, at most the last index. It never falls.
     high_water: Index,
     /// The last entry that a durable snapshot of this node covers.
@@ -86,7 +86,7 @@ impl Log {
 
     /// The newest timestamp that this log has had.
     pub fn newest_timestamp(&self) -> ReplicatedMs {
-        self.stamp
+        self.timestamp
     }
 
     /// Returns the entry of the configuration in force, or [`Position::ZERO`] for the initial one. Its index is the
@@ -129,7 +129,7 @@ impl Log {
 
     /// Returns the first index that is less than `age` older than the last entry, as far as is known.
     pub fn first_younger_than(&self, age: Duration) -> Index {
-        self.first_younger_at(self.stamp, age)
+        self.first_younger_at(self.timestamp, age)
     }
 
     /// Returns the first index that is younger than `age` at the time `now`, as far as is known.
@@ -211,7 +211,7 @@ impl Log {
     pub(crate) fn meta_at(&self, covered: Index, initial: &Arc<Configuration>) -> Option<SnapshotMeta> {
         Some(SnapshotMeta {
             position: Position::new(covered, self.generation_at(covered)?),
-            stamp: self.stamp,
+            timestamp: self.timestamp,
             log_start: self.starts.committed().min(covered),
             configuration: self.configurations.at(covered, initial)?,
             runs: self.generations.runs_to(covered),
@@ -248,13 +248,13 @@ impl Log {
 impl Log {
     /// Creates a log that begins after a snapshot. Everything up to there is committed.
     pub(crate) fn after_snapshot(meta: SnapshotMeta) -> Log {
-        let SnapshotMeta { position, stamp, log_start, configuration, runs, sessions } = meta;
+        let SnapshotMeta { position, timestamp, log_start, configuration, runs, sessions } = meta;
         Log {
             sessions,
             configurations: Configurations::from(configuration),
             starts: LogStarts::at(log_start),
-            size: LogSize::begin(position.index, stamp),
-            stamp,
+            size: LogSize::begin(position.index, timestamp),
+            timestamp,
             snapshot: position,
             ..Log::after(position, runs)
         }
@@ -277,7 +277,7 @@ impl Log {
             sessions,
             configurations: Configurations::from(configuration.clone()),
             starts: LogStarts::at(*log_start),
-            stamp: self.stamp.max(told.stamp),
+            timestamp: self.timestamp.max(told.timestamp),
             snapshot: self.snapshot,
             ..Log::after(*start, runs)
         };
@@ -287,7 +287,7 @@ impl Log {
     pub(crate) fn restart_unknown(&mut self, start: Position) {
         *self = Log {
             size: LogSize::begin(start.index, ReplicatedMs::default()),
-            stamp: self.stamp,
+            timestamp: self.timestamp,
             snapshot: self.snapshot,
             ..Log::after(start, vec![Run { first: start.index, generation: start.generation }])
         };
@@ -356,7 +356,7 @@ impl Log {
         self.generations.push(entry.position);
         self.starts.push(entry);
         self.size.push(entry);
-        self.stamp = self.stamp.max(entry.timestamp);
+        self.timestamp = self.timestamp.max(entry.timestamp);
     }
 
     /// Records the content of the configuration entry that was appended at `at`.
@@ -444,7 +444,7 @@ impl Log {
     /// If the copy does not fit its session.
     pub(crate) fn patch(&mut self, entry: &EntryMeta) -> Result<(), Fault> {
         self.sessions.patch(entry, self.high_water)?;
-        self.stamp = self.stamp.max(entry.timestamp);
+        self.timestamp = self.timestamp.max(entry.timestamp);
         self.starts.push(entry);
         self.starts.commit(self.high_water);
         Ok(())
@@ -485,7 +485,7 @@ impl Log {
             return false;
         }
         self.generations.recall(&meta.runs);
-        self.stamp = self.stamp.max(meta.stamp);
+        self.timestamp = self.timestamp.max(meta.timestamp);
         self.starts.raise(meta.log_start);
         self.configurations.recall(&meta.configuration, end.index);
         true
@@ -512,7 +512,7 @@ impl Log {
         self.generations.recall(&told.runs);
         self.configurations.recall(&base.configuration, start);
         self.starts.raise(base.log_start);
-        self.stamp = self.stamp.max(told.stamp);
+        self.timestamp = self.timestamp.max(told.timestamp);
         true
     }
 
@@ -528,7 +528,7 @@ impl Log {
         let runs = self.generations.runs_to(self.last().index);
         for number in [
             self.high_water.0,
-            self.stamp.0,
+            self.timestamp.0,
             snapshot.index.0,
             snapshot.generation.0,
             base.0,
@@ -550,7 +550,7 @@ impl Log {
 
     /// Reads the bytes of `encode`.
     pub(super) fn decode(input: &mut Input<'_>) -> Result<Log, LoadError> {
-        let (high_water, stamp) = (Index(input.number()?), ReplicatedMs(input.number()?));
+        let (high_water, timestamp) = (Index(input.number()?), ReplicatedMs(input.number()?));
         let snapshot = Position::new(Index(input.number()?), Generation(input.number()?));
         let (base, last) = (Index(input.number()?), Index(input.number()?));
         let mut runs = Vec::new();
@@ -565,7 +565,17 @@ impl Log {
         let unknown = IndexSet::decode(input, last)?;
         let sessions = Sessions::decode(input, last, unknown)?;
         let configurations = Configurations::default();
-        Ok(Log { generations, sessions, configurations, damage, starts, size, stamp, high_water, snapshot })
+        Ok(Log {
+            generations,
+            sessions,
+            configurations,
+            damage,
+            starts,
+            size,
+            timestamp,
+            high_water,
+            snapshot,
+        })
     }
 
     /// Reads the configurations, which end a checkpoint. A `removed` replica keeps one, but no entries.

@@ -49,8 +49,8 @@ pub(crate) struct LogSize {
 
 impl LogSize {
     /// Creates the samples of a log of which nothing is known at or below `base`.
-    pub(crate) fn begin(base: Index, stamp: ReplicatedMs) -> LogSize {
-        LogSize { last: base, newest: stamp, ..LogSize::default() }
+    pub(crate) fn begin(base: Index, timestamp: ReplicatedMs) -> LogSize {
+        LogSize { last: base, newest: timestamp, ..LogSize::default() }
     }
 
     /// Appends the encoding, with the samples thinned out evenly.

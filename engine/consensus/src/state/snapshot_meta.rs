@@ -20,7 +20,7 @@ const VERSION: u64 = 3;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotMeta {
     pub(crate) position: Position,
-    pub(crate) stamp: ReplicatedMs,
+    pub(crate) timestamp: ReplicatedMs,
     pub(crate) log_start: Index,
     /// The configuration as of `position`, with the position of its entry.
     pub(crate) configuration: Placed,
@@ -56,7 +56,7 @@ impl SnapshotMeta {
             VERSION,
             self.position.index.0,
             self.position.generation.0,
-            self.stamp.0,
+            self.timestamp.0,
             self.log_start.0,
             self.configuration.0.index.0,
             self.configuration.0.generation.0,
@@ -87,7 +87,7 @@ impl SnapshotMeta {
         if position.index.0 > NUMBER_MAX || position.generation.0 > NUMBER_MAX {
             return Err(DecodeError::Contradiction("index and generation"));
         }
-        let (stamp, log_start) = (ReplicatedMs(input.number()?), Index(input.number()?));
+        let (timestamp, log_start) = (ReplicatedMs(input.number()?), Index(input.number()?));
         let at = Position::new(Index(input.number()?), Generation(input.number()?));
         let configuration = (at, Arc::new(Configuration::decode(&mut input)?));
         let runs = input.count(16)?;
@@ -117,7 +117,7 @@ impl SnapshotMeta {
         if log_start > position.index {
             return Err(DecodeError::Contradiction("log start and end"));
         }
-        Ok(SnapshotMeta { position, stamp, log_start, configuration, runs, sessions })
+        Ok(SnapshotMeta { position, timestamp, log_start, configuration, runs, sessions })
     }
 }
 
@@ -161,7 +161,7 @@ mod tests {
         let run = |first, generation| Run { first: Index(first), generation: Generation(generation) };
         SnapshotMeta {
             position: Position::new(Index(9), Generation(4)),
-            stamp: ReplicatedMs(1_790_000_000_000),
+            timestamp: ReplicatedMs(1_790_000_000_000),
             log_start: Index(3),
             configuration: (Position::ZERO, Arc::new(Configuration::new([1, 2, 5].map(NodeId).to_vec()))),
             runs: vec![run(1, 1), run(6, 4)],

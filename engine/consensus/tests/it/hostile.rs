@@ -39,7 +39,7 @@ fn content() -> impl Strategy<Value = EntryMeta> {
     let log_start = proptest::option::weighted(0.2, number());
     let bytes = prop_oneof![4 => 64u32..256, 1 => any::<u32>()];
     (kind, session, key, number(), log_start, (number(), bytes, any::<u32>())).prop_map(
-        |(kind, session, key, expiry, log_start, (stamp, record_bytes, payload_crc))| EntryMeta {
+        |(kind, session, key, expiry, log_start, (timestamp, record_bytes, payload_crc))| EntryMeta {
             position: Position::ZERO,
             prev_generation: Generation(0),
             kind,
@@ -48,7 +48,7 @@ fn content() -> impl Strategy<Value = EntryMeta> {
             session_key: key.map(SessionKey),
             session_expiry_ms: expiry,
             log_start: log_start.map(Index),
-            timestamp: ReplicatedMs(stamp),
+            timestamp: ReplicatedMs(timestamp),
             record_bytes,
             payload_crc,
         },
@@ -148,9 +148,12 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
     let formed = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
     let kinds = entries.iter().filter(|entry| entry.kind == RecordKind::Configuration);
     let content = |entry: &EntryMeta| {
-        let (index, stamp) = (entry.position.index, entry.timestamp.0);
-        let voters =
-            if stamp % 2 == 0 { vec![NodeId(1), NodeId(2), NodeId(3)] } else { vec![NodeId(2), NodeId(4)] };
+        let (index, timestamp) = (entry.position.index, entry.timestamp.0);
+        let voters = if timestamp % 2 == 0 {
+            vec![NodeId(1), NodeId(2), NodeId(3)]
+        } else {
+            vec![NodeId(2), NodeId(4)]
+        };
         let at = Position::new(Index(index.0.clamp(1, 1 << 40)), Generation(1));
         let configuration = formed.changed(at, &voters, &[NodeId(5)]);
         (index, Reconfiguration { replaces: Position::ZERO, configuration, recovers: false })
@@ -421,7 +424,7 @@ fn no_number_in_a_base_stops_a_replica() {
 #[test]
 fn stamps_do_not_go_back_from_one_append_to_the_next() {
     let mut replica = replica();
-    let mut give = |index: u64, stamp: u64| {
+    let mut give = |index: u64, timestamp: u64| {
         let before = if index == 1 { 0 } else { 1 };
         let entry = EntryMeta {
             position: Position::new(Index(index), Generation(1)),
@@ -432,7 +435,7 @@ fn stamps_do_not_go_back_from_one_append_to_the_next() {
             session_key: None,
             session_expiry_ms: 0,
             log_start: None,
-            timestamp: ReplicatedMs(stamp),
+            timestamp: ReplicatedMs(timestamp),
             record_bytes: 64,
             payload_crc: 0,
         };

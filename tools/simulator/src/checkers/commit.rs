@@ -22,7 +22,7 @@ pub(crate) struct Committed {
     pub(crate) ident: Option<Ident>,
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) fence: Option<Fence>,
-    pub(crate) stamp: u64,
+    pub(crate) timestamp: u64,
     /// The state that a state machine has once it has applied the entry.
     pub(crate) state: u32,
 }
@@ -185,8 +185,8 @@ impl Commits {
     /// it was never opened.
     pub(crate) fn unused(&self, partition: u64, session: u64, until: u64) -> Option<u64> {
         let used = *self.logs.get(&partition)?.used.get(&session)?;
-        let stamp = |index| self.get(partition, index).map(|entry| entry.stamp);
-        Some(stamp(until)?.saturating_sub(stamp(used)?))
+        let timestamp = |index| self.get(partition, index).map(|entry| entry.timestamp);
+        Some(timestamp(until)?.saturating_sub(timestamp(used)?))
     }
 
     /// Checks a report that a session has expired. The committed entries must show that it was unused for `expiry_ms`,
@@ -382,7 +382,7 @@ impl Commits {
             ident: content.ident,
             session: content.session,
             fence: content.fence,
-            stamp: content.stamp,
+            timestamp: content.timestamp,
             state,
         });
         Ok(())
@@ -485,7 +485,7 @@ mod tests {
             index,
             generation,
             prev_generation,
-            stamp: 0,
+            timestamp: 0,
             session,
             fence: None,
             members: None,

@@ -16,7 +16,7 @@ pub(crate) struct Content {
     pub(crate) kind: u8,
     pub(crate) hash: u64,
     pub(crate) prev_generation: u64,
-    pub(crate) stamp: u64,
+    pub(crate) timestamp: u64,
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) fence: Option<Fence>,
     /// The log start that the entry sets, or 0 if it sets none.
@@ -178,7 +178,7 @@ impl Contents {
             kind: record.kind,
             hash: record.hash,
             prev_generation: record.prev_generation,
-            stamp: record.stamp,
+            timestamp: record.timestamp,
             session: record.session,
             fence: record.fence,
             log_start: record.log_start,

@@ -448,7 +448,7 @@ mod tests {
             index,
             generation,
             prev_generation,
-            stamp: 0,
+            timestamp: 0,
             session: None,
             fence: None,
             log_start: 0,

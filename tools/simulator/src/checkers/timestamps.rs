@@ -50,13 +50,14 @@ impl Timestamps {
             (*last, *before) = (0, 0); // a recovery has shortened the log
         }
         while let Some(entry) = commits.get(partition, *last + 1) {
-            let (index, stamp, ceiling) = (*last + 1, entry.stamp, self.base + Self::risen(world) + SLACK_MS);
-            ensure(37, (*before..=ceiling).contains(&stamp), || {
+            let (index, timestamp, ceiling) =
+                (*last + 1, entry.timestamp, self.base + Self::risen(world) + SLACK_MS);
+            ensure(37, (*before..=ceiling).contains(&timestamp), || {
                 format!(
-                    "partition {partition}: entry {index} has the timestamp {stamp}, behind one with {before}; no node's time may be above {ceiling}"
+                    "partition {partition}: entry {index} has the timestamp {timestamp}, behind one with {before}; no node's time may be above {ceiling}"
                 )
             })?;
-            (*last, *before) = (index, stamp);
+            (*last, *before) = (index, timestamp);
         }
         Ok(())
     }

@@ -558,17 +558,17 @@ impl Words<'_> {
 
     /// Records that follow `prev`, mostly such as a leader of `generation` would send.
     fn records(&mut self, prev: Position, generation: Generation) -> (Vec<u8>, u64) {
-        let (mut out, mut before, mut stamp) = (Vec::new(), prev, 0);
+        let (mut out, mut before, mut timestamp) = (Vec::new(), prev, 0);
         let count = self.random.between((1, 4));
         if self.habits.shrewd || self.random.coin() {
             // Roughly the current time.
-            stamp = 1_000 * self.random.below(1 << 12);
+            timestamp = 1_000 * self.random.below(1 << 12);
         }
         for _ in 0..count {
             let odd = self.random.below(32) == 0;
             let kind = self.kind(odd);
             let index = Index(if odd { self.near(before.index.0) } else { before.index.0.wrapping_add(1) });
-            stamp = if self.random.below(32) == 0 { self.near(stamp) } else { stamp };
+            timestamp = if self.random.below(32) == 0 { self.near(timestamp) } else { timestamp };
             let payload = match kind {
                 RecordKind::Data | RecordKind::Configuration => self.any_bytes(300),
                 _ => Vec::new(),
@@ -577,7 +577,7 @@ impl Words<'_> {
                 index,
                 generation: if odd { self.generation() } else { generation },
                 prev_generation: before.generation,
-                timestamp: ReplicatedMs(stamp),
+                timestamp: ReplicatedMs(timestamp),
                 cluster: if self.random.below(64) == 0 { self.random.bits() as u32 } else { self.tag },
                 payload_len: u32::try_from(payload.len()).unwrap_or(0),
                 payload_crc: crc32c::crc32c(&payload),

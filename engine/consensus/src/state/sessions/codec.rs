@@ -13,9 +13,9 @@ const WRONG: DecodeError = DecodeError::Contradiction("sessions");
 
 fn put_times(out: &mut Vec<u8>, times: &Times) {
     put(out, times.iter().len() as u64);
-    for (index, stamp) in times.iter() {
+    for (index, timestamp) in times.iter() {
         put(out, index.0);
-        put(out, stamp.0);
+        put(out, timestamp.0);
     }
 }
 
@@ -24,11 +24,11 @@ fn times(input: &mut Input<'_>, first: u64, last: Index) -> Result<Times, Decode
     let mut before: Option<(u64, u64)> = None;
     (0..input.count(16)?)
         .map(|_| {
-            let (index, stamp) = (input.number()?, input.number()?);
-            let rises = before.is_none_or(|(i, s)| i < index && s < stamp);
-            before = Some((index, stamp));
+            let (index, timestamp) = (input.number()?, input.number()?);
+            let rises = before.is_none_or(|(i, s)| i < index && s < timestamp);
+            before = Some((index, timestamp));
             let fits = rises && index >= first && index <= last.0;
-            if fits { Ok((Index(index), ReplicatedMs(stamp))) } else { Err(WRONG) }
+            if fits { Ok((Index(index), ReplicatedMs(timestamp))) } else { Err(WRONG) }
         })
         .collect()
 }

@@ -256,7 +256,7 @@ impl Sessions {
 
     /// The highest timestamp of the log up to `index`, as far as it is known.
     pub(crate) fn time_at(&self, index: Index) -> Option<ReplicatedMs> {
-        self.time.at(index).map(|(_, stamp)| stamp)
+        self.time.at(index).map(|(_, timestamp)| timestamp)
     }
 
     /// Applies the log's new last entry. Entries up to `high_water` can no longer be truncated.
@@ -264,7 +264,7 @@ impl Sessions {
     /// # Errors
     /// If the entry does not fit. Nothing has changed then.
     pub(crate) fn apply(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
-        let (index, stamp) = (entry.position.index, entry.timestamp);
+        let (index, timestamp) = (entry.position.index, entry.timestamp);
         if index <= self.forgotten {
             return Ok(()); // the adopted table already includes it
         }
@@ -283,7 +283,7 @@ impl Sessions {
             self.fences.raise(index, fence);
             self.forgotten = self.forgotten.max(self.fences.settle(high_water));
         }
-        self.time.note(index, stamp);
+        self.time.note(index, timestamp);
         self.settle_time(high_water);
         Ok(())
     }
@@ -391,7 +391,7 @@ impl Sessions {
         keyed.windows(2).any(|pair| {
             let [(key, _, older), (other, _, newer)] = pair else { return false };
             // The time of its opening may have been thinned out. Its first known use is then later still.
-            key == other && newer.used.first().is_none_or(|(_, stamp)| !older.is_expired(stamp))
+            key == other && newer.used.first().is_none_or(|(_, timestamp)| !older.is_expired(timestamp))
         })
     }
 

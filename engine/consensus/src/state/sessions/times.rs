@@ -22,7 +22,7 @@ pub(super) struct Times(VecDeque<(Index, ReplicatedMs)>);
 
 impl Times {
     pub(super) fn last(&self) -> Option<ReplicatedMs> {
-        self.0.back().map(|(_, stamp)| *stamp)
+        self.0.back().map(|(_, timestamp)| *timestamp)
     }
 
     pub(super) fn first(&self) -> Option<(Index, ReplicatedMs)> {
@@ -40,16 +40,17 @@ impl Times {
     }
 
     /// Records the timestamp of the entry `index`, which is usually the newest one.
-    pub(super) fn note(&mut self, index: Index, stamp: ReplicatedMs) {
+    pub(super) fn note(&mut self, index: Index, timestamp: ReplicatedMs) {
         let at = match self.0.back() {
             Some((last, _)) if *last >= index => self.0.partition_point(|(at, _)| *at < index),
             _ => self.0.len(),
         };
-        let known = at.checked_sub(1).and_then(|before| self.0.get(before)).is_some_and(|(_, s)| *s >= stamp);
+        let known =
+            at.checked_sub(1).and_then(|before| self.0.get(before)).is_some_and(|(_, s)| *s >= timestamp);
         match self.0.get_mut(at) {
             _ if known => {}
-            Some(behind) if behind.1 <= stamp => behind.0 = index,
-            _ => self.0.insert(at, (index, stamp)),
+            Some(behind) if behind.1 <= timestamp => behind.0 = index,
+            _ => self.0.insert(at, (index, timestamp)),
         }
     }
 
@@ -113,26 +114,26 @@ mod tests {
             steps in proptest::collection::vec((0u64..3, any::<u64>()), 1..40),
             keep in 0u64..50,
         ) {
-            let mut stamp = 0;
+            let mut timestamp = 0;
             let mut log: Vec<(Index, ReplicatedMs, u64)> = Vec::new();
             for (i, (more, order)) in steps.into_iter().enumerate() {
-                stamp += more;
-                log.push((Index(i as u64 + 1), ReplicatedMs(stamp), order));
+                timestamp += more;
+                log.push((Index(i as u64 + 1), ReplicatedMs(timestamp), order));
             }
             let of = |log: &[(Index, ReplicatedMs, u64)]| {
                 let mut times = Times::default();
-                log.iter().for_each(|(index, stamp, _)| times.note(*index, *stamp));
+                log.iter().for_each(|(index, timestamp, _)| times.note(*index, *timestamp));
                 times
             };
             let mut shuffled = log.clone();
             shuffled.sort_by_key(|(.., order)| *order);
             let mut times = of(&log);
             prop_assert_eq!(&of(&shuffled), &times);
-            prop_assert_eq!(times.last(), log.last().map(|(_, stamp, _)| *stamp));
+            prop_assert_eq!(times.last(), log.last().map(|(_, timestamp, _)| *timestamp));
             log.retain(|(index, ..)| index.0 <= keep);
             times.truncate(Index(keep));
             prop_assert_eq!(&times, &of(&log));
-            prop_assert_eq!(times.at(Index(keep)).map(|(_, s)| s), log.last().map(|(_, stamp, _)| *stamp));
+            prop_assert_eq!(times.at(Index(keep)).map(|(_, s)| s), log.last().map(|(_, timestamp, _)| *timestamp));
         }
     }
 

@@ -46,7 +46,7 @@ impl Sessions {
     /// # Errors
     /// If the entry contradicts the table. Nothing has changed then.
     pub(crate) fn patch(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
-        let (at, stamp) = (entry.position.index, entry.timestamp);
+        let (at, timestamp) = (entry.position.index, entry.timestamp);
         if !self.unknown.contains(at) {
             return Ok(());
         }
@@ -63,7 +63,7 @@ impl Sessions {
                 let before = self.sessions.get(&id).cloned();
                 let session = self.sessions.entry(id).or_default();
                 (session.key, session.expiry_ms) = (Some(key), entry.session_expiry_ms);
-                session.used.note(at, stamp);
+                session.used.note(at, timestamp);
                 (Some(id), before)
             }
             // Another entry used a session with this id, so this entry must have opened it.
@@ -87,7 +87,7 @@ impl Sessions {
                 }
                 session.skip_sums(session.next() - end);
                 session.set_sum(sequence.0, entry.payload_crc);
-                session.used.note(at, stamp);
+                session.used.note(at, timestamp);
                 (Some(id), before)
             }
             _ => (None, None),
@@ -113,7 +113,7 @@ impl Sessions {
         if let Some(fence) = entry.fence {
             self.fences.patch(at, settled, fence);
         }
-        self.time.note(at, stamp);
+        self.time.note(at, timestamp);
         if entry.session_key.is_some() {
             self.find_keys();
         }
@@ -136,7 +136,7 @@ impl Sessions {
                 return !session.is_expired(entry.timestamp);
             }
             let until = entry.timestamp.0.saturating_add(entry.session_expiry_ms);
-            let opened = session.used.first().map(|(_, stamp)| stamp.0);
+            let opened = session.used.first().map(|(_, timestamp)| timestamp.0);
             entry.session_expiry_ms == 0 || opened.is_some_and(|opened| opened < until)
         };
         of_key.filter(contradicts).map(|(other, _)| *other).next()
@@ -153,7 +153,10 @@ impl Sessions {
         table.unknown.remove(Index(1), end);
         table.forgotten = table.forgotten.max(self.forgotten);
         let then = table.time.last();
-        self.time.iter().filter(|(at, _)| *at > end).for_each(|(at, stamp)| table.time.note(at, stamp));
+        self.time
+            .iter()
+            .filter(|(at, _)| *at > end)
+            .for_each(|(at, timestamp)| table.time.note(at, timestamp));
         for (id, session) in &self.sessions {
             if id.0 > end.0 {
                 table.sessions.insert(*id, session.clone());
@@ -206,7 +209,11 @@ impl Session {
         if other.key.is_some_and(|key| Some(key) != self.key) {
             return false;
         }
-        other.used.iter().filter(|(at, _)| *at > end).for_each(|(at, stamp)| self.used.note(at, stamp));
+        other
+            .used
+            .iter()
+            .filter(|(at, _)| *at > end)
+            .for_each(|(at, timestamp)| self.used.note(at, timestamp));
         if other.forgotten >= self.next() {
             // So many sequences followed that the earlier ones are forgotten.
             (self.forgotten, self.runs) = (other.forgotten, other.runs.clone());

@@ -26,8 +26,8 @@ impl Scenario {
         let lead = |partition| {
             let at = self.wait(client.append(partition)).unwrap().index;
             let read = self.wait(client.read(partition, at, Level::Linearizable, Target::Leader)).unwrap();
-            let (stamp, wall) = (read.records[0].timestamp.0, self.world.clock(1).wall.0);
-            (stamp.cast_signed() - wall.cast_signed() + 500).div_euclid(1000)
+            let (timestamp, wall) = (read.records[0].timestamp.0, self.world.clock(1).wall.0);
+            (timestamp.cast_signed() - wall.cast_signed() + 500).div_euclid(1000)
         };
         let leads = Vec::from_iter(self.partitions().into_iter().filter(|id| *id != CORE).map(lead));
         assert!(leads.iter().all(|lead| lead.abs_diff(leads[0]) <= 1), "the partitions differ: {leads:?}");
