@@ -16,7 +16,9 @@ use tidelog::Error;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::formation::Hello;
 use tidelog::internal::openings::PeerOpenings;
-use tidelog::internal::transport::{Beat, ClientRef, Event, PeerMessage, PeerShard, Queue, Transport};
+use tidelog::internal::transport::{
+    ClientRef, Event, PeerMessage, PeerShard, Queue, ShardHeartbeat, Transport,
+};
 use tidelog_connection::{Key, NetOp, of_token};
 use tidelog_io::{Completion, Foreground, Io, IoError, Op};
 use tidelog_protocol::Response;
@@ -288,8 +290,8 @@ impl Transport for NetTransport {
         self.peers.send(&mut self.connections, to, message)
     }
 
-    fn beat(&mut self, to: PeerShard, beat: Beat) {
-        self.peers.send_heartbeat(&mut self.connections, to, beat);
+    fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat) {
+        self.peers.send_heartbeat(&mut self.connections, to, heartbeat);
     }
 
     fn room(&self, to: NodeId, partition: PartitionId) -> usize {

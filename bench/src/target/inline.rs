@@ -64,7 +64,7 @@ impl Transport for Desk {
     fn send(&mut self, _: NodeId, _: PeerMessage) -> bool {
         false
     }
-    fn beat(&mut self, _: PeerShard, _: tidelog::internal::transport::Beat) {}
+    fn send_heartbeat(&mut self, _: PeerShard, _: tidelog::internal::transport::ShardHeartbeat) {}
     fn room(&self, _: NodeId, _: PartitionId) -> usize {
         0
     }

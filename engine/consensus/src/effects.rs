@@ -156,8 +156,8 @@ pub struct Effects {
     /// resolved now.
     pub role_changed: bool,
     /// Whether a read waits for the next shard heartbeats. The shard must send them now and report the answers to the
-    /// replica ([`crate::Replica::read_by_beats`]).
-    pub beat_wanted: bool,
+    /// replica ([`crate::Replica::read_by_shard_heartbeats`]).
+    pub shard_heartbeat_wanted: bool,
     /// The generation of a leadership that was lost in this turn.
     pub deposed: Option<Generation>,
     /// The reason why a planned leadership transfer was aborted. This replica remains the leader.
@@ -175,14 +175,14 @@ impl Effects {
             send_when_durable,
             committed,
             reads,
-            beat_wanted,
+            shard_heartbeat_wanted,
             role_changed,
             deposed,
             transfer_aborted,
             trouble,
         } = self;
         trouble.is_empty()
-            && !beat_wanted
+            && !shard_heartbeat_wanted
             && transfer_aborted.is_none()
             && send_now.is_empty()
             && append.is_empty()

@@ -10,7 +10,7 @@
 //! `message.rs` the messages. Then:
 //!
 //! - `replica/` has the rules, a file for each part of the protocol: `election`, `leader`, `admission`, `follower`,
-//!   `beats`, `transfer`, `reconfigure`, `catch_up`, `retention`, `repair` and `lost_quorum`. Its other files each have
+//!   `shard_heartbeats`, `transfer`, `reconfigure`, `catch_up`, `retention`, `repair` and `lost_quorum`. Its other files each have
 //!   one part of the state, such as the `ElectionTimer` or the `LeaderContact`, which knows nothing of the replica.
 //! - `state/` has the [`Log`]: everything that follows from the entries. It rebuilds that when a WAL is opened.
 //! - `membership/` counts majorities, with the arithmetic of `quorum.rs`.
@@ -131,8 +131,8 @@ pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Refused};
 pub use replica::{
-    AnsweredBeat, Common, Environment, GENERATIONS_LEFT_OUT, Marks, NoRecovery, PLEDGE_MAX, Peer, READS_MAX,
-    Replica, Retention, Role, Status,
+    AnsweredHeartbeat, Common, Environment, GENERATIONS_LEFT_OUT, Marks, NoRecovery, PLEDGE_MAX, Peer,
+    READS_MAX, Replica, Retention, Role, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;

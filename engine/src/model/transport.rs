@@ -121,7 +121,7 @@ pub const MARKS_MAX: usize = 2000;
 
 /// A shard heartbeat, the answer to one, or both.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Beat {
+pub struct ShardHeartbeat {
     /// The epoch of the sender's WAL. 0 means that the WAL is closed, and no replica there leads or follows.
     pub opening: u64,
     /// The number of this heartbeat, or 0 if the message is only an answer.
@@ -238,11 +238,11 @@ pub enum Event {
         message: PeerMessage,
     },
     /// A peer's shard heartbeat, or its answer to one.
-    Beat {
+    ShardHeartbeat {
         /// The sender.
         from: PeerShard,
         /// The heartbeat.
-        beat: Beat,
+        heartbeat: ShardHeartbeat,
     },
     /// A client has sent a request.
     Request {
@@ -298,7 +298,7 @@ pub trait Transport {
     /// is down or its budget is used up. The replica then sends again what matters.
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool;
     /// Queues a shard heartbeat behind all queued small messages. It is never dropped while the channel is up.
-    fn beat(&mut self, to: PeerShard, beat: Beat);
+    fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat);
     /// Bytes about a partition that may still be queued to a peer before `send` refuses bulk data.
     fn room(&self, to: NodeId, partition: PartitionId) -> usize;
     /// Queues an answer.
@@ -334,7 +334,7 @@ impl Transport for NoTransport {
     fn send(&mut self, _: NodeId, _: PeerMessage) -> bool {
         false
     }
-    fn beat(&mut self, _: PeerShard, _: Beat) {}
+    fn send_heartbeat(&mut self, _: PeerShard, _: ShardHeartbeat) {}
     fn room(&self, _: NodeId, _: PartitionId) -> usize {
         0
     }

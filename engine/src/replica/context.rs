@@ -41,7 +41,7 @@ pub(crate) struct Context<'a> {
     pub(crate) transport: &'a mut dyn Transport,
     pub(crate) reads: &'a mut ReadScheduler,
     pub(crate) returning: &'a mut BatchDelay,
-    pub(crate) beats: &'a mut Liveness,
+    pub(crate) liveness: &'a mut Liveness,
     pub(crate) load: &'a WalLoad,
     pub(crate) applying: &'a mut Applying,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.

@@ -124,7 +124,7 @@ pub(crate) struct PartitionReplica {
     /// The leader and generation after the replica's last step.
     bond: (Option<NodeId>, Generation),
     /// [`Liveness::version`](crate::services::Liveness::version) at the last check of the shard heartbeats.
-    beats_heard: u64,
+    heartbeats_heard: u64,
 }
 
 impl PartitionReplica {
@@ -153,7 +153,7 @@ impl PartitionReplica {
             transfer: None,
             configured: None,
             bond: (None, Generation::ZERO),
-            beats_heard: 0,
+            heartbeats_heard: 0,
         };
         new.note_machine();
         new
@@ -278,7 +278,7 @@ impl PartitionReplica {
         self.retainer.ticked(cx.clock.now);
         self.read_again_at = self.read_again_at.filter(|at| *at > cx.clock.now);
         self.replica.environment_mut().disk = cx.disk;
-        self.hear_beats(cx.beats, cx.clock);
+        self.hear_shard_heartbeats(cx.liveness, cx.clock);
         self.note_machine();
         let before = self.replica.handing_over_to();
         self.replica.tick(cx.clock, &mut cx.scratch.effects);
@@ -321,7 +321,7 @@ impl PartitionReplica {
 
     /// Carries out the effects of a step of the protocol. `source` has the bytes of the entries that it writes.
     fn settle(&mut self, cx: &mut Context<'_>, source: Source<'_>) {
-        self.follow_bond(cx.beats);
+        self.follow_bond(cx.liveness);
         let mut effects = std::mem::take(&mut cx.scratch.effects);
         for op in effects.append.drain(..) {
             match op.kind {
@@ -349,8 +349,8 @@ impl PartitionReplica {
         if let Some(why) = effects.transfer_aborted.take() {
             self.transfer_aborted(cx, why);
         }
-        if std::mem::take(&mut effects.beat_wanted) {
-            cx.beats.want(self.id);
+        if std::mem::take(&mut effects.shard_heartbeat_wanted) {
+            cx.liveness.want(self.id);
         }
         if let Some(generation) = effects.deposed.take() {
             tracing::info!(partition = %self.id, %generation, waiting = self.applier.waiting(), "leadership lost");

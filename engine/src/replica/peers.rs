@@ -76,7 +76,7 @@ impl PartitionReplica {
             return None;
         }
         self.replica.environment_mut().disk = cx.disk;
-        self.hear_beats(cx.beats, cx.clock);
+        self.hear_shard_heartbeats(cx.liveness, cx.clock);
         let mut metas = std::mem::take(&mut cx.scratch.metas);
         let mut changes = std::mem::take(&mut cx.scratch.changes);
         metas.clear();
@@ -86,7 +86,7 @@ impl PartitionReplica {
         let came = Entries { metas: &metas, changes: &changes, base: base.as_ref() };
         let sender = Member { node: from, added: message.ends.from };
         if self.replica.is_leader() {
-            self.replica.environment_mut().next_shard_heartbeat = cx.beats.next_number();
+            self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
         }
         let left = match (sound, &message.message) {
             (true, _) if cx.wal.is_full() && !metas.is_empty() => {
@@ -341,12 +341,12 @@ impl PartitionReplica {
     /// cannot reach a majority, it also asks every connected node, because the partition may have continued on a node
     /// that this one has never heard of.
     pub(crate) fn ask_strangers(&mut self, cx: &mut Context<'_>, map: Option<&Map>) {
-        let (effects, beats, own) = (&mut cx.scratch.effects, &*cx.beats, self.replica.member().node);
-        let reaches = |node| node == own || beats.is_connected(node, self.id);
+        let (effects, liveness, own) = (&mut cx.scratch.effects, &*cx.liveness, self.replica.member().node);
+        let reaches = |node| node == own || liveness.is_connected(node, self.id);
         let dismissed = self.replica.dismissed_by().next().is_some();
         let mut asked = BTreeSet::new();
         if dismissed || !self.replica.configuration().is_won(reaches) {
-            asked.extend(beats.holders(self.id));
+            asked.extend(liveness.holders(self.id));
         }
         if dismissed {
             asked.extend(cx.addresses.iter().map(|(node, _)| node));
@@ -599,20 +599,20 @@ impl PartitionReplica {
     /// On a leader, records which peers are connected and when they last answered a shard heartbeat. On a follower,
     /// records the lease promise. Call this before anything that depends on the peers' state. It costs one comparison
     /// if nothing has changed.
-    pub(crate) fn hear_beats(&mut self, beats: &Liveness, clock: Clock) {
+    pub(crate) fn hear_shard_heartbeats(&mut self, liveness: &Liveness, clock: Clock) {
         if !self.replica.is_leader() {
-            self.beats_heard = 0;
-            return self.note_pledge(beats, clock);
+            self.heartbeats_heard = 0;
+            return self.note_pledge(liveness, clock);
         }
-        if self.beats_heard == beats.version() {
+        if self.heartbeats_heard == liveness.version() {
             return;
         }
-        self.beats_heard = beats.version();
+        self.heartbeats_heard = liveness.version();
         for at in 0..self.replica.peers().len() {
             let Some(&node) = self.replica.peers().get(at) else { break };
-            match beats.answered(node, self.id) {
-                Some(answered) => self.replica.beat_answered(node, answered),
-                None if !beats.is_connected(node, self.id) => self.replica.note_away(clock, node),
+            match liveness.answered(node, self.id) {
+                Some(answered) => self.replica.shard_heartbeat_answered(node, answered),
+                None if !liveness.is_connected(node, self.id) => self.replica.note_away(clock, node),
                 None => {}
             }
         }
@@ -620,9 +620,9 @@ impl PartitionReplica {
 
     /// On a follower, records the lease promise that this shard has given to the leader's shard. Call this before
     /// anything that may end that leadership here, or close the channel.
-    pub(crate) fn note_pledge(&mut self, beats: &Liveness, clock: Clock) {
+    pub(crate) fn note_pledge(&mut self, liveness: &Liveness, clock: Clock) {
         if let Some(leader) = self.replica.leader()
-            && let Some(until) = beats.pledged(leader)
+            && let Some(until) = liveness.pledged(leader)
         {
             self.replica.pledge(clock.now, leader, until);
         }
@@ -630,30 +630,30 @@ impl PartitionReplica {
 
     /// Quiesces a follower whose leader's shard sends shard heartbeats, so that it needs no other contact with the
     /// leader. Called at the end of a turn that involved this replica.
-    pub(crate) fn rely_on(&mut self, beats: &Liveness, now: Monotonic) {
+    pub(crate) fn rely_on(&mut self, liveness: &Liveness, now: Monotonic) {
         if let Some(leader) = self.replica.leader()
             && !self.replica.is_leader()
-            && beats.vouches(leader, self.id)
+            && liveness.vouches(leader, self.id)
         {
             self.replica.vouch(now);
         }
     }
 
     /// Serves the reads that answered shard heartbeats have confirmed. Returns whether other reads still wait.
-    pub(crate) fn read_by_beats(&mut self, cx: &mut Context<'_>) -> bool {
-        self.hear_beats(cx.beats, cx.clock);
-        self.replica.read_by_beats(cx.clock, &mut cx.scratch.effects);
+    pub(crate) fn read_by_shard_heartbeats(&mut self, cx: &mut Context<'_>) -> bool {
+        self.hear_shard_heartbeats(cx.liveness, cx.clock);
+        self.replica.read_by_shard_heartbeats(cx.clock, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
         self.replica.awaits_proof()
     }
 
     /// Tells the leader, or the followers, that the role which this replica had after its last step has ended.
-    pub(crate) fn end_bond(&self, beats: &mut Liveness) {
+    pub(crate) fn end_bond(&self, liveness: &mut Liveness) {
         match self.bond {
             (Some(leader), generation) if leader == self.replica.member().node => {
-                beats.end_leadership(self.id, generation)
+                liveness.end_leadership(self.id, generation)
             }
-            (Some(leader), generation) => beats.end(leader, self.id, generation),
+            (Some(leader), generation) => liveness.end(leader, self.id, generation),
             (None, _) => {}
         }
     }
@@ -695,9 +695,9 @@ impl PartitionReplica {
         self.replica.unvouch(node, heard);
     }
 
-    /// See [`tidelog_consensus::Replica::beats_unanswered`].
-    pub(crate) fn beats_unanswered(&mut self, node: NodeId) {
-        self.replica.beats_unanswered(node);
+    /// See [`tidelog_consensus::Replica::shard_heartbeats_unanswered`].
+    pub(crate) fn shard_heartbeats_unanswered(&mut self, node: NodeId) {
+        self.replica.shard_heartbeats_unanswered(node);
     }
 
     /// Handles a peer's notice that it no longer leads or follows this replica. `None` applies to every generation.
@@ -710,12 +710,12 @@ impl PartitionReplica {
     }
 
     /// After a step, notifies the peers that relied on a leader or follower role that has ended.
-    pub(super) fn follow_bond(&mut self, beats: &mut Liveness) {
+    pub(super) fn follow_bond(&mut self, liveness: &mut Liveness) {
         let bond = (self.replica.leader(), self.replica.generation());
         if bond == self.bond {
             return;
         }
-        self.end_bond(beats);
+        self.end_bond(liveness);
         self.bond = bond;
     }
 }

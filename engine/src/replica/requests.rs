@@ -80,7 +80,7 @@ impl PartitionReplica {
         origin: Origin,
         request: Request,
     ) -> Result<(), (Origin, Request)> {
-        self.hear_beats(cx.beats, cx.clock);
+        self.hear_shard_heartbeats(cx.liveness, cx.clock);
         let leads = self.replica.is_leader();
         match request {
             Request::Append { ref payload, .. } if !leads && payload.len() <= PAYLOAD_BYTES_MAX => {
@@ -274,7 +274,7 @@ impl PartitionReplica {
 
     fn confirm(&mut self, cx: &mut Context<'_>, origin: Origin, error: RequestError) {
         let round = self.reads.next_round();
-        self.replica.environment_mut().next_shard_heartbeat = cx.beats.next_number();
+        self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
         match self.replica.confirm(cx.clock, round, &mut cx.scratch.effects) {
             Ok(()) => {
                 self.reads.await_round(round, Round::Refusal(origin, error));
@@ -343,7 +343,7 @@ impl PartitionReplica {
                 }
             }
             Level::Lease => {
-                self.hear_beats(cx.beats, cx.clock);
+                self.hear_shard_heartbeats(cx.liveness, cx.clock);
                 match self.replica.leased(cx.io.moment()) {
                     Some(index) => self.proven(cx, wanted, index),
                     None => self.read_round(cx, wanted),
@@ -409,7 +409,7 @@ impl PartitionReplica {
             return cx.respond_reader(wanted, Err(busy));
         }
         let round = self.reads.next_round();
-        self.replica.environment_mut().next_shard_heartbeat = cx.beats.next_number();
+        self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
         let mut asked = self.replica.read_index(cx.clock, round, &mut cx.scratch.effects);
         if matches!(asked, Err(Refused::NotLeader { .. })) {
             let high_water = self.marks().high_water;
@@ -669,7 +669,7 @@ impl PartitionReplica {
         change: &Change,
     ) -> Result<(), ChangeRefused> {
         // The peers of a quiesced partition are heard only through shard heartbeats.
-        self.hear_beats(cx.beats, cx.clock);
+        self.hear_shard_heartbeats(cx.liveness, cx.clock);
         let changed = self.replica.change(cx.clock, change, &mut cx.scratch.effects);
         match changed {
             Ok(position) if position.index <= self.replica.marks().high_water => {
@@ -799,7 +799,7 @@ impl PartitionReplica {
     ) -> Result<(), NoTransfer> {
         let before = self.replica.transferring_to();
         self.replica.environment_mut().disk = cx.disk;
-        self.hear_beats(cx.beats, cx.clock);
+        self.hear_shard_heartbeats(cx.liveness, cx.clock);
         let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
         if before.is_none() {
             self.forget_transfer(cx, TransferReason::Changing, "another transfer has begun");

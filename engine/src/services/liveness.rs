@@ -1,9 +1,9 @@
-//! Shard heartbeats (`Beat`): the liveness signal between this shard and those of other nodes, for all their partitions
+//! Shard heartbeats (`ShardHeartbeat`): the liveness signal between this shard and those of other nodes, for all their partitions
 //! together. In this module, *heartbeat* alone means a shard heartbeat.
 //!
 //! A shard sends a heartbeat to each connected shard once per interval, and answers those that it receives. Followers
 //! need no per-partition heartbeat while their leader's shard sends heartbeats, and quiesced leaders send none
-//! ([`tidelog_consensus`], `replica/beats.rs`). Both sides rely on being told when that ends:
+//! ([`tidelog_consensus`], `replica/shard_heartbeats.rs`). Both sides rely on being told when that ends:
 //!
 //! - Every heartbeat and answer names the partitions in which its sender has stopped leading or following the receiver
 //!   since the last one ([`Liveness::end`]). Heartbeats are sent after the other messages of their turn, and are processed
@@ -21,15 +21,15 @@
 //! message and a wake-up.
 //!
 //! If lease reads are allowed, an answer is also a lease promise: the replicas here that follow the receiver help to
-//! elect no other leader for a while ([`tidelog_consensus`], `replica/beats.rs`).
+//! elect no other leader for a while ([`tidelog_consensus`], `replica/shard_heartbeats.rs`).
 //!
 //! Nothing here counts votes or entries.
 
 use crate::model::options::Options;
-use crate::model::transport::{Beat, ENDED_MAX, MARKS_MAX, PeerShard};
+use crate::model::transport::{ENDED_MAX, MARKS_MAX, PeerShard, ShardHeartbeat};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use tidelog_consensus::{AnsweredBeat, Disk, PLEDGE_MAX};
+use tidelog_consensus::{AnsweredHeartbeat, Disk, PLEDGE_MAX};
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, ShardId};
 
 /// The maximum number of send times kept for a peer. With [`TIMES_PART`] they cover several election time-outs.
@@ -100,7 +100,7 @@ struct Pair {
     /// Whether the peer has answered a heartbeat on this channel.
     answers: bool,
     /// The last answer, or `None` while answers do not arrive.
-    answered: Option<AnsweredBeat>,
+    answered: Option<AnsweredHeartbeat>,
     /// Leaderships in which this shard no longer leads or follows the peer, and which are not reported to it yet.
     ended: Vec<(PartitionId, Generation)>,
     /// High-water marks to send with the next heartbeat.
@@ -219,7 +219,7 @@ impl Liveness {
     }
 
     /// The last heartbeat that a node's shard of a partition answered, as long as it keeps answering.
-    pub(crate) fn answered(&self, node: NodeId, partition: PartitionId) -> Option<&AnsweredBeat> {
+    pub(crate) fn answered(&self, node: NodeId, partition: PartitionId) -> Option<&AnsweredHeartbeat> {
         self.pairs.get(&self.holder(node, partition)?)?.answered.as_ref()
     }
 
@@ -251,42 +251,42 @@ impl Liveness {
     }
 
     /// Whether a heartbeat shows that its sender's WAL was closed or reopened.
-    pub(crate) fn ends_wal(&self, from: PeerShard, beat: &Beat) -> bool {
+    pub(crate) fn ends_wal(&self, from: PeerShard, heartbeat: &ShardHeartbeat) -> bool {
         let before = self.pairs.get(&from).and_then(|pair| pair.opening);
-        before.is_some_and(|before| before != 0 && before != beat.opening)
+        before.is_some_and(|before| before != 0 && before != heartbeat.opening)
     }
 
     /// Handles a heartbeat or an answer. The caller handles the partitions that it names.
-    pub(crate) fn hear(&mut self, clock: Clock, from: PeerShard, beat: &Beat) -> Changes {
-        let (newest, over) = (self.number, self.ends_wal(from, beat));
+    pub(crate) fn hear(&mut self, clock: Clock, from: PeerShard, heartbeat: &ShardHeartbeat) -> Changes {
+        let (newest, over) = (self.number, self.ends_wal(from, heartbeat));
         let Some(pair) = self.pairs.get_mut(&from) else { return Changes::default() };
-        pair.opening = Some(beat.opening);
+        pair.opening = Some(heartbeat.opening);
         if over {
             (pair.heard, pair.answered) = (None, None);
             self.version += 1;
         }
         let mut changes = Changes { over, ..Changes::default() };
-        if beat.opening == 0 {
+        if heartbeat.opening == 0 {
             return changes;
         }
-        let earlier = pair.sent.partition_point(|(number, _)| *number <= beat.answers);
-        if beat.answers <= newest
+        let earlier = pair.sent.partition_point(|(number, _)| *number <= heartbeat.answers);
+        if heartbeat.answers <= newest
             && let Some(at) = earlier.checked_sub(1)
             && let Some((_, sent)) = pair.sent.get(at).copied()
         {
             pair.sent.drain(..at);
-            pair.under_way = pair.under_way.filter(|(newest, _)| *newest > beat.answers);
-            let (number, answered) = (beat.answers, clock.now);
-            let pledge = self.leases.map_or(Duration::ZERO, |leases| leases.certain(beat.pledge));
-            let (wall, disk, pledged) = (beat.wall, beat.disk, sent.after(pledge));
-            pair.answered = Some(AnsweredBeat { number, sent, answered, wall, disk, pledged });
+            pair.under_way = pair.under_way.filter(|(newest, _)| *newest > heartbeat.answers);
+            let (number, answered) = (heartbeat.answers, clock.now);
+            let pledge = self.leases.map_or(Duration::ZERO, |leases| leases.certain(heartbeat.pledge));
+            let (wall, disk, pledged) = (heartbeat.wall, heartbeat.disk, sent.after(pledge));
+            pair.answered = Some(AnsweredHeartbeat { number, sent, answered, wall, disk, pledged });
             changes.answers = !std::mem::replace(&mut pair.answers, true);
             self.version += 1;
         }
-        if beat.number == 0 {
+        if heartbeat.number == 0 {
             return changes;
         }
-        pair.to_answer = beat.number;
+        pair.to_answer = heartbeat.number;
         pair.excused = false;
         changes.vouches = pair.heard.replace(clock.now).is_none();
         changes
@@ -364,7 +364,7 @@ impl Liveness {
         clock: Clock,
         opening: u64,
         disk: Disk,
-        mut send: impl FnMut(PeerShard, Beat),
+        mut send: impl FnMut(PeerShard, ShardHeartbeat),
     ) {
         let interval = self.interval;
         self.number += u64::from(self.are_due(clock.now));
@@ -378,7 +378,7 @@ impl Liveness {
                 continue;
             }
             let pledge = self.leases.map_or(Duration::ZERO, |leases| leases.pledge);
-            let beat = |number, answers, ended, marks| Beat {
+            let heartbeat = |number, answers, ended, marks| ShardHeartbeat {
                 opening,
                 number,
                 answers,
@@ -390,7 +390,7 @@ impl Liveness {
             };
             while pair.ended.len() > ENDED_MAX || pair.marks.len() > MARKS_MAX {
                 let (ended, marks) = (first(&mut pair.ended, ENDED_MAX), first(&mut pair.marks, MARKS_MAX));
-                send(*peer, beat(0, 0, ended, marks));
+                send(*peer, heartbeat(0, 0, ended, marks));
             }
             let number = if due { self.number } else { 0 };
             let answers = std::mem::take(&mut pair.to_answer);
@@ -398,7 +398,7 @@ impl Liveness {
                 self.pledges.insert(peer.node, clock.now.after(pledge));
             }
             let (ended, marks) = (std::mem::take(&mut pair.ended), std::mem::take(&mut pair.marks));
-            send(*peer, beat(number, answers, ended, marks));
+            send(*peer, heartbeat(number, answers, ended, marks));
             if due {
                 (pair.wanted, pair.under_way) = (false, Some((number, clock.now)));
             }
@@ -413,8 +413,13 @@ impl Liveness {
     }
 
     /// Tells all peers that the WAL is closed, so that no replica here leads or follows any more.
-    pub(crate) fn close(&mut self, clock: Clock, disk: Disk, mut send: impl FnMut(PeerShard, Beat)) {
-        let beat = Beat {
+    pub(crate) fn close(
+        &mut self,
+        clock: Clock,
+        disk: Disk,
+        mut send: impl FnMut(PeerShard, ShardHeartbeat),
+    ) {
+        let heartbeat = ShardHeartbeat {
             opening: 0,
             number: 0,
             answers: 0,
@@ -425,7 +430,7 @@ impl Liveness {
             pledge: Duration::ZERO,
         };
         for peer in std::mem::take(&mut self.pairs).into_keys() {
-            send(peer, beat.clone());
+            send(peer, heartbeat.clone());
         }
     }
 }

@@ -55,7 +55,7 @@ impl Shard {
         let clock = self.clock;
         let is_due = self.balancer.deadline().is_some_and(|at| clock.now >= at);
         let Some(open) = self.state.open_mut().filter(|_| is_due) else { return };
-        open.replicas.partitions.iter_mut().for_each(|p| p.hear_beats(&open.beats, clock));
+        open.replicas.partitions.iter_mut().for_each(|p| p.hear_shard_heartbeats(&open.liveness, clock));
         if self.stop.has_begun() {
             return;
         }
@@ -111,8 +111,8 @@ impl Shard {
     fn lead_core(&mut self, io: &mut dyn Io) {
         let (clock, open) = (self.clock, self.state.open());
         let disk_delay = |node: NodeId| {
-            let beat = open.and_then(|open| open.beats.answered(node, CORE));
-            Duration::from_millis(beat.map_or(0, |beat| beat.disk.oldest_ms))
+            let heartbeat = open.and_then(|open| open.liveness.answered(node, CORE));
+            Duration::from_millis(heartbeat.map_or(0, |heartbeat| heartbeat.disk.oldest_ms))
         };
         let view = open.and_then(|open| {
             let replica = open.replicas.partitions.led(CORE)?;
@@ -142,7 +142,7 @@ impl Shard {
         for (partition, _) in map.orders() {
             // The peers of a quiesced partition are heard only through shard heartbeats.
             let led = open.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
-            led.into_iter().for_each(|local| local.hear_beats(&open.beats, clock));
+            led.into_iter().for_each(|local| local.hear_shard_heartbeats(&open.liveness, clock));
         }
         let nodes = Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories);
         let actions = self.controller.check_orders(clock, map, &open.replicas.partitions, nodes);
@@ -164,7 +164,7 @@ impl Shard {
         let partition = change.partition();
         let Some(replica) = replicas.partitions.get_mut(partition) else { return };
         replicas.touched.insert(partition);
-        replica.hear_beats(cx.beats, cx.clock);
+        replica.hear_shard_heartbeats(cx.liveness, cx.clock);
         if let Some(to) = self.controller.transfer_before(cx.clock, &change, &*replica)
             && replica.begin_transfer(&mut cx, Some(to)).is_ok()
         {

@@ -307,8 +307,9 @@ impl Shard {
         }
         let is_fatal = self.disk.failed(self.clock.now, lacks_space);
         self.abandon(io, UnavailableReason::Opening, "the shard is being recovered");
-        if let Some(OpenWal { beats, disk, .. }) = self.state.open_mut() {
-            beats.close(self.clock, *disk, |peer, beat| self.transport.beat(peer, beat));
+        if let Some(OpenWal { liveness, disk, .. }) = self.state.open_mut() {
+            liveness
+                .close(self.clock, *disk, |peer, heartbeat| self.transport.send_heartbeat(peer, heartbeat));
         }
         self.transport.flush(io);
         if let Some((wal, snapshots)) = self.drop_replicas() {

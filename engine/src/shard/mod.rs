@@ -622,7 +622,7 @@ impl Shard {
             );
             self.disk.paused(self.clock.now);
             if let Some(open) = self.state.open_mut() {
-                open.beats.paused(self.clock.now);
+                open.liveness.paused(self.clock.now);
                 for partition in open.replicas.partitions.iter_mut() {
                     partition.paused(self.clock);
                 }
@@ -796,7 +796,7 @@ impl Shard {
                     news.push(News::Up(peer.node));
                     if let Some(open) = self.state.open_mut() {
                         open.replicas.peer_up(
-                            &mut open.beats,
+                            &mut open.liveness,
                             self.clock,
                             peer,
                             self.options.election_timeout,
@@ -812,7 +812,7 @@ impl Shard {
                         news.push(News::Down(peer.node));
                     }
                     if let Some(open) = self.state.open_mut() {
-                        open.replicas.peer_down(&mut open.beats, self.clock, peer);
+                        open.replicas.peer_down(&mut open.liveness, self.clock, peer);
                     }
                 }
                 Event::Ended(peer) => {
@@ -834,9 +834,9 @@ impl Shard {
                         open.replicas.receive(from.node, message);
                     }
                 }
-                Event::Beat { from, beat } => {
+                Event::ShardHeartbeat { from, heartbeat } => {
                     if let Some(open) = self.state.open_mut() {
-                        open.replicas.receive_heartbeat(from, beat);
+                        open.replicas.receive_heartbeat(from, heartbeat);
                     }
                 }
                 Event::Request { client, request } => {

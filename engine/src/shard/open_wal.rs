@@ -29,7 +29,7 @@ pub(super) struct OpenWal {
     pub(super) wal: Wal,
     pub(super) reads: ReadScheduler,
     pub(super) returning: BatchDelay,
-    pub(super) beats: Liveness,
+    pub(super) liveness: Liveness,
     load: WalLoad,
     applying: Applying,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
@@ -66,7 +66,7 @@ impl OpenWal {
             wal,
             reads: ReadScheduler::new(options.catch_up_rate),
             returning: BatchDelay::default(),
-            beats: Liveness::new(options.heartbeat, options.election_timeout, Leases::of(options)),
+            liveness: Liveness::new(options.heartbeat, options.election_timeout, Leases::of(options)),
             load: WalLoad::default(),
             applying: Applying::default(),
             granted: Arc::default(),
@@ -83,7 +83,7 @@ impl OpenWal {
     /// Registers the channels that were established before the WAL was opened.
     pub(super) fn connect(&mut self, peers: &BTreeSet<PeerShard>, clock: Clock) {
         for peer in peers {
-            self.beats.connected(*peer);
+            self.liveness.connected(*peer);
             self.replicas.shared_with(*peer).for_each(|p| p.peer_up(clock, peer.node));
         }
         self.replicas.touch_all();
@@ -104,7 +104,7 @@ impl OpenWal {
             transport,
             reads: &mut self.reads,
             returning: &mut self.returning,
-            beats: &mut self.beats,
+            liveness: &mut self.liveness,
             load: &self.load,
             applying: &mut self.applying,
             granted: &self.granted,
@@ -143,10 +143,11 @@ impl OpenWal {
     pub(super) fn send_heartbeats(&mut self, transport: &mut dyn Transport, clock: Clock) {
         let opening = self.wal.epoch();
         transport.note_durable(opening, self.wal.reported_batch());
-        if self.beats.are_due(clock.now) {
-            self.replicas.queue_marks(&mut self.beats);
+        if self.liveness.are_due(clock.now) {
+            self.replicas.queue_marks(&mut self.liveness);
         }
-        self.beats.send(clock, opening, self.disk, |peer, beat| transport.beat(peer, beat));
+        self.liveness
+            .send(clock, opening, self.disk, |peer, heartbeat| transport.send_heartbeat(peer, heartbeat));
     }
 
     /// Whether no request or message is under way.
@@ -160,7 +161,7 @@ impl OpenWal {
             self.wal.deadline(),
             self.snapshots.deadline(),
             self.replicas.deadline(&self.snapshots, now),
-            self.beats.deadline(),
+            self.liveness.deadline(),
             self.returning.deadline(),
             self.reads.deadline(&self.load, now),
             self.applying.is_waited_for().then_some(now),

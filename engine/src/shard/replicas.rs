@@ -12,7 +12,7 @@ use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
-use crate::model::transport::{Beat, PeerBody, PeerMessage, PeerShard};
+use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
 use crate::replica::schedule::{AHEAD, Idle, Partitions, Ticks, Touched, Visits};
 use crate::replica::{Context, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
@@ -58,7 +58,7 @@ pub(super) struct Replicas {
     /// Peer messages of this turn.
     messages: VecDeque<(NodeId, PeerMessage)>,
     /// Shard heartbeats of this turn.
-    heartbeats: Vec<(PeerShard, Beat)>,
+    heartbeats: Vec<(PeerShard, ShardHeartbeat)>,
     /// Peer messages, and requests, that wait for room in the growing batch, in order.
     arrivals: Arrivals,
     requests: VecDeque<(Origin, PartitionId, Request)>,
@@ -231,8 +231,8 @@ impl Replicas {
     }
 
     /// Queues a shard heartbeat for [`Self::hear_heartbeats`].
-    pub(super) fn receive_heartbeat(&mut self, from: PeerShard, beat: Beat) {
-        self.heartbeats.push((from, beat));
+    pub(super) fn receive_heartbeat(&mut self, from: PeerShard, heartbeat: ShardHeartbeat) {
+        self.heartbeats.push((from, heartbeat));
     }
 
     /// Delivers the peer messages that waited for room, then those of this turn, and then the requests that waited.
@@ -278,32 +278,32 @@ impl Replicas {
     /// Processes the heartbeats of this turn, after its messages. Detects peers whose heartbeats or answers are late.
     pub(super) fn hear_heartbeats(&mut self, cx: &mut Context<'_>) {
         let (mut came, now) = (std::mem::take(&mut self.heartbeats), cx.clock.now);
-        for (from, beat) in &came {
-            if cx.beats.ends_wal(*from, beat) {
-                self.keep_answers(*from, cx.beats, cx.clock);
+        for (from, heartbeat) in &came {
+            if cx.liveness.ends_wal(*from, heartbeat) {
+                self.keep_answers(*from, cx.liveness, cx.clock);
             }
-            let changes = cx.beats.hear(cx.clock, *from, beat);
+            let changes = cx.liveness.hear(cx.clock, *from, heartbeat);
             if changes.over {
                 self.visit_shared(*from, |p| {
-                    p.beats_unanswered(from.node);
+                    p.shard_heartbeats_unanswered(from.node);
                     p.bond_ended(cx, from.node, None);
                 });
             }
             if changes.answers {
                 let Replicas { partitions, ticks, .. } = &mut *self;
                 for p in partitions.iter_mut().filter(|p| from.holds(p.id())) {
-                    p.beats_unanswered(from.node);
+                    p.shard_heartbeats_unanswered(from.node);
                     ticks.want(p.id(), p.deadline());
                 }
             }
-            for (id, generation) in beat.ended.iter().filter(|(id, _)| from.holds(*id)) {
+            for (id, generation) in heartbeat.ended.iter().filter(|(id, _)| from.holds(*id)) {
                 if let Some(p) = self.partitions.get_mut(*id) {
                     p.bond_ended(cx, from.node, Some(*generation));
                     self.touched.insert(*id);
                 }
             }
-            self.visits.begin(&self.partitions, beat.marks.iter().map(|(id, ..)| *id));
-            for (id, generation, mark) in &beat.marks {
+            self.visits.begin(&self.partitions, heartbeat.marks.iter().map(|(id, ..)| *id));
+            for (id, generation, mark) in &heartbeat.marks {
                 self.visits.next(&self.partitions, Some(cx.wal));
                 if let Some(p) = self.partitions.get_mut(*id) {
                     p.learn_mark(cx, from.node, *generation, *mark);
@@ -314,36 +314,36 @@ impl Replicas {
                 self.visit_shared(*from, |_| {});
             }
         }
-        if came.iter().any(|(_, beat)| beat.answers > 0) {
-            let mut readers = cx.beats.take_readers();
+        if came.iter().any(|(_, heartbeat)| heartbeat.answers > 0) {
+            let mut readers = cx.liveness.take_readers();
             readers.retain(|id| {
                 self.partitions.get_mut(*id).is_some_and(|p| {
                     self.touched.insert(*id);
-                    p.read_by_beats(cx)
+                    p.read_by_shard_heartbeats(cx)
                 })
             });
-            cx.beats.keep_readers(readers);
+            cx.liveness.keep_readers(readers);
         }
-        while let Some((peer, heard)) = cx.beats.take_silent(now) {
+        while let Some((peer, heard)) = cx.liveness.take_silent(now) {
             tracing::info!(%peer, "no beat has come for an election time-out");
             self.visit_shared(peer, |p| p.unvouch(peer.node, heard));
         }
-        while let Some(peer) = cx.beats.take_unanswered(now) {
+        while let Some(peer) = cx.liveness.take_unanswered(now) {
             tracing::info!(%peer, "beats were not answered for an election time-out");
-            self.visit_shared(peer, |p| p.beats_unanswered(peer.node));
+            self.visit_shared(peer, |p| p.shard_heartbeats_unanswered(peer.node));
         }
         came.clear();
         self.heartbeats = came;
     }
 
     /// Queues the high-water marks that have moved for the next shard heartbeats.
-    pub(super) fn queue_marks(&mut self, beats: &mut Liveness) {
+    pub(super) fn queue_marks(&mut self, liveness: &mut Liveness) {
         let ids = self.marked.take(std::mem::take(&mut self.visited));
         self.visits.begin(&self.partitions, ids.iter().copied());
         for &id in &ids {
             self.visits.next(&self.partitions, None);
             let Some(p) = self.partitions.get_mut(id) else { continue };
-            p.take_marks(|node, generation, mark| beats.queue_mark(node, id, generation, mark));
+            p.take_marks(|node, generation, mark| liveness.queue_mark(node, id, generation, mark));
         }
         self.visited = ids;
     }
@@ -352,21 +352,21 @@ impl Replicas {
     /// thousands at once would delay the heartbeats to all other nodes.
     pub(super) fn peer_up(
         &mut self,
-        beats: &mut Liveness,
+        liveness: &mut Liveness,
         clock: Clock,
         peer: PeerShard,
         election_timeout: Duration,
     ) {
-        if beats.has_channel(peer) {
-            self.keep_answers(peer, beats, clock);
+        if liveness.has_channel(peer) {
+            self.keep_answers(peer, liveness, clock);
         }
-        beats.connected(peer);
+        liveness.connected(peer);
         let longest = election_timeout / 4;
         let Replicas { partitions, touched, ticks, .. } = self;
         let mut quiet = 0;
         for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
             let was_quiet = p.replica().is_quiet();
-            p.note_pledge(beats, clock);
+            p.note_pledge(liveness, clock);
             p.unvouch(peer.node, clock.now);
             p.peer_up(clock, peer.node);
             if was_quiet {
@@ -380,9 +380,9 @@ impl Replicas {
     }
 
     /// Handles the end of a channel.
-    pub(super) fn peer_down(&mut self, beats: &mut Liveness, clock: Clock, peer: PeerShard) {
-        self.keep_answers(peer, beats, clock);
-        let heard = beats.disconnected(peer);
+    pub(super) fn peer_down(&mut self, liveness: &mut Liveness, clock: Clock, peer: PeerShard) {
+        self.keep_answers(peer, liveness, clock);
+        let heard = liveness.disconnected(peer);
         // The next channel may come from another process, whose messages must not follow those queued
         // from this one.
         self.arrivals.forget(peer);
@@ -407,8 +407,8 @@ impl Replicas {
 
     /// Passes a peer's last answer, and the lease promises to it, to the replicas before the shard discards them. A
     /// quiesced leader has not checked them for a long time, and would otherwise count the peer as silent since then.
-    fn keep_answers(&mut self, peer: PeerShard, beats: &Liveness, clock: Clock) {
-        self.shared_with(peer).for_each(|p| p.hear_beats(beats, clock));
+    fn keep_answers(&mut self, peer: PeerShard, liveness: &Liveness, clock: Clock) {
+        self.shared_with(peer).for_each(|p| p.hear_shard_heartbeats(liveness, clock));
     }
 
     /// Calls `visit` on each replica whose partition this shard shares with `peer`, and marks it for the end of the
@@ -685,7 +685,7 @@ impl Replicas {
             if p.has_other_members() {
                 changed(id, Change::Members);
             }
-            p.rely_on(cx.beats, now);
+            p.rely_on(cx.liveness, now);
             if p.tells_marks() {
                 self.marked.insert(id);
             }
@@ -834,7 +834,7 @@ impl Replicas {
                 UnavailableReason::Other,
                 "the partition has no replica on this node any more",
             );
-            partition.end_bond(cx.beats);
+            partition.end_bond(cx.liveness);
             partition.end();
             self.candidates.remove(&id);
             cx.outbox.repaired(id);

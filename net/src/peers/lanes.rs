@@ -5,12 +5,12 @@
 //! follow, as many as fit one bounded send. Their records are sent without copying.
 
 use crate::wire::{
-    FrameKind, HEADER_BYTES, META_BYTES_MAX, SLOT_BYTES, beat_fields, encode_beat, encode_ends,
-    encode_message,
+    FrameKind, HEADER_BYTES, META_BYTES_MAX, SLOT_BYTES, encode_ends, encode_message, encode_shard_heartbeat,
+    shard_heartbeat_fields,
 };
 use bytes::Bytes;
 use std::collections::VecDeque;
-use tidelog::internal::transport::{Beat, PeerBody, PeerMessage};
+use tidelog::internal::transport::{PeerBody, PeerMessage, ShardHeartbeat};
 use tidelog_connection::{Gather, SEND_BYTES_MAX, SEND_PIECES_MAX};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::memory::QUEUE_KEPT;
@@ -41,7 +41,7 @@ impl Slots {
 #[derive(Debug)]
 enum Urgent {
     Message(Slots),
-    Beat(Box<Beat>),
+    ShardHeartbeat(Box<ShardHeartbeat>),
 }
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(crate) struct Lanes {
     control: Vec<u8>,
     urgent: VecDeque<Urgent>,
     /// The number of shard heartbeats in `urgent`.
-    beats: usize,
+    shard_heartbeats: usize,
     bulk: VecDeque<BulkFrame>,
     /// Bytes of bulk frames queued or being sent.
     bulk_bytes: usize,
@@ -75,7 +75,7 @@ impl Lanes {
         Lanes {
             control: Vec::new(),
             urgent: VecDeque::new(),
-            beats: 0,
+            shard_heartbeats: 0,
             bulk: VecDeque::new(),
             bulk_bytes: 0,
             sending: 0,
@@ -100,7 +100,7 @@ impl Lanes {
         let records: usize = message.records.iter().map(Bytes::len).sum();
         assert!(records <= APPEND_BYTES_MAX, "an append message of {records} bytes is over the limit");
         if records == 0 {
-            let room = self.urgent.len() - self.beats < self.messages_max;
+            let room = self.urgent.len() - self.shard_heartbeats < self.messages_max;
             if room {
                 self.urgent.push_back(Urgent::Message(slots));
             }
@@ -122,14 +122,14 @@ impl Lanes {
     }
 
     /// Queues a shard heartbeat behind all messages so far.
-    pub(crate) fn push_beat(&mut self, beat: Beat) {
-        self.beats += 1;
-        self.urgent.push_back(Urgent::Beat(Box::new(beat)));
+    pub(crate) fn push_shard_heartbeat(&mut self, shard_heartbeat: ShardHeartbeat) {
+        self.shard_heartbeats += 1;
+        self.urgent.push_back(Urgent::ShardHeartbeat(Box::new(shard_heartbeat)));
     }
 
     /// Returns the number of queued shard heartbeats. The caller must bound it.
-    pub(crate) fn beats(&self) -> usize {
-        self.beats
+    pub(crate) fn shard_heartbeats(&self) -> usize {
+        self.shard_heartbeats
     }
 
     /// Bytes of bulk data that are queued or being sent.
@@ -163,9 +163,13 @@ impl Lanes {
             }
             if count > 0 {
                 gather.frame(FrameKind::Messages, fields, &meta);
-            } else if let Some(Urgent::Beat(beat)) = self.urgent.pop_front() {
-                self.beats -= 1;
-                gather.frame(FrameKind::Beat, beat_fields(durable, &beat), &encode_beat(&beat));
+            } else if let Some(Urgent::ShardHeartbeat(shard_heartbeat)) = self.urgent.pop_front() {
+                self.shard_heartbeats -= 1;
+                gather.frame(
+                    FrameKind::ShardHeartbeat,
+                    shard_heartbeat_fields(durable, &shard_heartbeat),
+                    &encode_shard_heartbeat(&shard_heartbeat),
+                );
             } else {
                 break;
             }
@@ -260,7 +264,7 @@ mod tests {
     /// A shard heartbeat describes the state after the messages before it, so it must not overtake them.
     #[test]
     fn beats_keep_their_place_among_messages() {
-        let beat = |number| Beat {
+        let shard_heartbeat = |number| ShardHeartbeat {
             opening: 1,
             number,
             answers: 0,
@@ -272,12 +276,15 @@ mod tests {
         };
         let mut lanes = Lanes::new(64 << 20, 2);
         assert!(lanes.push(heartbeat(1)));
-        lanes.push_beat(beat(1));
+        lanes.push_shard_heartbeat(shard_heartbeat(1));
         assert!(lanes.push(heartbeat(2)), "beats take nobody's room");
-        lanes.push_beat(beat(2));
+        lanes.push_shard_heartbeat(shard_heartbeat(2));
         let frames = kinds(&lanes.take(true, [0; 2]));
-        assert_eq!(frames, [FrameKind::Messages, FrameKind::Beat, FrameKind::Messages, FrameKind::Beat]);
-        assert!(lanes.is_empty() && lanes.beats() == 0);
+        assert_eq!(
+            frames,
+            [FrameKind::Messages, FrameKind::ShardHeartbeat, FrameKind::Messages, FrameKind::ShardHeartbeat]
+        );
+        assert!(lanes.is_empty() && lanes.shard_heartbeats() == 0);
     }
 
     #[test]

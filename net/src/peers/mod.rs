@@ -23,7 +23,7 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::formation::{Hello, HelloRefused, Verdict, judge, judge_newcomer};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
-    Beat, Event, Expelled, Introduced, Learned, NotFound, PeerMessage, PeerShard, Queue, owner,
+    Event, Expelled, Introduced, Learned, NotFound, PeerMessage, PeerShard, Queue, ShardHeartbeat, owner,
     share_partition,
 };
 use tidelog_connection::{Key, KeyMap, NetOp, close_stray, token};
@@ -35,7 +35,7 @@ const PEERS_MAX: usize = 4 * NODES_MAX;
 /// Shortest time after which a second connect is tried beside one that does not end.
 const CONNECT_PATIENCE_MIN: Duration = Duration::from_secs(1);
 /// The most shard heartbeats that may be queued for a peer that does not read.
-const BEATS_MAX: usize = 1000;
+const SHARD_HEARTBEATS_MAX: usize = 1000;
 /// Longest heartbeat interval that a peer's hello can claim.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(60);
 
@@ -143,10 +143,15 @@ impl PeerNetwork {
     }
 
     /// Queues a shard heartbeat if the channel is up.
-    pub(crate) fn send_heartbeat(&mut self, connections: &mut Connections, to: PeerShard, beat: Beat) {
+    pub(crate) fn send_heartbeat(
+        &mut self,
+        connections: &mut Connections,
+        to: PeerShard,
+        heartbeat: ShardHeartbeat,
+    ) {
         let Some(key) = self.key_of((to.node, to.shard)) else { return };
         if let Some(channel) = self.channels.get_mut(key).filter(|channel| channel.established) {
-            channel.lanes.push_beat(beat);
+            channel.lanes.push_shard_heartbeat(heartbeat);
             connections.mark(key);
         }
     }
@@ -200,7 +205,7 @@ impl PeerNetwork {
             };
             let [epoch, batch, ..] = header.fields;
             match header.kind {
-                FrameKind::Messages | FrameKind::Append | FrameKind::Fetched | FrameKind::Beat
+                FrameKind::Messages | FrameKind::Append | FrameKind::Fetched | FrameKind::ShardHeartbeat
                     if !channel.established =>
                 {
                     // The peer considers the channel established and this node does not: a hello was lost.
@@ -222,11 +227,11 @@ impl PeerNetwork {
                         }
                     }
                 }
-                FrameKind::Beat => {
+                FrameKind::ShardHeartbeat => {
                     if let Some(from) = channel.peer() {
                         self.openings.note_durable((from.node, from.shard), epoch, batch);
-                        let beat = wire::decode_beat(&header, inbound.meta())?;
-                        cx.events.push(Event::Beat { from, beat });
+                        let heartbeat = wire::decode_shard_heartbeat(&header, inbound.meta())?;
+                        cx.events.push(Event::ShardHeartbeat { from, heartbeat });
                     }
                 }
                 kind @ (FrameKind::Append | FrameKind::Fetched) => {
@@ -818,7 +823,7 @@ impl PeerNetwork {
         if now.since(pipe.last_received) >= timeout.max(stated) {
             return Some("silent for its time-out");
         }
-        if channel.lanes.beats() > BEATS_MAX {
+        if channel.lanes.shard_heartbeats() > SHARD_HEARTBEATS_MAX {
             return Some("it does not take what is sent to it");
         }
         if !channel.established

@@ -5,13 +5,13 @@
 //! and return a typed error: they never panic, and never allocate more than the bytes at hand justify.
 //! Connections and time are not known here.
 
-mod beat;
 mod hello;
 mod message;
+mod shard_heartbeat;
 
-pub use beat::{beat_fields, decode_beat, encode_beat};
 pub use hello::PeerHello;
 pub use message::{
     SLOT_BYTES, Told, decode_append, decode_fetched, decode_messages, encode_ends, encode_message,
 };
+pub use shard_heartbeat::{decode_shard_heartbeat, encode_shard_heartbeat, shard_heartbeat_fields};
 pub use tidelog_protocol::frame::*;

@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 use std::time::Duration;
 use tidelog::internal::formation::{Formed, Hello, Member};
-use tidelog::internal::transport::{Beat, Ends, PeerBody, SnapshotMessage};
+use tidelog::internal::transport::{Ends, PeerBody, ShardHeartbeat, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, WallMs};
@@ -280,14 +280,14 @@ proptest! {
         let ended = ended.into_iter().map(|(p, g)| (PartitionId(p), Generation(g))).collect();
         let marks = marks.into_iter().map(|(p, g, i)| (PartitionId(p), Generation(g), Index(i))).collect();
         let disk = Disk { oldest_ms: wall, health: Health::Behind };
-        let beat = Beat { opening, number, answers, wall: WallMs(wall), disk, ended, marks, pledge: Duration::from_micros(micros) };
-        let header = FrameHeader::new(FrameKind::Beat, wire::beat_fields([1, 2], &beat));
-        let mut meta = wire::encode_beat(&beat);
+        let heartbeat = ShardHeartbeat { opening, number, answers, wall: WallMs(wall), disk, ended, marks, pledge: Duration::from_micros(micros) };
+        let header = FrameHeader::new(FrameKind::ShardHeartbeat, wire::shard_heartbeat_fields([1, 2], &heartbeat));
+        let mut meta = wire::encode_shard_heartbeat(&heartbeat);
         if more {
             meta.extend(bytes); // part of a mark
-            prop_assert!(wire::decode_beat(&header, &meta).is_err());
+            prop_assert!(wire::decode_shard_heartbeat(&header, &meta).is_err());
         } else {
-            prop_assert_eq!(wire::decode_beat(&header, &meta), Ok(beat));
+            prop_assert_eq!(wire::decode_shard_heartbeat(&header, &meta), Ok(heartbeat));
         }
     }
 
@@ -318,7 +318,7 @@ proptest! {
         for kind in (0..=255).filter_map(FrameKind::from_code) {
             let header = FrameHeader::new(kind, fields);
             let _ = PeerHello::decode(&header, &bytes);
-            let _ = wire::decode_beat(&header, &bytes);
+            let _ = wire::decode_shard_heartbeat(&header, &bytes);
         }
     }
 }

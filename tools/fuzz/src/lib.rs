@@ -58,7 +58,7 @@ pub fn frame(data: &[u8]) {
         let _ = wire::decode_status(&header, meta);
         let _ = wire::decode_append(meta);
         let _ = wire::decode_fetched(meta);
-        let _ = wire::decode_beat(&header, meta);
+        let _ = wire::decode_shard_heartbeat(&header, meta);
         let _ = wire::decode_client_hello(&header, meta);
         let _ = wire::PeerHello::decode(&header, meta);
         let _ = wire::ServerHello::decode(&header, meta);

@@ -12,7 +12,7 @@ use tidelog::internal::formation::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::Response;
 use tidelog::internal::transport::{
-    Beat, ClientRef, Event, PeerBody, PeerMessage, PeerShard, Queue, Transport,
+    ClientRef, Event, PeerBody, PeerMessage, PeerShard, Queue, ShardHeartbeat, Transport,
 };
 use tidelog_consensus::{Asserting, Free, Message};
 use tidelog_io::{
@@ -291,8 +291,8 @@ impl Transport for TapTransport {
         }
         taken
     }
-    fn beat(&mut self, to: PeerShard, beat: Beat) {
-        self.inner.beat(to, beat);
+    fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat) {
+        self.inner.send_heartbeat(to, heartbeat);
     }
     fn room(&self, to: NodeId, partition: PartitionId) -> usize {
         self.inner.room(to, partition)

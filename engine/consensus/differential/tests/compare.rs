@@ -100,11 +100,11 @@ impl Both {
 
     /// Lets time pass. Leaders send heartbeats and notice a lost quorum. No node campaigns.
     fn wait(&mut self) {
-        self.beats(WAIT);
+        self.heartbeats(WAIT);
     }
 
-    fn beats(&mut self, beats: u32) {
-        for _ in 0..beats {
+    fn heartbeats(&mut self, heartbeats: u32) {
+        for _ in 0..heartbeats {
             self.ours.wait(HEARTBEAT);
             for id in self.members() {
                 if self.runs(id) && self.ours.replica(id).is_leader() {
@@ -149,7 +149,7 @@ impl Both {
                 let group = |n: u8| (1..=NODES).filter(|id| groups[*id as usize - 1] == n).collect();
                 self.groups = (0..3).map(group).filter(|group: &Vec<u64>| !group.is_empty()).collect();
                 self.connect();
-                return self.beats(2);
+                return self.heartbeats(2);
             }
             Event::Appends => {
                 self.append();

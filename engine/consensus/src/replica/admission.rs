@@ -146,7 +146,7 @@ impl Replica {
             return Err(Refused::Busy);
         }
         let proof = leader.next_proof(clock, &self.membership, self.environment.next_shard_heartbeat);
-        effects.beat_wanted |= proof.1 > 0;
+        effects.shard_heartbeat_wanted |= proof.1 > 0;
         leader.refusals.push(Reader::Own(request), proof, index.max(leader.first));
         self.serve_reads(clock, effects);
         Ok(())

@@ -5,7 +5,7 @@
 //! generation with its own vote. It asks for votes once that is durable.
 //!
 //! A replica votes once per generation, for a log at least as up to date as its own. It does not vote within an
-//! election time-out of hearing a leader or of its own start, or while a [lease promise](super::beats) lasts, unless
+//! election time-out of hearing a leader or of its own start, or while a [lease promise](super::shard_heartbeats) lasts, unless
 //! the leader has transferred leadership to the candidate. This module does not know how logs are reconciled
 //! afterwards.
 

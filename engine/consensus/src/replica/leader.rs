@@ -103,7 +103,7 @@ pub(super) struct Leader {
     pub(super) settled: Option<Index>,
     /// The planned leadership transfers.
     pub(super) transfers: Transfers,
-    /// Whether a leadership transfer was ever begun in this generation. If so, no [lease](super::beats) is valid.
+    /// Whether a leadership transfer was ever begun in this generation. If so, no [lease](super::shard_heartbeats) is valid.
     pub(super) hands_on: bool,
 }
 
@@ -319,7 +319,7 @@ impl Replica {
         let State::Leader(leader) = &mut self.state else { return };
         let index = self.log.high_water().max(leader.first);
         let proof = leader.next_proof(clock, &self.membership, self.environment.next_shard_heartbeat);
-        effects.beat_wanted |= proof.1 > 0;
+        effects.shard_heartbeat_wanted |= proof.1 > 0;
         leader.reads.push(reader, proof, index);
         self.serve_reads(clock, effects);
     }
@@ -332,8 +332,11 @@ impl Replica {
     /// Answers the reads that may be answered, and begins a round if others wait for one.
     pub(super) fn serve_reads(&mut self, clock: Clock, effects: &mut Effects) {
         let State::Leader(leader) = &mut self.state else { return };
-        let by_beats = leader.is_heard_by_beats(&self.membership);
-        let wanted = leader.reads.round_wanted(by_beats).max(leader.refusals.round_wanted(by_beats));
+        let by_shard_heartbeats = leader.is_heard_by_shard_heartbeats(&self.membership);
+        let wanted = leader
+            .reads
+            .round_wanted(by_shard_heartbeats)
+            .max(leader.refusals.round_wanted(by_shard_heartbeats));
         let Some(wanted) = wanted else { return };
         let confirmed = leader.confirmed_round(&self.membership);
         // Only one round runs at a time. Reads that arrive meanwhile share the next one.
@@ -362,13 +365,14 @@ impl Replica {
             leader.samples.push_back((leader.round, clock.now));
         }
         let generation = self.generation;
-        let beat = Free::Heartbeat { generation, high_water: self.log.high_water(), round: leader.round };
+        let heartbeat =
+            Free::Heartbeat { generation, high_water: self.log.high_water(), round: leader.round };
         let (last, timeout) = (self.log.last().index, self.config.election_timeout);
         for (to, peer) in leader.progress.iter_mut() {
             if peer.wants_heartbeat(last, clock.now, timeout) || all {
                 let message = match peer.lost {
                     Some(confirmed) => Free::Lost { generation, confirmed },
-                    None => beat.clone(),
+                    None => heartbeat.clone(),
                 };
                 effects.send_now.push(Outgoing { to, message });
             }
@@ -394,10 +398,11 @@ impl Replica {
         }
         let State::Leader(leader) = &mut self.state else { return };
         let last = self.log.last().index;
-        let by_beats = |peer: &Progress| peer.is_down() || peer.beats;
+        let by_shard_heartbeats = |peer: &Progress| peer.is_down() || peer.has_shard_heartbeats;
         let asked = !leader.reads.is_empty() || !leader.refusals.is_empty();
-        let idle =
-            last == self.log.high_water() && !asked && leader.progress.iter().all(|(_, peer)| by_beats(peer));
+        let idle = last == self.log.high_water()
+            && !asked
+            && leader.progress.iter().all(|(_, peer)| by_shard_heartbeats(peer));
         // An idle leader only has to send heartbeats to peers that have come back.
         let pause = if idle { timeout / 4 } else { self.config.heartbeat };
         leader.heartbeat_deadline = clock.now.after(pause.max(self.config.heartbeat));
@@ -578,7 +583,7 @@ impl Leader {
         if self.reads.is_empty() && self.refusals.is_empty() {
             return;
         }
-        let confirmed = (self.confirmed_round(membership), self.confirmed_beat(membership));
+        let confirmed = (self.confirmed_round(membership), self.confirmed_shard_heartbeat(membership));
         self.reads.answer(confirmed, mark, effects);
         self.refusals.answer(confirmed, mark, effects);
     }
@@ -606,22 +611,28 @@ impl Leader {
     }
 
     /// Returns the newest shard heartbeat that a quorum, including the leader, answered while following this leader.
-    fn confirmed_beat(&self, membership: &Membership) -> u64 {
-        self.agreed(membership, u64::MAX, |peer| if peer.lost.is_some() { 0 } else { peer.beat })
+    fn confirmed_shard_heartbeat(&self, membership: &Membership) -> u64 {
+        self.agreed(membership, u64::MAX, |peer| if peer.lost.is_some() { 0 } else { peer.shard_heartbeat })
     }
 
     /// Whether the leader and the peers that answer shard heartbeats form a quorum.
-    fn is_heard_by_beats(&self, membership: &Membership) -> bool {
+    fn is_heard_by_shard_heartbeats(&self, membership: &Membership) -> bool {
         self.agreed(membership, true, |peer| {
-            peer.beats && peer.follows && !peer.is_down() && peer.lost.is_none()
+            peer.has_shard_heartbeats && peer.follows && !peer.is_down() && peer.lost.is_none()
         })
     }
 
     /// Returns the round and the shard heartbeat that can each prove leadership after a request that arrives now. The
     /// second number is 0 if only the round can.
-    pub(super) fn next_proof(&self, clock: Clock, membership: &Membership, next_beat: u64) -> (u64, u64) {
-        let by_beats = !membership.peers().is_empty() && self.is_heard_by_beats(membership);
-        (self.next_round(clock), if by_beats { next_beat } else { 0 })
+    pub(super) fn next_proof(
+        &self,
+        clock: Clock,
+        membership: &Membership,
+        next_shard_heartbeat: u64,
+    ) -> (u64, u64) {
+        let by_shard_heartbeats =
+            !membership.peers().is_empty() && self.is_heard_by_shard_heartbeats(membership);
+        (self.next_round(clock), if by_shard_heartbeats { next_shard_heartbeat } else { 0 })
     }
 
     /// Returns the time until which the lease promises of a quorum last.

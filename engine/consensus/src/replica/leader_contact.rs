@@ -1,7 +1,7 @@
 //! A replica's knowledge of its leader: which node it is, when it was heard, and the lease promise given to it.
 //!
 //! This decides whether a leader may still be alive, so that the replica must withhold its vote, and whether a follower
-//! is quiesced. [`super::beats`] has the rules of shard heartbeats and leases. The contact does not know the log, or
+//! is quiesced. [`super::shard_heartbeats`] has the rules of shard heartbeats and leases. The contact does not know the log, or
 //! when the replica campaigns.
 
 use core::time::Duration;

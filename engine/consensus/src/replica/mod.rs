@@ -12,7 +12,6 @@
 //! crate's documentation lists them.
 
 mod admission;
-mod beats;
 mod catch_up;
 mod election;
 mod election_timer;
@@ -34,11 +33,11 @@ mod removal_notices;
 mod repair;
 mod replicated_time;
 mod retention;
+mod shard_heartbeats;
 mod status;
 mod tickets;
 mod transfer;
 
-pub use beats::AnsweredBeat;
 pub use environment::Environment;
 pub use leader_contact::PLEDGE_MAX;
 pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
@@ -46,6 +45,7 @@ pub use marks::Marks;
 pub use memory::Common;
 pub use read_index::READS_MAX;
 pub use retention::Retention;
+pub use shard_heartbeats::AnsweredHeartbeat;
 pub use status::{Peer, Status};
 
 use crate::codec::NUMBER_MAX;

@@ -6,7 +6,7 @@
 //! goes on behind the last entry that the peer has confirmed. `matched` only grows; a message that arrives
 //! late or twice at worst causes something to be sent again. This module does not know the log's contents.
 
-use super::AnsweredBeat;
+use super::AnsweredHeartbeat;
 use super::replicated_time::Witness;
 use crate::disk::{Disk, Health};
 use core::time::Duration;
@@ -90,13 +90,13 @@ pub(super) struct Progress {
     /// The end of the lease promise that the peer's shard gave for a shard heartbeat from `follows_from` on.
     pledged: Monotonic,
     /// Whether the peer's shard answers shard heartbeats.
-    pub(super) beats: bool,
+    pub(super) has_shard_heartbeats: bool,
     /// The high-water mark last sent to the peer with a shard heartbeat, on the current channel.
     told: Index,
     /// The earliest time of the next partition heartbeat, while the peer's shard answers shard heartbeats.
     greeted: Monotonic,
     /// The newest shard heartbeat that the peer answered while following this leader.
-    pub(super) beat: u64,
+    pub(super) shard_heartbeat: u64,
     /// The peer's wall clock.
     pub(super) witness: Option<Witness>,
     /// The state of the peer's disk, as last reported.
@@ -140,8 +140,8 @@ impl Progress {
             follows: false,
             follows_from: 0,
             pledged: Monotonic(0),
-            beats: false,
-            beat: 0,
+            has_shard_heartbeats: false,
+            shard_heartbeat: 0,
             greeted: Monotonic(0),
             told: Index::ZERO,
             witness,
@@ -349,7 +349,7 @@ impl Progress {
     /// Records that the channel broke, and that all messages in flight are lost.
     pub(super) fn channel_down(&mut self) {
         self.restart();
-        self.forget_beats();
+        self.forget_shard_heartbeats();
         self.repeats = 0;
         self.down = true;
     }
@@ -357,7 +357,7 @@ impl Progress {
     /// Records that the channel is up.
     pub(super) fn channel_up(&mut self) {
         self.restart();
-        self.forget_beats();
+        self.forget_shard_heartbeats();
         self.repeats = 0;
         self.down = false;
     }
@@ -390,30 +390,35 @@ impl Progress {
     }
 
     /// Records that the peer answered a shard heartbeat.
-    pub(super) fn beat(&mut self, beat: &AnsweredBeat, last: Index, timeout: Duration) {
-        self.beats = true;
+    pub(super) fn note_shard_heartbeat(
+        &mut self,
+        heartbeat: &AnsweredHeartbeat,
+        last: Index,
+        timeout: Duration,
+    ) {
+        self.has_shard_heartbeats = true;
         if self.follows && self.lost.is_none() {
-            self.evidence = self.evidence.max(beat.sent);
-            self.beat = self.beat.max(beat.number);
-            self.witness = Some(Witness::new(beat.wall, beat.answered));
-            self.disk = Some(beat.disk);
-            if beat.number >= self.follows_from {
-                self.pledged = self.pledged.max(beat.pledged);
+            self.evidence = self.evidence.max(heartbeat.sent);
+            self.shard_heartbeat = self.shard_heartbeat.max(heartbeat.number);
+            self.witness = Some(Witness::new(heartbeat.wall, heartbeat.answered));
+            self.disk = Some(heartbeat.disk);
+            if heartbeat.number >= self.follows_from {
+                self.pledged = self.pledged.max(heartbeat.pledged);
             }
-            self.pace_quietly(last, beat.answered, timeout);
+            self.pace_quietly(last, heartbeat.answered, timeout);
         }
     }
 
     /// Forgets the state learned from shard heartbeats, after the channel changed or the answers stopped.
-    pub(super) fn forget_beats(&mut self) {
-        (self.follows, self.beats, self.told) = (false, false, Index::ZERO);
+    pub(super) fn forget_shard_heartbeats(&mut self) {
+        (self.follows, self.has_shard_heartbeats, self.told) = (false, false, Index::ZERO);
         self.greeted = Monotonic(0);
     }
 
     /// Returns whether the peer is due a partition heartbeat, and records it as sent. A peer whose shard answers shard
     /// heartbeats is alive. It gets one only when there is news for it, and repeats are rare.
     pub(super) fn wants_heartbeat(&mut self, last: Index, now: Monotonic, timeout: Duration) -> bool {
-        if self.lost.is_some() || !self.beats {
+        if self.lost.is_some() || !self.has_shard_heartbeats {
             return true;
         }
         let due = !self.is_settled(last) && now >= self.greeted;
@@ -425,14 +430,14 @@ impl Progress {
 
     /// Whether the peer needs no messages: it has all entries up to `last`, and shard heartbeats carry the rest.
     pub(super) fn is_settled(&self, last: Index) -> bool {
-        self.beats && self.follows && self.lost.is_none() && self.has_all(last)
+        self.has_shard_heartbeats && self.follows && self.lost.is_none() && self.has_all(last)
     }
 
-    /// Records that the peer answered a message of this leadership. Shard heartbeats from `next_beat` on are sent after
+    /// Records that the peer answered a message of this leadership. Shard heartbeats from `next_shard_heartbeat` on are sent after
     /// that.
-    pub(super) fn follow(&mut self, next_beat: u64) {
+    pub(super) fn follow(&mut self, next_shard_heartbeat: u64) {
         if !core::mem::replace(&mut self.follows, true) {
-            self.follows_from = next_beat;
+            self.follows_from = next_shard_heartbeat;
         }
     }
 

@@ -54,7 +54,7 @@ struct Read {
     /// The first round begun after the request.
     round: u64,
     /// The first shard heartbeat sent after the request, or 0 if only the round can confirm it.
-    beat: u64,
+    shard_heartbeat: u64,
     /// The answer must include everything up to here.
     index: Index,
 }
@@ -76,29 +76,30 @@ impl Reads {
         self.waiting.len() >= READS_MAX
     }
 
-    /// Queues `reader` until `round` or `beat` is confirmed, and `index` is committed.
-    pub(super) fn push(&mut self, reader: Reader, (round, beat): (u64, u64), index: Index) {
-        if beat == 0 {
+    /// Queues `reader` until `round` or `shard_heartbeat` is confirmed, and `index` is committed.
+    pub(super) fn push(&mut self, reader: Reader, (round, shard_heartbeat): (u64, u64), index: Index) {
+        if shard_heartbeat == 0 {
             self.by_round = round;
         }
-        self.waiting.push_back(Read { reader, round, beat, index });
+        self.waiting.push_back(Read { reader, round, shard_heartbeat, index });
     }
 
-    /// Returns the highest round that a request needs. With `by_beats`, a majority answers shard heartbeats, and
+    /// Returns the highest round that a request needs. With `by_shard_heartbeats`, a majority answers shard heartbeats, and
     /// requests that these can confirm need no round.
-    pub(super) fn round_wanted(&self, by_beats: bool) -> Option<u64> {
+    pub(super) fn round_wanted(&self, by_shard_heartbeats: bool) -> Option<u64> {
         let last = self.waiting.back()?;
-        Some(if by_beats { self.by_round } else { last.round })
+        Some(if by_shard_heartbeats { self.by_round } else { last.round })
     }
 
-    /// Answers the requests that are confirmed by `round` or `beat`, and committed at `high_water`.
+    /// Answers the requests that are confirmed by `round` or `shard_heartbeat`, and committed at `high_water`.
     pub(super) fn answer(
         &mut self,
-        (round, beat): (u64, u64),
+        (round, shard_heartbeat): (u64, u64),
         (generation, high_water): (Generation, Index),
         effects: &mut Effects,
     ) {
-        let is_led = |read: &Read| read.round <= round || (1..=beat).contains(&read.beat);
+        let is_led =
+            |read: &Read| read.round <= round || (1..=shard_heartbeat).contains(&read.shard_heartbeat);
         while let Some(read) = self.waiting.front().filter(|read| is_led(read) && read.index <= high_water) {
             read.reader.answer(generation, read.index, effects);
             self.waiting.pop_front();

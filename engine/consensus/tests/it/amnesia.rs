@@ -145,11 +145,11 @@ fn a_replica_that_was_away_for_millions_of_elections_catches_up() {
     let far = 5 * (1u64 << 20) + 7;
     for round in 0..10 {
         let mut effects = Effects::default();
-        let beat = Free::Heartbeat { generation: Generation(far), high_water: Index(0), round: 1 };
+        let heartbeat = Free::Heartbeat { generation: Generation(far), high_water: Index(0), round: 1 };
         replica.step(
             at(round * TIMEOUT_MS),
             Member::founder(NodeId(2)),
-            Message::Free(beat),
+            Message::Free(heartbeat),
             Entries::default(),
             &mut effects,
         );
@@ -178,12 +178,12 @@ fn a_replica_believes_two_members_how_far_the_others_are() {
         let asked = effects.send_now.iter().filter(|sent| matches!(sent.message, Free::PreVote { .. }));
         (replica.generation(), replica.leader(), asked.count())
     };
-    let beat = Free::Heartbeat { generation: far, high_water: Index(0), round: 1 };
-    assert_eq!(says(2, beat.clone()), (Generation(1 << 20), None, 2), "it asks the two others");
-    assert_eq!(says(2, beat.clone()), (Generation(1 << 20), None, 0), "one says it twice");
+    let heartbeat = Free::Heartbeat { generation: far, high_water: Index(0), round: 1 };
+    assert_eq!(says(2, heartbeat.clone()), (Generation(1 << 20), None, 2), "it asks the two others");
+    assert_eq!(says(2, heartbeat.clone()), (Generation(1 << 20), None, 0), "one says it twice");
     let refused = Free::PreVoteReply { generation: far, granted: false };
     assert_eq!(says(3, refused), (far, None, 0));
-    assert_eq!(says(2, beat), (far, Some(NodeId(2)), 0));
+    assert_eq!(says(2, heartbeat), (far, Some(NodeId(2)), 0));
 }
 
 /// An attacker that impersonated one stopped node and later another used to make every replica delete itself.
@@ -198,13 +198,13 @@ fn what_single_nodes_say_over_time_removes_no_replica() {
         (replica.status().removed, replica.dismissed_by().map(|node| node.0).collect::<Vec<_>>())
     };
     let removed = || Free::Removed { by: position(1 << 61, 1) };
-    let beat = || Free::Heartbeat { generation: Generation(1), high_water: Index(0), round: 1 };
+    let heartbeat = || Free::Heartbeat { generation: Generation(1), high_water: Index(0), round: 1 };
     // A leader counts the replica as a member.
-    assert_eq!(says(0, 2, beat()), (false, vec![]));
+    assert_eq!(says(0, 2, heartbeat()), (false, vec![]));
     assert_eq!(says(1, 3, removed()), (false, vec![]));
     // It has no leader for a while, and then it has one again.
     assert_eq!(says(2 * TIMEOUT_MS, 3, removed()), (false, vec![3]));
-    assert_eq!(says(2 * TIMEOUT_MS, 2, beat()), (false, vec![]));
+    assert_eq!(says(2 * TIMEOUT_MS, 2, heartbeat()), (false, vec![]));
     // Two nodes report the removal, but not at the same time.
     assert_eq!(says(10 * TIMEOUT_MS, 3, removed()), (false, vec![3]));
     assert_eq!(says(20 * TIMEOUT_MS, 2, removed()), (false, vec![2]));

@@ -25,7 +25,7 @@ use std::sync::{Arc, Once};
 struct Bounds {
     /// Election timers that expire.
     waits: u8,
-    beats: u8,
+    heartbeats: u8,
     appends: u8,
     crashes: u8,
     lost: u8,
@@ -50,7 +50,7 @@ enum Event {
         to: u64,
     },
     WaitEnds(u64),
-    Beats(u64),
+    Heartbeats(u64),
     Appends(u64),
     /// A slow disk completes its pending writes.
     Written(u64),
@@ -142,10 +142,10 @@ fn happen(world: &mut World, left: &mut Bounds, event: &Event) -> Option<u64> {
             world.tick(node);
             (node, take(&mut left.waits))
         }
-        Event::Beats(node) => {
+        Event::Heartbeats(node) => {
             world.wait(HEARTBEAT);
             world.tick(node);
-            (node, take(&mut left.beats))
+            (node, take(&mut left.heartbeats))
         }
         Event::Appends(leader) => {
             let name = format!("entry {}", left.appends);
@@ -250,7 +250,7 @@ impl Model for Small {
                 events.extend((left.waits > 0).then_some(Event::WaitEnds(node)));
                 continue;
             }
-            events.extend((left.beats > 0).then_some(Event::Beats(node)));
+            events.extend((left.heartbeats > 0).then_some(Event::Heartbeats(node)));
             events.extend((left.appends > 0).then_some(Event::Appends(node)));
             events.extend((left.changes > 0).then_some(Event::Leaves(node)));
             events.extend((left.transfers > 0).then_some(Event::HandsOver(node)));
@@ -263,7 +263,7 @@ impl Model for Small {
             Ok(happened) => (None, happened?),
             Err(why) => (Some(why), 0),
         };
-        let time_passed = matches!(event, Event::WaitEnds(_) | Event::Beats(_));
+        let time_passed = matches!(event, Event::WaitEnds(_) | Event::Heartbeats(_));
         if wrong.is_none() {
             for (name, id) in names.iter_mut().zip(1..=3) {
                 if id == node || time_passed {

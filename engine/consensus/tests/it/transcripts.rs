@@ -226,11 +226,11 @@ impl Script {
             }
             ["pause", node] => self.world.paused(number(node)?),
             ["ended", node, peer] => self.world.process_ended(number(node)?, number(peer)?),
-            ["beat", node, peer] => self.world.beat_with_mark(number(node)?, number(peer)?),
+            ["beat", node, peer] => self.world.shard_heartbeat_with_mark(number(node)?, number(peer)?),
             ["pledge", node, peer, time] => {
                 self.world.pledge(number(node)?, number(peer)?, duration(time)?);
             }
-            ["beats-end", node, peer] => self.world.beats_end(number(node)?, number(peer)?),
+            ["beats-end", node, peer] => self.world.end_shard_heartbeats(number(node)?, number(peer)?),
             ["over", node, peer, generation] => {
                 self.world.bond_ends(number(node)?, number(peer)?, number(generation)?);
             }

@@ -40,7 +40,7 @@ pub enum FrameKind {
     /// Records that repair a peer's damaged log.
     Fetched = 6,
     /// A shard heartbeat.
-    Beat = 7,
+    ShardHeartbeat = 7,
     /// A client's first frame.
     ClientHello = 16,
     /// The node's answer to a client's first frame.
@@ -102,7 +102,7 @@ impl FrameKind {
             4 => K::Messages,
             5 => K::Append,
             6 => K::Fetched,
-            7 => K::Beat,
+            7 => K::ShardHeartbeat,
             16 => K::ClientHello,
             17 => K::ServerHello,
             32 => K::AppendRequest,
@@ -135,7 +135,7 @@ impl FrameKind {
     pub const fn limits(self) -> (u32, u32) {
         use FrameKind as K;
         match self {
-            K::Hello | K::Messages | K::Beat | K::ServerHello | K::Answers => (META_BYTES_MAX, 0),
+            K::Hello | K::Messages | K::ShardHeartbeat | K::ServerHello | K::Answers => (META_BYTES_MAX, 0),
             K::Refused | K::ClientHello => (TEXT_BYTES_MAX, 0),
             K::Append | K::Fetched => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
             K::Keepalive

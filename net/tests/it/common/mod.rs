@@ -58,7 +58,7 @@ pub(crate) struct Node {
     pub(crate) mood: Mood,
     pub(crate) up: Vec<u64>,
     pub(crate) ups: usize,
-    pub(crate) beats: Vec<(u64, tidelog::internal::transport::Beat)>,
+    pub(crate) shard_heartbeats: Vec<(u64, tidelog::internal::transport::ShardHeartbeat)>,
     pub(crate) downs: usize,
     pub(crate) hellos: Vec<Hello>,
     pub(crate) sought: Vec<(u64, Result<Option<Incarnation>, NotFound>)>,
@@ -281,7 +281,7 @@ impl Cluster {
             mood: Mood::Follows(None),
             up: vec![],
             ups: 0,
-            beats: Vec::new(),
+            shard_heartbeats: Vec::new(),
             downs: 0,
             hellos: vec![],
             sought: vec![],
@@ -456,7 +456,9 @@ impl Node {
                         );
                     }
                 }
-                Event::Beat { from, beat } => self.beats.push((from.node.0, beat)),
+                Event::ShardHeartbeat { from, heartbeat } => {
+                    self.shard_heartbeats.push((from.node.0, heartbeat))
+                }
                 Event::Peer { from, message } => {
                     assert!(self.up.contains(&from.node.0), "messages only over a channel that is up");
                     self.heard.push((from.node.0, message));

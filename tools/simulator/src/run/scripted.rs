@@ -8,12 +8,12 @@ use tidelog::internal::transport::{PeerBody, SnapshotMessage};
 use tidelog_consensus::Repair;
 use tidelog_types::{Generation, Index, PartitionId};
 
-mod beats;
 mod detached;
 mod disks;
 mod leases;
 mod results;
 mod rolled_back;
+mod shard_heartbeats;
 
 const MILLI: u64 = 1_000_000;
 const PARTITION: PartitionId = PartitionId(0);

@@ -7,13 +7,13 @@
 #![allow(unreachable_pub)]
 
 mod asks;
-mod beats;
 mod canonical;
 pub mod checker;
 pub mod disk;
 mod passing;
 mod repair;
 mod request;
+mod shard_heartbeats;
 mod show;
 
 use request::Waiter;

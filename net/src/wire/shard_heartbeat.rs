@@ -2,7 +2,7 @@
 
 use super::message::{health_code, health_of};
 use core::time::Duration;
-use tidelog::internal::transport::{Beat, ENDED_MAX, MARKS_MAX};
+use tidelog::internal::transport::{ENDED_MAX, MARKS_MAX, ShardHeartbeat};
 use tidelog_consensus::Disk;
 use tidelog_protocol::frame::{FrameHeader, Reader, WireError};
 use tidelog_types::{Generation, Index, PartitionId, WallMs};
@@ -15,29 +15,32 @@ const ENDED_BYTES: usize = 16;
 const MARK_BYTES: usize = 24;
 
 /// Returns the fields of the frame. The first two are common to all frames between replicas.
-pub fn beat_fields(durable: [u64; 2], beat: &Beat) -> [u64; 5] {
-    [durable[0], durable[1], beat.opening, beat.number, beat.answers]
+pub fn shard_heartbeat_fields(durable: [u64; 2], heartbeat: &ShardHeartbeat) -> [u64; 5] {
+    [durable[0], durable[1], heartbeat.opening, heartbeat.number, heartbeat.answers]
 }
 
 /// The metadata of the frame.
 ///
 /// # Panics
 /// If the heartbeat names more than [`ENDED_MAX`] leaderships or [`MARKS_MAX`] marks.
-pub fn encode_beat(beat: &Beat) -> Vec<u8> {
-    assert!(beat.ended.len() <= ENDED_MAX && beat.marks.len() <= MARKS_MAX, "whoever makes a beat bounds it");
-    let bytes = FIXED_BYTES + ENDED_BYTES * beat.ended.len() + MARK_BYTES * beat.marks.len();
+pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat) -> Vec<u8> {
+    assert!(
+        heartbeat.ended.len() <= ENDED_MAX && heartbeat.marks.len() <= MARKS_MAX,
+        "whoever makes a beat bounds it"
+    );
+    let bytes = FIXED_BYTES + ENDED_BYTES * heartbeat.ended.len() + MARK_BYTES * heartbeat.marks.len();
     let mut meta = Vec::with_capacity(bytes);
     let mut put = |word: u64| meta.extend_from_slice(&word.to_le_bytes());
-    put(beat.wall.0);
-    put(beat.disk.oldest_ms);
-    put(health_code(beat.disk.health));
-    put(u64::try_from(beat.pledge.as_micros()).unwrap_or(0));
-    put(beat.ended.len() as u64);
-    for (partition, generation) in &beat.ended {
+    put(heartbeat.wall.0);
+    put(heartbeat.disk.oldest_ms);
+    put(health_code(heartbeat.disk.health));
+    put(u64::try_from(heartbeat.pledge.as_micros()).unwrap_or(0));
+    put(heartbeat.ended.len() as u64);
+    for (partition, generation) in &heartbeat.ended {
         put(partition.0);
         put(generation.0);
     }
-    for (partition, generation, mark) in &beat.marks {
+    for (partition, generation, mark) in &heartbeat.marks {
         put(partition.0);
         put(generation.0);
         put(mark.0);
@@ -49,7 +52,7 @@ pub fn encode_beat(beat: &Beat) -> Vec<u8> {
 ///
 /// # Errors
 /// If the frame is not a valid shard heartbeat.
-pub fn decode_beat(header: &FrameHeader, meta: &[u8]) -> Result<Beat, WireError> {
+pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<ShardHeartbeat, WireError> {
     let [_, _, opening, number, answers] = header.fields;
     let mut r = Reader::new(meta);
     let (wall, disk) = (WallMs(r.u64()?), Disk { oldest_ms: r.u64()?, health: health_of(r.u64()?)? });
@@ -69,5 +72,5 @@ pub fn decode_beat(header: &FrameHeader, meta: &[u8]) -> Result<Beat, WireError>
     if marks.len() > MARKS_MAX {
         return Err(WireError::Field("marks of a beat"));
     }
-    Ok(Beat { opening, number, answers, wall, disk, ended, marks, pledge })
+    Ok(ShardHeartbeat { opening, number, answers, wall, disk, ended, marks, pledge })
 }

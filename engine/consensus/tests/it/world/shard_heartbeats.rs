@@ -2,16 +2,16 @@
 
 use super::{ELECTION, Node, World};
 use std::time::Duration;
-use tidelog_consensus::{AnsweredBeat, Disk};
+use tidelog_consensus::{AnsweredHeartbeat, Disk};
 use tidelog_types::{Generation, NodeId};
 
 impl World {
     /// Sends a shard heartbeat from `id` to `peer`, which answers it.
-    pub fn beat(&mut self, id: u64, peer: u64) {
+    pub fn shard_heartbeat(&mut self, id: u64, peer: u64) {
         self.pledge(id, peer, Duration::ZERO);
     }
 
-    /// Like `beat`, with a lease promise of duration `time` in the answer.
+    /// Like `shard_heartbeat`, with a lease promise of duration `time` in the answer.
     pub fn pledge(&mut self, id: u64, peer: u64, time: Duration) {
         self.pledges |= !time.is_zero();
         self.input(peer, &[], |replica, clock, _| {
@@ -23,7 +23,7 @@ impl World {
         self.input(id, &[], |replica, clock, effects| {
             let (sent, answered) = (clock.now, clock.now);
             let number = clock.now.0;
-            let beat = AnsweredBeat {
+            let heartbeat = AnsweredHeartbeat {
                 number,
                 sent,
                 answered,
@@ -31,8 +31,8 @@ impl World {
                 disk: Disk::default(),
                 pledged: clock.now.after(time),
             };
-            replica.beat_answered(NodeId(peer), &beat);
-            replica.read_by_beats(clock, effects);
+            replica.shard_heartbeat_answered(NodeId(peer), &heartbeat);
+            replica.read_by_shard_heartbeats(clock, effects);
         });
     }
 
@@ -51,9 +51,9 @@ impl World {
         }
     }
 
-    /// Like `beat`, with the high-water mark of `id` attached.
-    pub fn beat_with_mark(&mut self, id: u64, peer: u64) {
-        self.beat(id, peer);
+    /// Like `shard_heartbeat`, with the high-water mark of `id` attached.
+    pub fn shard_heartbeat_with_mark(&mut self, id: u64, peer: u64) {
+        self.shard_heartbeat(id, peer);
         let mut told = None;
         self.input(id, &[], |replica, _, _| told = replica.take_mark(NodeId(peer)));
         if let Some((generation, mark)) = told {
@@ -70,11 +70,11 @@ impl World {
     }
 
     /// Stops the shard heartbeats between the two nodes.
-    pub fn beats_end(&mut self, id: u64, peer: u64) {
+    pub fn end_shard_heartbeats(&mut self, id: u64, peer: u64) {
         for (id, peer) in [(id, peer), (peer, id)] {
             self.input(id, &[], |replica, clock, _| {
                 replica.unvouch(NodeId(peer), clock.now);
-                replica.beats_unanswered(NodeId(peer));
+                replica.shard_heartbeats_unanswered(NodeId(peer));
             });
         }
     }

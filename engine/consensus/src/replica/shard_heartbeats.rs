@@ -24,7 +24,7 @@
 //! # Leases
 //! Under a lease, a leader answers linearizable reads from its own state, without asking its peers.
 //!
-//! A shard that answers a shard heartbeat may give a *lease promise* (`pledge` in the code): for a while, its replicas
+//! A shard that answers a shard heartbeat may give a *lease promise* (`promise_lease` in the code): for a while, its replicas
 //! help to elect no other leader. While the promises of a majority last, no other leader can have been elected. This
 //! leader's commit index then covers everything that was acknowledged. The rules are:
 //!
@@ -46,7 +46,7 @@ use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, WallMs};
 
 /// An answered shard heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct AnsweredBeat {
+pub struct AnsweredHeartbeat {
     /// Its number.
     pub number: u64,
     /// The time at which it was sent.
@@ -64,15 +64,15 @@ pub struct AnsweredBeat {
 
 impl Replica {
     /// Serves the reads that the reported answers to shard heartbeats have confirmed.
-    pub fn read_by_beats(&mut self, clock: Clock, effects: &mut Effects) {
+    pub fn read_by_shard_heartbeats(&mut self, clock: Clock, effects: &mut Effects) {
         self.serve_reads(clock, effects);
     }
 
     /// Records a peer's answer to a shard heartbeat. Call this before anything that depends on the peers' state.
-    pub fn beat_answered(&mut self, node: NodeId, beat: &AnsweredBeat) {
+    pub fn shard_heartbeat_answered(&mut self, node: NodeId, heartbeat: &AnsweredHeartbeat) {
         let (last, timeout) = (self.log.last().index, self.config.election_timeout);
         if let Some(progress) = self.progress_mut(node) {
-            progress.beat(beat, last, timeout);
+            progress.note_shard_heartbeat(heartbeat, last, timeout);
         }
     }
 
@@ -92,9 +92,9 @@ impl Replica {
     }
 
     /// Records that a peer's shard no longer answers shard heartbeats. This replica then sends it partition heartbeats.
-    pub fn beats_unanswered(&mut self, node: NodeId) {
+    pub fn shard_heartbeats_unanswered(&mut self, node: NodeId) {
         if let Some(progress) = self.progress_mut(node) {
-            progress.forget_beats();
+            progress.forget_shard_heartbeats();
         }
     }
 
