@@ -131,7 +131,7 @@ pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Refused};
 pub use replica::{
-    AnsweredHeartbeat, Common, Environment, GENERATIONS_LEFT_OUT, Marks, NoRecovery, PLEDGE_MAX, Peer,
+    AnsweredHeartbeat, Common, Environment, GENERATIONS_LEFT_OUT, LEASE_PROMISE_MAX, Marks, NoRecovery, Peer,
     READS_MAX, Replica, Retention, Role, Status,
 };
 pub use state::base::Base;

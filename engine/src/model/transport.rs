@@ -138,7 +138,7 @@ pub struct ShardHeartbeat {
     pub marks: Vec<(PartitionId, Generation, Index)>,
     /// The lease promise: the time from now on in which the sender's replicas that follow the receiver help to elect no
     /// other leader. It is in whole microseconds, and only in answers.
-    pub pledge: Duration,
+    pub lease_promise: Duration,
 }
 
 /// A request of a client, by the transport's own number. Answered exactly once.

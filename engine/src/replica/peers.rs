@@ -602,7 +602,7 @@ impl PartitionReplica {
     pub(crate) fn hear_shard_heartbeats(&mut self, liveness: &Liveness, clock: Clock) {
         if !self.replica.is_leader() {
             self.heartbeats_heard = 0;
-            return self.note_pledge(liveness, clock);
+            return self.note_lease_promise(liveness, clock);
         }
         if self.heartbeats_heard == liveness.version() {
             return;
@@ -620,11 +620,11 @@ impl PartitionReplica {
 
     /// On a follower, records the lease promise that this shard has given to the leader's shard. Call this before
     /// anything that may end that leadership here, or close the channel.
-    pub(crate) fn note_pledge(&mut self, liveness: &Liveness, clock: Clock) {
+    pub(crate) fn note_lease_promise(&mut self, liveness: &Liveness, clock: Clock) {
         if let Some(leader) = self.replica.leader()
-            && let Some(until) = liveness.pledged(leader)
+            && let Some(until) = liveness.lease_promised_until(leader)
         {
-            self.replica.pledge(clock.now, leader, until);
+            self.replica.promise_lease(clock.now, leader, until);
         }
     }
 

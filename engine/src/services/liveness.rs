@@ -29,7 +29,7 @@ use crate::model::options::Options;
 use crate::model::transport::{ENDED_MAX, MARKS_MAX, PeerShard, ShardHeartbeat};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use tidelog_consensus::{AnsweredHeartbeat, Disk, PLEDGE_MAX};
+use tidelog_consensus::{AnsweredHeartbeat, Disk, LEASE_PROMISE_MAX};
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, ShardId};
 
 /// The maximum number of send times kept for a peer. With [`TIMES_PART`] they cover several election time-outs.
@@ -45,7 +45,7 @@ const READS_PART: u32 = 8;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Leases {
     /// The duration of the lease promise in each answer to a heartbeat.
-    pledge: Duration,
+    lease_promise: Duration,
     /// The maximum drift of any node's clock, in parts per million.
     drift_ppm: u32,
 }
@@ -58,13 +58,13 @@ impl Leases {
 
     /// Replicas promise only what they do anyway while they see no sign that their leader has ended.
     pub(crate) fn new(election_timeout: Duration, drift_ppm: u32) -> Leases {
-        Leases { pledge: election_timeout.min(PLEDGE_MAX), drift_ppm }
+        Leases { lease_promise: election_timeout.min(LEASE_PROMISE_MAX), drift_ppm }
     }
 
     /// Returns the part of a peer's lease promise that is safe on this clock. The peer's clock may run fast, and this
     /// one slow.
-    fn certain(self, pledge: Duration) -> Duration {
-        pledge.saturating_sub(pledge.saturating_mul(2 * self.drift_ppm) / 1_000_000)
+    fn certain(self, lease_promise: Duration) -> Duration {
+        lease_promise.saturating_sub(lease_promise.saturating_mul(2 * self.drift_ppm) / 1_000_000)
     }
 }
 
@@ -134,7 +134,7 @@ pub(crate) struct Liveness {
     /// `None` if lease reads are not allowed here.
     leases: Option<Leases>,
     /// The end of the lease promise to each node, which binds its followers here. It outlasts the channel.
-    pledges: BTreeMap<NodeId, Monotonic>,
+    lease_promises: BTreeMap<NodeId, Monotonic>,
 }
 
 impl Liveness {
@@ -149,13 +149,13 @@ impl Liveness {
             version: 0,
             readers: Vec::new(),
             leases,
-            pledges: BTreeMap::new(),
+            lease_promises: BTreeMap::new(),
         }
     }
 
     /// Returns the end of the lease promise to `leader`.
-    pub(crate) fn pledged(&self, leader: NodeId) -> Option<Monotonic> {
-        self.pledges.get(&leader).copied()
+    pub(crate) fn lease_promised_until(&self, leader: NodeId) -> Option<Monotonic> {
+        self.lease_promises.get(&leader).copied()
     }
 
     /// Registers a new channel, discarding the state of an earlier one.
@@ -277,9 +277,12 @@ impl Liveness {
             pair.sent.drain(..at);
             pair.under_way = pair.under_way.filter(|(newest, _)| *newest > heartbeat.answers);
             let (number, answered) = (heartbeat.answers, clock.now);
-            let pledge = self.leases.map_or(Duration::ZERO, |leases| leases.certain(heartbeat.pledge));
-            let (wall, disk, pledged) = (heartbeat.wall, heartbeat.disk, sent.after(pledge));
-            pair.answered = Some(AnsweredHeartbeat { number, sent, answered, wall, disk, pledged });
+            let lease_promise =
+                self.leases.map_or(Duration::ZERO, |leases| leases.certain(heartbeat.lease_promise));
+            let (wall, disk, lease_promised_until) =
+                (heartbeat.wall, heartbeat.disk, sent.after(lease_promise));
+            pair.answered =
+                Some(AnsweredHeartbeat { number, sent, answered, wall, disk, lease_promised_until });
             changes.answers = !std::mem::replace(&mut pair.answers, true);
             self.version += 1;
         }
@@ -377,7 +380,7 @@ impl Liveness {
             if !due && pair.to_answer == 0 && pair.ended.is_empty() {
                 continue;
             }
-            let pledge = self.leases.map_or(Duration::ZERO, |leases| leases.pledge);
+            let lease_promise = self.leases.map_or(Duration::ZERO, |leases| leases.lease_promise);
             let heartbeat = |number, answers, ended, marks| ShardHeartbeat {
                 opening,
                 number,
@@ -386,7 +389,7 @@ impl Liveness {
                 disk,
                 ended,
                 marks,
-                pledge: if answers > 0 { pledge } else { Duration::ZERO },
+                lease_promise: if answers > 0 { lease_promise } else { Duration::ZERO },
             };
             while pair.ended.len() > ENDED_MAX || pair.marks.len() > MARKS_MAX {
                 let (ended, marks) = (first(&mut pair.ended, ENDED_MAX), first(&mut pair.marks, MARKS_MAX));
@@ -394,8 +397,8 @@ impl Liveness {
             }
             let number = if due { self.number } else { 0 };
             let answers = std::mem::take(&mut pair.to_answer);
-            if answers > 0 && !pledge.is_zero() {
-                self.pledges.insert(peer.node, clock.now.after(pledge));
+            if answers > 0 && !lease_promise.is_zero() {
+                self.lease_promises.insert(peer.node, clock.now.after(lease_promise));
             }
             let (ended, marks) = (std::mem::take(&mut pair.ended), std::mem::take(&mut pair.marks));
             send(*peer, heartbeat(number, answers, ended, marks));
@@ -427,7 +430,7 @@ impl Liveness {
             disk,
             ended: Vec::new(),
             marks: Vec::new(),
-            pledge: Duration::ZERO,
+            lease_promise: Duration::ZERO,
         };
         for peer in std::mem::take(&mut self.pairs).into_keys() {
             send(peer, heartbeat.clone());

@@ -199,7 +199,7 @@ impl Shard {
             let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
             let header = Header { partition: id, covered: restored.snapshot(), cluster };
             let mut replica = Replica::new(config, restored, clock);
-            replica.keep_earlier_pledges(clock.now);
+            replica.keep_earlier_lease_promises(clock.now);
             let mut machine = self.machines.take_or_make(&self.options, &founding, id);
             let mut fg = Foreground::new(io);
             open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica, machine.as_mut())?;
@@ -259,7 +259,7 @@ impl Shard {
         let Some(voters) = open.founding.voters(id) else { return };
         let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
         let mut replica = Replica::new(config, restored, self.clock);
-        replica.keep_earlier_pledges(self.clock.now);
+        replica.keep_earlier_lease_promises(self.clock.now);
         let machine = self.machines.make(&self.options, &open.founding, id);
         let marks = self.marks.get(&id).cloned().unwrap_or_default();
         marks.note_cluster(open.cluster);

@@ -366,7 +366,7 @@ impl Replicas {
         let mut quiet = 0;
         for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
             let was_quiet = p.replica().is_quiet();
-            p.note_pledge(liveness, clock);
+            p.note_lease_promise(liveness, clock);
             p.unvouch(peer.node, clock.now);
             p.peer_up(clock, peer.node);
             if was_quiet {

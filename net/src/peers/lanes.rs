@@ -272,7 +272,7 @@ mod tests {
             disk: Default::default(),
             ended: vec![],
             marks: vec![],
-            pledge: Default::default(),
+            lease_promise: Default::default(),
         };
         let mut lanes = Lanes::new(64 << 20, 2);
         assert!(lanes.push(heartbeat(1)));

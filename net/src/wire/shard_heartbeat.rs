@@ -34,7 +34,7 @@ pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat) -> Vec<u8> {
     put(heartbeat.wall.0);
     put(heartbeat.disk.oldest_ms);
     put(health_code(heartbeat.disk.health));
-    put(u64::try_from(heartbeat.pledge.as_micros()).unwrap_or(0));
+    put(u64::try_from(heartbeat.lease_promise.as_micros()).unwrap_or(0));
     put(heartbeat.ended.len() as u64);
     for (partition, generation) in &heartbeat.ended {
         put(partition.0);
@@ -56,7 +56,7 @@ pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<Shard
     let [_, _, opening, number, answers] = header.fields;
     let mut r = Reader::new(meta);
     let (wall, disk) = (WallMs(r.u64()?), Disk { oldest_ms: r.u64()?, health: health_of(r.u64()?)? });
-    let pledge = Duration::from_micros(r.u64()?);
+    let lease_promise = Duration::from_micros(r.u64()?);
     let ends = usize::try_from(r.u64()?).unwrap_or(usize::MAX);
     if ends > ENDED_MAX {
         return Err(WireError::Field("leaderships of a beat"));
@@ -72,5 +72,5 @@ pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<Shard
     if marks.len() > MARKS_MAX {
         return Err(WireError::Field("marks of a beat"));
     }
-    Ok(ShardHeartbeat { opening, number, answers, wall, disk, ended, marks, pledge })
+    Ok(ShardHeartbeat { opening, number, answers, wall, disk, ended, marks, lease_promise })
 }

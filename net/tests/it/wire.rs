@@ -280,7 +280,7 @@ proptest! {
         let ended = ended.into_iter().map(|(p, g)| (PartitionId(p), Generation(g))).collect();
         let marks = marks.into_iter().map(|(p, g, i)| (PartitionId(p), Generation(g), Index(i))).collect();
         let disk = Disk { oldest_ms: wall, health: Health::Behind };
-        let heartbeat = ShardHeartbeat { opening, number, answers, wall: WallMs(wall), disk, ended, marks, pledge: Duration::from_micros(micros) };
+        let heartbeat = ShardHeartbeat { opening, number, answers, wall: WallMs(wall), disk, ended, marks, lease_promise: Duration::from_micros(micros) };
         let header = FrameHeader::new(FrameKind::ShardHeartbeat, wire::shard_heartbeat_fields([1, 2], &heartbeat));
         let mut meta = wire::encode_shard_heartbeat(&heartbeat);
         if more {

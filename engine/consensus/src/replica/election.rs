@@ -72,7 +72,7 @@ impl Replica {
         self.contact.time_out(clock.now);
         if clock.now < self.contact.promised_until() {
             self.timer.expire_after_lease(self.contact.promised_until(), timeout);
-            tidelog_types::Branch::CampaignAwaitsPledge.mark();
+            tidelog_types::Branch::CampaignAwaitsLeasePromise.mark();
             return;
         }
         self.contact.set_successor(None); // the transfer's target has had its chance

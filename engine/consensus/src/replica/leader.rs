@@ -637,6 +637,6 @@ impl Leader {
 
     /// Returns the time until which the lease promises of a quorum last.
     pub(super) fn lease(&self, membership: &Membership) -> Monotonic {
-        self.agreed(membership, Monotonic(u64::MAX), Progress::pledged)
+        self.agreed(membership, Monotonic(u64::MAX), Progress::lease_promised_until)
     }
 }

@@ -9,7 +9,7 @@ use tidelog_types::{Generation, Monotonic, NodeId};
 
 /// The longest lease promise. Every version must respect it, because a restarted replica waits that long. It covers a
 /// few heartbeat intervals, and adds little to a fail-over.
-pub const PLEDGE_MAX: Duration = Duration::from_millis(200);
+pub const LEASE_PROMISE_MAX: Duration = Duration::from_millis(200);
 
 /// A quiet leader still sends a heartbeat after this many election time-outs.
 pub(super) const QUIET_TIMEOUTS: u32 = 100;
@@ -217,7 +217,7 @@ impl LeaderContact {
 
     /// Assumes the longest lease promise that the replica may have given before its restart.
     pub(super) fn assume_lease_promise(&mut self, now: Monotonic) {
-        self.promised_until = now.after(PLEDGE_MAX);
+        self.promised_until = now.after(LEASE_PROMISE_MAX);
     }
 }
 

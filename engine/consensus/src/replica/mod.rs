@@ -39,7 +39,7 @@ mod tickets;
 mod transfer;
 
 pub use environment::Environment;
-pub use leader_contact::PLEDGE_MAX;
+pub use leader_contact::LEASE_PROMISE_MAX;
 pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
 pub use marks::Marks;
 pub use memory::Common;

@@ -88,7 +88,7 @@ pub(super) struct Progress {
     /// The first shard heartbeat that was sent after the peer began to follow.
     follows_from: u64,
     /// The end of the lease promise that the peer's shard gave for a shard heartbeat from `follows_from` on.
-    pledged: Monotonic,
+    lease_promised_until: Monotonic,
     /// Whether the peer's shard answers shard heartbeats.
     pub(super) has_shard_heartbeats: bool,
     /// The high-water mark last sent to the peer with a shard heartbeat, on the current channel.
@@ -139,7 +139,7 @@ impl Progress {
             evidence: now,
             follows: false,
             follows_from: 0,
-            pledged: Monotonic(0),
+            lease_promised_until: Monotonic(0),
             has_shard_heartbeats: false,
             shard_heartbeat: 0,
             greeted: Monotonic(0),
@@ -403,7 +403,7 @@ impl Progress {
             self.witness = Some(Witness::new(heartbeat.wall, heartbeat.answered));
             self.disk = Some(heartbeat.disk);
             if heartbeat.number >= self.follows_from {
-                self.pledged = self.pledged.max(heartbeat.pledged);
+                self.lease_promised_until = self.lease_promised_until.max(heartbeat.lease_promised_until);
             }
             self.pace_quietly(last, heartbeat.answered, timeout);
         }
@@ -442,8 +442,8 @@ impl Progress {
     }
 
     /// Returns the end of the peer's lease promise.
-    pub(super) fn pledged(&self) -> Monotonic {
-        if self.follows && self.lost.is_none() { self.pledged } else { Monotonic(0) }
+    pub(super) fn lease_promised_until(&self) -> Monotonic {
+        if self.follows && self.lost.is_none() { self.lease_promised_until } else { Monotonic(0) }
     }
 
     /// Whether the peer answered something sent within `timeout`, and its disk takes writes.

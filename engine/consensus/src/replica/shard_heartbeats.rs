@@ -59,7 +59,7 @@ pub struct AnsweredHeartbeat {
     pub disk: Disk,
     /// The end of the responder's lease promise, by this node's clock. Until then its replicas help to elect no other
     /// leader. The time is in the past if there is no promise.
-    pub pledged: Monotonic,
+    pub lease_promised_until: Monotonic,
 }
 
 impl Replica {
@@ -226,14 +226,14 @@ impl Replica {
     ///
     /// The promise binds this replica only if it has heard the leader over the current channel. The leader's process
     /// may have restarted, and still exchange shard heartbeats for other partitions.
-    pub fn pledge(&mut self, now: Monotonic, leader: NodeId, until: Monotonic) {
+    pub fn promise_lease(&mut self, now: Monotonic, leader: NodeId, until: Monotonic) {
         if !self.is_leader() {
             self.contact.promise_lease(now, leader, until, self.config.election_timeout);
         }
     }
 
     /// Honours any lease promise that this replica may have given before its restart.
-    pub fn keep_earlier_pledges(&mut self, now: Monotonic) {
+    pub fn keep_earlier_lease_promises(&mut self, now: Monotonic) {
         let always_alone = self.is_alone() && self.log.configured_at().index == Index::ZERO;
         if self.generation > Generation::ZERO && !always_alone {
             self.contact.assume_lease_promise(now);

@@ -228,7 +228,7 @@ impl Script {
             ["ended", node, peer] => self.world.process_ended(number(node)?, number(peer)?),
             ["beat", node, peer] => self.world.shard_heartbeat_with_mark(number(node)?, number(peer)?),
             ["pledge", node, peer, time] => {
-                self.world.pledge(number(node)?, number(peer)?, duration(time)?);
+                self.world.promise_lease(number(node)?, number(peer)?, duration(time)?);
             }
             ["beats-end", node, peer] => self.world.end_shard_heartbeats(number(node)?, number(peer)?),
             ["over", node, peer, generation] => {

@@ -10,8 +10,17 @@ fn clock(ms: u64) -> Clock {
 }
 
 fn heartbeat(opening: u64, number: u64, answers: u64) -> ShardHeartbeat {
-    let (ended, marks, pledge) = (Vec::new(), Vec::new(), Duration::ZERO);
-    ShardHeartbeat { opening, number, answers, wall: WallMs(0), disk: Disk::default(), ended, marks, pledge }
+    let (ended, marks, lease_promise) = (Vec::new(), Vec::new(), Duration::ZERO);
+    ShardHeartbeat {
+        opening,
+        number,
+        answers,
+        wall: WallMs(0),
+        disk: Disk::default(),
+        ended,
+        marks,
+        lease_promise,
+    }
 }
 
 fn send(liveness: &mut Liveness, ms: u64) -> Vec<ShardHeartbeat> {
@@ -92,29 +101,32 @@ fn a_pledge_counts_from_the_sending_of_the_beat_and_less_the_drift() {
     let mut liveness = Liveness::new(INTERVAL, TIMEOUT, Some(Leases::new(TIMEOUT, 10_000)));
     liveness.connected(PEER);
     send(&mut liveness, 10);
-    let pledge = Duration::from_millis(50);
-    liveness.hear(clock(30), PEER, &ShardHeartbeat { pledge, ..heartbeat(3, 7, 1) });
+    let lease_promise = Duration::from_millis(50);
+    liveness.hear(clock(30), PEER, &ShardHeartbeat { lease_promise, ..heartbeat(3, 7, 1) });
     let answered = *liveness.answered(PEER.node, PartitionId(0)).expect("an answer");
-    assert_eq!(answered.pledged, clock(10 + 49).now);
+    assert_eq!(answered.lease_promised_until, clock(10 + 49).now);
     // This shard's answer gives a lease promise from now on, for an election time-out.
-    assert_eq!(liveness.pledged(PEER.node), None);
+    assert_eq!(liveness.lease_promised_until(PEER.node), None);
     let sent = send(&mut liveness, 30);
-    assert_eq!((sent[0].answers, sent[0].pledge), (7, TIMEOUT));
-    assert_eq!(liveness.pledged(PEER.node), Some(clock(130).now));
+    assert_eq!((sent[0].answers, sent[0].lease_promise), (7, TIMEOUT));
+    assert_eq!(liveness.lease_promised_until(PEER.node), Some(clock(130).now));
     liveness.disconnected(PEER);
-    assert_eq!(liveness.pledged(PEER.node), Some(clock(130).now), "it outlasts the channel");
+    assert_eq!(liveness.lease_promised_until(PEER.node), Some(clock(130).now), "it outlasts the channel");
 }
 
 #[test]
 fn a_shard_without_lease_reads_pledges_nothing_and_counts_nothing() {
     let mut liveness = pair();
     send(&mut liveness, 10);
-    liveness.hear(clock(11), PEER, &ShardHeartbeat { pledge: TIMEOUT, ..heartbeat(3, 7, 1) });
+    liveness.hear(clock(11), PEER, &ShardHeartbeat { lease_promise: TIMEOUT, ..heartbeat(3, 7, 1) });
     assert_eq!(
-        liveness.answered(PEER.node, PartitionId(0)).map(|heartbeat| heartbeat.pledged),
+        liveness.answered(PEER.node, PartitionId(0)).map(|heartbeat| heartbeat.lease_promised_until),
         Some(clock(10).now)
     );
-    assert_eq!((send(&mut liveness, 11)[0].pledge, liveness.pledged(PEER.node)), (Duration::ZERO, None));
+    assert_eq!(
+        (send(&mut liveness, 11)[0].lease_promise, liveness.lease_promised_until(PEER.node)),
+        (Duration::ZERO, None)
+    );
 }
 
 /// With a heartbeat interval of 10 ms, reads wait at most 1.25 ms before their heartbeat is sent.

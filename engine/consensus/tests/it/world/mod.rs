@@ -136,7 +136,7 @@ pub struct World {
     /// The current event, for failure messages.
     pub event: String,
     /// Whether answers to shard heartbeats carry lease promises.
-    pub pledges: bool,
+    pub lease_promises: bool,
 }
 
 fn packet(from: u64, own: Position, to: Member, message: Body, entries: Vec<Stored>) -> Packet {
@@ -188,7 +188,7 @@ impl World {
             busy: 0,
             seed,
             event: String::new(),
-            pledges: false,
+            lease_promises: false,
         };
         for id in 1..=voters + spares {
             let node = Node {
@@ -312,8 +312,8 @@ impl World {
             seed: self.seed.wrapping_mul(31).wrapping_add(node.lives),
         };
         let replica = node.replica.insert(Replica::new(config, restored, clock));
-        if self.pledges {
-            replica.keep_earlier_pledges(clock.now);
+        if self.lease_promises {
+            replica.keep_earlier_lease_promises(clock.now);
         }
         self.checker.look(id, self.nodes[&id].replica(), &self.nodes[&id].disk, &self.event);
     }

@@ -8,16 +8,16 @@ use tidelog_types::{Generation, NodeId};
 impl World {
     /// Sends a shard heartbeat from `id` to `peer`, which answers it.
     pub fn shard_heartbeat(&mut self, id: u64, peer: u64) {
-        self.pledge(id, peer, Duration::ZERO);
+        self.promise_lease(id, peer, Duration::ZERO);
     }
 
     /// Like `shard_heartbeat`, with a lease promise of duration `time` in the answer.
-    pub fn pledge(&mut self, id: u64, peer: u64, time: Duration) {
-        self.pledges |= !time.is_zero();
+    pub fn promise_lease(&mut self, id: u64, peer: u64, time: Duration) {
+        self.lease_promises |= !time.is_zero();
         self.input(peer, &[], |replica, clock, _| {
             if replica.leader() == Some(NodeId(id)) {
                 replica.vouch(clock.now);
-                replica.pledge(clock.now, NodeId(id), clock.now.after(time));
+                replica.promise_lease(clock.now, NodeId(id), clock.now.after(time));
             }
         });
         self.input(id, &[], |replica, clock, effects| {
@@ -29,7 +29,7 @@ impl World {
                 answered,
                 wall: clock.wall,
                 disk: Disk::default(),
-                pledged: clock.now.after(time),
+                lease_promised_until: clock.now.after(time),
             };
             replica.shard_heartbeat_answered(NodeId(peer), &heartbeat);
             replica.read_by_shard_heartbeats(clock, effects);
@@ -42,7 +42,8 @@ impl World {
             let replica = node.replica.as_ref().filter(|replica| replica.is_leader());
             replica.map(|replica| (replica.generation(), replica.leased(self.now)))
         };
-        let Some((newest, _)) = self.nodes.get(&id).and_then(generation_led).filter(|_| self.pledges) else {
+        let Some((newest, _)) = self.nodes.get(&id).and_then(generation_led).filter(|_| self.lease_promises)
+        else {
             return;
         };
         for (other, node) in &self.nodes {
