@@ -633,9 +633,9 @@ impl PartitionReplica {
     pub(crate) fn rely_on(&mut self, liveness: &Liveness, now: Monotonic) {
         if let Some(leader) = self.replica.leader()
             && !self.replica.is_leader()
-            && liveness.vouches(leader, self.id)
+            && liveness.quiesces(leader, self.id)
         {
-            self.replica.vouch(now);
+            self.replica.quiesce(now);
         }
     }
 
@@ -690,9 +690,9 @@ impl PartitionReplica {
         self.replica.greet_at(at);
     }
 
-    /// See [`tidelog_consensus::Replica::unvouch`].
-    pub(crate) fn unvouch(&mut self, node: NodeId, heard: Monotonic) {
-        self.replica.unvouch(node, heard);
+    /// See [`tidelog_consensus::Replica::unquiesce`].
+    pub(crate) fn unquiesce(&mut self, node: NodeId, heard: Monotonic) {
+        self.replica.unquiesce(node, heard);
     }
 
     /// See [`tidelog_consensus::Replica::shard_heartbeats_unanswered`].

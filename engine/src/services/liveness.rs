@@ -74,7 +74,7 @@ pub(crate) struct Changes {
     /// The peer's WAL was closed or reopened, so no replica there leads or follows one of this shard any more.
     pub(crate) over: bool,
     /// The peer's heartbeats have resumed, so its followers here can quiesce.
-    pub(crate) vouches: bool,
+    pub(crate) quiesces: bool,
     /// The peer has begun to answer heartbeats and to name the roles that end. Until now it may have stopped following
     /// leaders here unnoticed.
     pub(crate) answers: bool,
@@ -229,7 +229,7 @@ impl Liveness {
     }
 
     /// Whether heartbeats arrive from the node's shard of this partition, so that it reports when a leadership ends.
-    pub(crate) fn vouches(&self, node: NodeId, partition: PartitionId) -> bool {
+    pub(crate) fn quiesces(&self, node: NodeId, partition: PartitionId) -> bool {
         let pair = self.holder(node, partition).and_then(|peer| self.pairs.get(&peer));
         pair.is_some_and(|pair| pair.heard.is_some())
     }
@@ -291,7 +291,7 @@ impl Liveness {
         }
         pair.to_answer = heartbeat.number;
         pair.excused = false;
-        changes.vouches = pair.heard.replace(clock.now).is_none();
+        changes.quiesces = pair.heard.replace(clock.now).is_none();
         changes
     }
 

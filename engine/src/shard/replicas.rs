@@ -310,7 +310,7 @@ impl Replicas {
                     self.touched.insert(*id);
                 }
             }
-            if changes.vouches {
+            if changes.quiesces {
                 self.visit_shared(*from, |_| {});
             }
         }
@@ -326,7 +326,7 @@ impl Replicas {
         }
         while let Some((peer, heard)) = cx.liveness.take_silent(now) {
             tracing::info!(%peer, "no beat has come for an election time-out");
-            self.visit_shared(peer, |p| p.unvouch(peer.node, heard));
+            self.visit_shared(peer, |p| p.unquiesce(peer.node, heard));
         }
         while let Some(peer) = cx.liveness.take_unanswered(now) {
             tracing::info!(%peer, "beats were not answered for an election time-out");
@@ -367,7 +367,7 @@ impl Replicas {
         for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
             let was_quiet = p.replica().is_quiet();
             p.note_lease_promise(liveness, clock);
-            p.unvouch(peer.node, clock.now);
+            p.unquiesce(peer.node, clock.now);
             p.peer_up(clock, peer.node);
             if was_quiet {
                 p.greet_at(clock.now.after((GREET_EVERY * quiet).min(longest)));
@@ -390,7 +390,7 @@ impl Replicas {
         self.messages.retain(|(from, message)| !lost(*from, message.partition));
         self.heartbeats.retain(|(from, _)| *from != peer);
         self.shared_with(peer).for_each(|p| {
-            heard.into_iter().for_each(|heard| p.unvouch(peer.node, heard));
+            heard.into_iter().for_each(|heard| p.unquiesce(peer.node, heard));
             p.peer_down(clock, peer.node);
         });
         self.touch_all();

@@ -125,14 +125,14 @@ impl Replica {
     }
 
     /// Quiesces this follower: from now on it relies on the shard heartbeats of its leader's shard.
-    pub fn vouch(&mut self, now: Monotonic) {
+    pub fn quiesce(&mut self, now: Monotonic) {
         if !self.is_leader() {
             self.contact.quiesce(now, self.generation);
         }
     }
 
     /// Ends the quiesced state that relied on the shard of `leader`, which was last heard at `heard`.
-    pub fn unvouch(&mut self, leader: NodeId, heard: Monotonic) {
+    pub fn unquiesce(&mut self, leader: NodeId, heard: Monotonic) {
         if self.contact.unquiesce(leader, heard) {
             self.timer.run_from(heard);
         }

@@ -41,7 +41,7 @@ fn beats_are_sent_once_an_interval_and_answered_at_once() {
     let sent = send(&mut liveness, 10);
     assert_eq!((sent.len(), sent[0].number, sent[0].answers), (1, 1, 0));
     assert_eq!(send(&mut liveness, 13), []);
-    let first = Changes { over: false, vouches: true, answers: true };
+    let first = Changes { over: false, quiesces: true, answers: true };
     assert_eq!(liveness.hear(clock(14), PEER, &heartbeat(3, 5, 1)), first);
     let answered = liveness.answered(PEER.node, PartitionId(0)).expect("an answer");
     assert_eq!((answered.sent, answered.answered), (clock(10).now, clock(14).now));
@@ -164,9 +164,9 @@ fn another_log_of_the_peer_ends_everything_once() {
     );
     assert!(
         liveness.answered(PEER.node, PartitionId(0)).is_none()
-            && !liveness.vouches(PEER.node, PartitionId(0))
+            && !liveness.quiesces(PEER.node, PartitionId(0))
     );
-    let again = Changes { vouches: true, ..Changes::default() };
+    let again = Changes { quiesces: true, ..Changes::default() };
     assert_eq!(liveness.hear(clock(13), PEER, &heartbeat(4, 1, 0)), again);
     assert_eq!(liveness.hear(clock(14), PEER, &heartbeat(5, 1, 0)), Changes { over: true, ..again });
 }

@@ -16,7 +16,7 @@ impl World {
         self.lease_promises |= !time.is_zero();
         self.input(peer, &[], |replica, clock, _| {
             if replica.leader() == Some(NodeId(id)) {
-                replica.vouch(clock.now);
+                replica.quiesce(clock.now);
                 replica.promise_lease(clock.now, NodeId(id), clock.now.after(time));
             }
         });
@@ -74,7 +74,7 @@ impl World {
     pub fn end_shard_heartbeats(&mut self, id: u64, peer: u64) {
         for (id, peer) in [(id, peer), (peer, id)] {
             self.input(id, &[], |replica, clock, _| {
-                replica.unvouch(NodeId(peer), clock.now);
+                replica.unquiesce(NodeId(peer), clock.now);
                 replica.shard_heartbeats_unanswered(NodeId(peer));
             });
         }
