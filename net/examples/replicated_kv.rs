@@ -50,7 +50,7 @@ fn start(
 ) -> Result<Node, Box<dyn Error>> {
     let mut builder = Config::builder("kv").node(id, data_dir(dir, id)).profile("laptop").profile("balanced");
     for (id, address) in NODES.into_iter().zip(addresses) {
-        builder = builder.founder(id, *address);
+        builder = builder.initial_member(id, *address);
     }
     let builder = builder.set("cluster.partitions", 1).set("cluster.replication", 3);
     // The example makes its own cluster. A service calls `tidelog::init` once instead.

@@ -283,8 +283,9 @@ impl LocalCluster {
         }
         command.env("TIDELOG_NODE_CREATE", "true");
         if self.joined.contains(&node) {
-            let founders: Vec<String> = self.addresses.iter().take(2).map(ToString::to_string).collect();
-            command.arg("--join").arg(founders.join(","));
+            let initial_members: Vec<String> =
+                self.addresses.iter().take(2).map(ToString::to_string).collect();
+            command.arg("--join").arg(initial_members.join(","));
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
         let mut child = self

@@ -17,9 +17,9 @@ use tidelog_types::Address;
 /// use tidelog_config::Config;
 /// let config = Config::builder("orders")
 ///     .node(2, "data/n2")
-///     .founder(1, "10.0.0.1:7101".parse()?)
-///     .founder(2, "10.0.0.2:7101".parse()?)
-///     .founder(3, "10.0.0.3:7101".parse()?)
+///     .initial_member(1, "10.0.0.1:7101".parse()?)
+///     .initial_member(2, "10.0.0.2:7101".parse()?)
+///     .initial_member(3, "10.0.0.3:7101".parse()?)
 ///     .profile("laptop")
 ///     .set("cluster.partitions", 8)
 ///     .set("replication.election_timeout", "1s")
@@ -31,7 +31,7 @@ use tidelog_types::Address;
 #[must_use = "build() makes the configuration"]
 pub struct ConfigBuilder {
     profiles: Vec<String>,
-    founders: Vec<(u64, Vec<Address>)>,
+    initial_members: Vec<(u64, Vec<Address>)>,
     /// Values by section and name.
     keys: BTreeMap<(String, String), String>,
 }
@@ -52,17 +52,17 @@ impl ConfigBuilder {
 
     /// Adds an initial member with its id and the address of its shard 0. Shard s listens on port + s. This node is one
     /// of the initial members.
-    pub fn founder(self, id: u64, address: SocketAddr) -> ConfigBuilder {
-        self.founder_at(id, [address])
+    pub fn initial_member(self, id: u64, address: SocketAddr) -> ConfigBuilder {
+        self.initial_member_at(id, [address])
     }
 
     /// Adds an initial member with one address, or with one for each shard. Addresses may have host names.
-    pub fn founder_at(
+    pub fn initial_member_at(
         mut self,
         id: u64,
         addresses: impl IntoIterator<Item = impl Into<Address>>,
     ) -> ConfigBuilder {
-        self.founders.push((id, addresses.into_iter().map(Into::into).collect()));
+        self.initial_members.push((id, addresses.into_iter().map(Into::into).collect()));
         self
     }
 
@@ -97,14 +97,14 @@ impl ConfigBuilder {
         if !self.profiles.is_empty() {
             put(format_args!("profile = {}", array(self.profiles.iter().map(|name| quoted(name)))));
         }
-        let founders = self.founders.iter().map(|(id, addresses)| match addresses.as_slice() {
+        let initial_members = self.initial_members.iter().map(|(id, addresses)| match addresses.as_slice() {
             [address] => format!("{{ id = {id}, address = {} }}", quoted(&address.to_string())),
             many => {
                 let addresses = array(many.iter().map(|address| quoted(&address.to_string())));
                 format!("{{ id = {id}, addresses = {addresses} }}")
             }
         });
-        put(format_args!("cluster.nodes = {}", array(founders)));
+        put(format_args!("cluster.nodes = {}", array(initial_members)));
         for ((section, name), value) in &self.keys {
             let value = match value.parse::<u64>() {
                 Ok(number) if i64::try_from(number).is_ok() => number.to_string(),
@@ -144,7 +144,7 @@ mod tests {
     fn three() -> ConfigBuilder {
         let builder = Config::builder("demo").node(2, "da\"ta\\\n/\u{1}n2");
         (1..=3).fold(builder, |builder, id| {
-            builder.founder(id, SocketAddr::from(([127, 0, 0, 1], 7000 + id as u16)))
+            builder.initial_member(id, SocketAddr::from(([127, 0, 0, 1], 7000 + id as u16)))
         })
     }
 
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_node_that_is_no_founder_and_has_no_address_is_warned() {
-        let joins = Config::builder("x").node(9, "d").founder(1, "127.0.0.1:1".parse().unwrap());
+        let joins = Config::builder("x").node(9, "d").initial_member(1, "127.0.0.1:1".parse().unwrap());
         let told = joins.build().unwrap().warnings[0].to_string();
         assert!(told.contains('9') && told.contains("node.listen"), "{told}");
         assert!(joins.set("node.advertise", "db9:1").build().unwrap().warnings.is_empty());

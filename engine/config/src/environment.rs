@@ -70,7 +70,7 @@ fn unknown(name: &str) -> String {
 
 /// Sets `key` from a variable. Values have no quotes, but the list of initial members is written as in a file.
 fn set(key: &Key, config: &mut Config, text: &str) -> Result<(), String> {
-    if !matches!(key.kind, Kind::Founders(_)) {
+    if !matches!(key.kind, Kind::InitialMembers(_)) {
         return key.set_text(config, text);
     }
     let value = DeValue::parse(text).map_err(|error| format!("not TOML: {}", error.message()))?;

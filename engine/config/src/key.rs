@@ -1,7 +1,7 @@
 //! One configuration key: its type and bounds, and how its value is read into a [`Config`] and written back.
 
 use super::unit;
-use super::{BackEnd, Config, Founder, PlaceCheck, Switch, SyncMethod};
+use super::{BackEnd, Config, InitialMember, PlaceCheck, Switch, SyncMethod};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 /// Maximum number of initial members.
-pub(super) const FOUNDERS_MAX: usize = 64;
+pub(super) const INITIAL_MEMBERS_MAX: usize = 64;
 /// Longest name of a cluster, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 
@@ -86,7 +86,7 @@ pub(super) enum Kind {
     Place(Field<PlaceCheck>),
     Switch(Field<Switch>),
     Flag(Field<bool>),
-    Founders(Field<Vec<Founder>>),
+    InitialMembers(Field<Vec<InitialMember>>),
 }
 
 /// The value of `node.shards = "auto"`: one shard for each core that the process may use when the data directory is
@@ -138,7 +138,9 @@ impl Key {
             Kind::Path(_) => "a path",
             Kind::Flag(_) => "true or false",
             Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => "a word",
-            Kind::Founders(_) => "a list of { id, address } or { id, addresses = [one for each shard] }",
+            Kind::InitialMembers(_) => {
+                "a list of { id, address } or { id, addresses = [one for each shard] }"
+            }
         }
     }
 
@@ -165,8 +167,8 @@ impl Key {
             Kind::Place(_) => words(&PLACES),
             Kind::Switch(_) => words(&SWITCHES),
             Kind::Flag(_) => "false, true".into(),
-            Kind::Founders(_) => {
-                format!("1 to {FOUNDERS_MAX} nodes, each id and each address once")
+            Kind::InitialMembers(_) => {
+                format!("1 to {INITIAL_MEMBERS_MAX} nodes, each id and each address once")
             }
         }
     }
@@ -211,15 +213,23 @@ impl Key {
             Kind::Place(field) => quoted(word(&PLACES, (field.get)(config))),
             Kind::Flag(field) => (field.get)(config).to_string(),
             Kind::Switch(field) => quoted(word(&SWITCHES, (field.get)(config))),
-            Kind::Founders(field) => {
-                let founders = (field.get)(config).iter().map(|founder| match founder.addresses.as_slice() {
-                    [address] => format!("  {{ id = {}, address = \"{address}\" }},\n", founder.id),
-                    many => {
-                        let many: Vec<String> = many.iter().map(|a| quoted(&a.to_string())).collect();
-                        format!("  {{ id = {}, addresses = [{}] }},\n", founder.id, many.join(", "))
+            Kind::InitialMembers(field) => {
+                let initial_members = (field.get)(config).iter().map(|initial_member| {
+                    match initial_member.addresses.as_slice() {
+                        [address] => {
+                            format!("  {{ id = {}, address = \"{address}\" }},\n", initial_member.id)
+                        }
+                        many => {
+                            let many: Vec<String> = many.iter().map(|a| quoted(&a.to_string())).collect();
+                            format!(
+                                "  {{ id = {}, addresses = [{}] }},\n",
+                                initial_member.id,
+                                many.join(", ")
+                            )
+                        }
                     }
                 });
-                format!("[\n{}]", founders.collect::<String>())
+                format!("[\n{}]", initial_members.collect::<String>())
             }
         })
     }
@@ -237,9 +247,9 @@ impl Key {
     /// Reads a TOML value.
     pub(super) fn read(&self, config: &mut Config, value: &Spanned<DeValue<'_>>, complain: Complain<'_>) {
         let result = match (value.get_ref(), &self.kind) {
-            (_, Kind::Founders(field)) => {
-                if let Some(founders) = founders(value, complain) {
-                    *(field.set)(config) = founders;
+            (_, Kind::InitialMembers(field)) => {
+                if let Some(initial_members) = initial_members(value, complain) {
+                    *(field.set)(config) = initial_members;
                 }
                 return;
             }
@@ -328,7 +338,7 @@ impl Key {
                     text.parse().map_err(|_| format!("must be one of {}", self.bounds()))?
             }
             Kind::Switch(field) => *(field.set)(config) = chosen(&SWITCHES, text)?,
-            Kind::Count { .. } | Kind::NodeId(_) | Kind::Shards(_) | Kind::Founders(_) => {
+            Kind::Count { .. } | Kind::NodeId(_) | Kind::Shards(_) | Kind::InitialMembers(_) => {
                 return Err(format!("must be {}, not text", self.unit()));
             }
         }
@@ -377,28 +387,28 @@ fn core_list(cores: &[u16]) -> String {
 }
 
 /// Parses and sorts the list of initial members. Returns `None` if anything in it is invalid.
-fn founders(value: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Vec<Founder>> {
+fn initial_members(value: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Vec<InitialMember>> {
     let Some(list) = value.get_ref().as_array() else {
         complain(value.span(), "must be a list such as [{ id = 1, address = \"10.0.0.1:7101\" }]".into());
         return None;
     };
-    if list.is_empty() || list.len() > FOUNDERS_MAX {
-        complain(value.span(), format!("must have 1 to {FOUNDERS_MAX} nodes, has {}", list.len()));
+    if list.is_empty() || list.len() > INITIAL_MEMBERS_MAX {
+        complain(value.span(), format!("must have 1 to {INITIAL_MEMBERS_MAX} nodes, has {}", list.len()));
         return None;
     }
-    let mut found: Vec<Founder> = Vec::new();
+    let mut found: Vec<InitialMember> = Vec::new();
     let mut sound = true;
     let mut complain = |span: Range<usize>, problem: String| {
         sound = false;
         complain(span, problem);
     };
     for item in list {
-        let Some(founder) = founder(item, &mut complain) else { continue };
-        if found.iter().any(|f| f.id == founder.id) {
-            complain(item.span(), format!("id {} is there twice", founder.id));
+        let Some(initial_member) = initial_member(item, &mut complain) else { continue };
+        if found.iter().any(|f| f.id == initial_member.id) {
+            complain(item.span(), format!("id {} is there twice", initial_member.id));
         }
-        for (at, address) in founder.addresses.iter().enumerate() {
-            let twice = address.port() != 0 && founder.addresses[..at].contains(address);
+        for (at, address) in initial_member.addresses.iter().enumerate() {
+            let twice = address.port() != 0 && initial_member.addresses[..at].contains(address);
             if twice || found.iter().any(|f| f.addresses.contains(address)) {
                 complain(item.span(), format!("address {address} is there twice"));
             }
@@ -408,13 +418,13 @@ fn founders(value: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Vec<
                 complain(item.span(), problem);
             }
         }
-        found.push(founder);
+        found.push(initial_member);
     }
     found.sort_by_key(|f| f.id);
     sound.then_some(found)
 }
 
-fn founder(item: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Founder> {
+fn initial_member(item: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<InitialMember> {
     let Some(table) = item.get_ref().as_table() else {
         complain(item.span(), "must be a table such as { id = 1, address = \"10.0.0.1:7101\" }".into());
         return None;
@@ -463,7 +473,7 @@ fn founder(item: &Spanned<DeValue<'_>>, complain: Complain<'_>) -> Option<Founde
     }
     let missing = if id.is_none() { "id" } else { "address" };
     match (id, addresses) {
-        (Some(id), Some(addresses)) => Some(Founder { id, addresses }),
+        (Some(id), Some(addresses)) => Some(InitialMember { id, addresses }),
         _ => {
             complain(item.span(), format!("{missing} is missing"));
             None

@@ -12,7 +12,7 @@
 //! # Examples
 //! ```
 //! use tidelog_config::Config;
-//! let config = Config::builder("orders").node(1, "data").founder(1, "127.0.0.1:7101".parse()?).build()?;
+//! let config = Config::builder("orders").node(1, "data").initial_member(1, "127.0.0.1:7101".parse()?).build()?;
 //! assert_eq!(config.cluster.partitions, 1);
 //! println!("{}", config.explain("wal.segment_size").expect("there is such a key"));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -128,7 +128,7 @@ pub struct ClusterSection {
     /// The cluster's name.
     pub name: String,
     /// The initial members, sorted by id.
-    pub nodes: Vec<Founder>,
+    pub nodes: Vec<InitialMember>,
     /// Number of partitions.
     pub partitions: u64,
     /// Replicas of each partition.
@@ -138,17 +138,17 @@ pub struct ClusterSection {
 /// An initial member of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Founder {
+pub struct InitialMember {
     /// The node's id.
     pub id: NodeId,
     /// Either one address, in which case shard s listens on port + s, or one address for each shard.
     pub addresses: Vec<Address>,
 }
 
-impl Founder {
+impl InitialMember {
     /// Creates the entry of node `id` with one address, or one for each shard.
-    pub fn new(id: NodeId, addresses: Vec<impl Into<Address>>) -> Founder {
-        Founder { id, addresses: addresses.into_iter().map(Into::into).collect() }
+    pub fn new(id: NodeId, addresses: Vec<impl Into<Address>>) -> InitialMember {
+        InitialMember { id, addresses: addresses.into_iter().map(Into::into).collect() }
     }
 
     /// Returns the address of `shard`, or `None` if there is no such port or address. Port 0 means any free port.
@@ -439,7 +439,7 @@ impl Config {
         config.node.create = true;
         config.cluster.name = "dev".into();
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        config.cluster.nodes = vec![Founder::new(NodeId(1), vec![listen])];
+        config.cluster.nodes = vec![InitialMember::new(NodeId(1), vec![listen])];
         config.cluster.partitions = 1;
         config.derive_rest();
         config
@@ -496,7 +496,7 @@ impl Config {
     }
 
     /// This node's own entry among the initial members.
-    pub fn own(&self) -> Option<&Founder> {
+    pub fn own(&self) -> Option<&InitialMember> {
         self.cluster.nodes.iter().find(|n| n.id == self.node.id)
     }
 
@@ -510,7 +510,7 @@ impl Config {
     /// The address on which a shard listens, derived from the first that is set of `node.listen`, the node's entry in
     /// `cluster.nodes` and `node.advertise`. Returns `None` if none is set, or if there is no port for the shard.
     pub fn listen_address(&self, shard: ShardId) -> Option<Address> {
-        let from = |base: &Address| Founder::new(self.node.id, vec![base.clone()]).address(shard);
+        let from = |base: &Address| InitialMember::new(self.node.id, vec![base.clone()]).address(shard);
         match (&self.node.listen, self.own()) {
             (Some(listen), _) => from(listen),
             (None, Some(own)) => own.address(shard),

@@ -95,7 +95,7 @@ pub(super) static RELATIONS: &[Relation] = &[
         keys: &["cluster.nodes"],
         warning: false,
         check: |c| {
-            let differ = |node: &&super::Founder| {
+            let differ = |node: &&super::InitialMember| {
                 node.addresses.iter().any(|a| a.with_port(0) != node.addresses[0].with_port(0))
             };
             let node = c.cluster.nodes.iter().find(differ)?;

@@ -1,6 +1,6 @@
 //! The table of all keys.
 
-use super::key::{Default, FOUNDERS_MAX, Field, Key, Kind, Number, Scope};
+use super::key::{Default, Field, INITIAL_MEMBERS_MAX, Key, Kind, Number, Scope};
 use std::time::Duration;
 use tidelog_types::limits::{
     APPEND_BYTES_MAX, BATCH_BYTES_MAX, PAGE_BYTES, PARTITIONS_MAX, PAYLOAD_BYTES_MAX, SEGMENT_BYTES_MAX,
@@ -22,7 +22,7 @@ const _: () =
     assert!(FLIGHT_BYTES_MIN >= APPEND_BYTES_MAX as u64 && FLIGHT_BYTES_MIN > PAYLOAD_BYTES_MAX as u64);
 const _: () = assert!(BATCH_BYTES_MIN <= BATCH_BYTES_MAX as u64);
 const _: () = assert!(SEGMENT_BYTES_MIN.is_multiple_of(MIB) && SEGMENT_BYTES_MAX.is_multiple_of(MIB));
-const _: () = assert!(FOUNDERS_MAX >= VOTERS_MAX);
+const _: () = assert!(INITIAL_MEMBERS_MAX >= VOTERS_MAX);
 
 /// Accessors for an integer field. The key's bounds must fit the field's type.
 macro_rules! number {
@@ -137,7 +137,7 @@ static KEYS: &[Key] = &[
     Key {
         name: "cluster.nodes",
         scope: Scope::Cluster,
-        kind: Kind::Founders(field!(cluster.nodes)),
+        kind: Kind::InitialMembers(field!(cluster.nodes)),
         default: Default::Required,
         effect: "The founding nodes and their addresses, with IP addresses or host names. The cluster is formed once, when all of them are connected. Afterwards the addresses are only seeds: each node states its own (node.advertise), and one seed that can be reached is enough. A node that joins later need not be listed. Shard s of a node listens on the port of its address + s, or on its own entry of addresses.",
         later: None,

@@ -62,7 +62,7 @@ fn every_key_refuses_a_wrong_type() {
         if !matches!(key.kind, Kind::Flag(_)) {
             complaint(key, "true");
         }
-        if !matches!(key.kind, Kind::Founders(_)) {
+        if !matches!(key.kind, Kind::InitialMembers(_)) {
             complaint(key, "[]");
         }
         match key.kind {
@@ -114,7 +114,7 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
             }
             Kind::BackEnd(_) | Kind::Sync(_) | Kind::Place(_) | Kind::Switch(_) => vec!["\"magic\"".into()],
             Kind::Flag(_) => vec!["\"yes\"".into()],
-            Kind::Founders(_) => {
+            Kind::InitialMembers(_) => {
                 complaint(key, "[]");
                 vec![]
             }
@@ -413,11 +413,11 @@ fn numbers_in_every_way_that_toml_has() {
 #[test]
 fn shards_have_addresses() {
     let address = |text: &str| text.parse::<Address>().ok();
-    let base = Founder { id: NodeId(1), addresses: vec![address("10.0.0.1:65535").unwrap()] };
+    let base = InitialMember { id: NodeId(1), addresses: vec![address("10.0.0.1:65535").unwrap()] };
     assert_eq!(base.address(ShardId(0)), address("10.0.0.1:65535"));
     assert_eq!(base.address(ShardId(1)), None);
     let listed = ["10.0.0.1:5", "10.0.0.1:9"].map(|a| address(a).unwrap());
-    let listed = Founder { id: NodeId(1), addresses: listed.to_vec() };
+    let listed = InitialMember { id: NodeId(1), addresses: listed.to_vec() };
     assert_eq!(listed.address(ShardId(1)), address("10.0.0.1:9"));
     assert_eq!(listed.address(ShardId(2)), None);
 }

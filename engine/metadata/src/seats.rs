@@ -44,8 +44,8 @@ pub fn voters_of(members: usize) -> Option<usize> {
 }
 
 /// Returns the core's first voters: the initial members with the lowest ids.
-pub fn first_voters(founders: &[NodeId]) -> Vec<NodeId> {
-    let mut voters = founders.to_vec();
+pub fn first_voters(initial_members: &[NodeId]) -> Vec<NodeId> {
+    let mut voters = initial_members.to_vec();
     voters.sort_unstable();
     voters.truncate(voters_of(voters.len()).unwrap_or(2));
     voters
@@ -53,12 +53,12 @@ pub fn first_voters(founders: &[NodeId]) -> Vec<NodeId> {
 
 /// Returns the core's next members, or `None` if no change is needed or possible now.
 ///
-/// `founders` are the cluster's initial members, which need no admission. `presence` covers every node that is or may
+/// `initial_members` are the cluster's initial members, which need no admission. `presence` covers every node that is or may
 /// become a member.
 pub fn seats(
     map: &Map,
     now: &Seats,
-    founders: &[NodeId],
+    initial_members: &[NodeId],
     presence: &BTreeMap<NodeId, Presence>,
 ) -> Option<Seats> {
     let is_here = |node: &NodeId| presence.get(node) == Some(&Presence::Here);
@@ -67,7 +67,8 @@ pub fn seats(
     let is_new = |node: &&NodeId| {
         !now.voters.contains(node) && !now.learners.contains(node) && !map.is_gone(**node) && !is_free(node)
     };
-    let new: Vec<NodeId> = founders.iter().filter(is_new).filter(|node| is_here(node)).copied().collect();
+    let new: Vec<NodeId> =
+        initial_members.iter().filter(is_new).filter(|node| is_here(node)).copied().collect();
     let mut next = now.clone();
     if !new.is_empty() {
         next.learners.extend(new);
@@ -141,12 +142,12 @@ mod tests {
     }
 
     /// Applies steps until the members are stable.
-    fn settle(map: &Map, mut now: Seats, founders: &[u64], away: &[(u64, Presence)]) -> Seats {
+    fn settle(map: &Map, mut now: Seats, initial_members: &[u64], away: &[(u64, Presence)]) -> Seats {
         let mut presence: BTreeMap<NodeId, Presence> =
             (1..=9).map(|id| (NodeId(id), Presence::Here)).collect();
         presence.extend(away.iter().map(|(id, how)| (NodeId(*id), *how)));
         for _ in 0..9 {
-            match seats(map, &now, &nodes(founders), &presence) {
+            match seats(map, &now, &nodes(initial_members), &presence) {
                 Some(next) => now = next,
                 None => return now,
             }
@@ -175,10 +176,10 @@ mod tests {
         for (node, zone) in [(1, "a"), (2, "a"), (3, "a"), (4, "b"), (5, "b"), (6, "c"), (7, "c")] {
             set_zone(&mut map, NodeId(node), zone);
         }
-        let founders = [1, 2, 3, 4, 5, 6, 7];
-        let now = settle(&map, of(&[1, 2, 3, 4, 5], &[6, 7]), &founders, &[]);
+        let initial_members = [1, 2, 3, 4, 5, 6, 7];
+        let now = settle(&map, of(&[1, 2, 3, 4, 5], &[6, 7]), &initial_members, &[]);
         assert_eq!(now, of(&[1, 2, 4, 5, 6], &[3, 7]), "two, two and one");
-        let silent = settle(&map, now, &founders, &[(6, Presence::Silent)]);
+        let silent = settle(&map, now, &initial_members, &[(6, Presence::Silent)]);
         assert_eq!(silent, of(&[1, 2, 4, 5, 7], &[3, 6]));
         let one_zone = settle(&map, of(&[1, 2, 3], &[]), &[1, 2, 3], &[]);
         assert_eq!(one_zone, of(&[1, 2, 3], &[]), "there is no other zone");
@@ -215,13 +216,16 @@ mod tests {
 
     #[test]
     fn a_silent_voter_gives_its_seat_to_a_node_that_is_there() {
-        let founders = [1, 2, 3, 4];
+        let initial_members = [1, 2, 3, 4];
         let now = of(&[1, 2, 3], &[4]);
-        assert_eq!(settle(&map(), now.clone(), &founders, &[(2, Presence::Away)]), now);
-        assert_eq!(settle(&map(), now.clone(), &founders, &[(2, Presence::Silent)]), of(&[1, 3, 4], &[2]));
+        assert_eq!(settle(&map(), now.clone(), &initial_members, &[(2, Presence::Away)]), now);
+        assert_eq!(
+            settle(&map(), now.clone(), &initial_members, &[(2, Presence::Silent)]),
+            of(&[1, 3, 4], &[2])
+        );
         let nobody = [(2, Presence::Silent), (4, Presence::Away)];
         assert_eq!(
-            settle(&map(), now.clone(), &founders, &nobody),
+            settle(&map(), now.clone(), &initial_members, &nobody),
             now,
             "a learner that is away is no better"
         );

@@ -17,6 +17,6 @@ pub const SPOKEN: u32 = 1;
 pub(crate) const FIRST: u32 = 1;
 
 /// Returns the highest level that all initial members support.
-pub(crate) fn of_founders<'a>(own: u32, others: impl Iterator<Item = &'a Hello>) -> u32 {
+pub(crate) fn of_initial_members<'a>(own: u32, others: impl Iterator<Item = &'a Hello>) -> u32 {
     others.map(|hello| hello.feature_level).fold(own, u32::min).max(FIRST)
 }

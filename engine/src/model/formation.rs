@@ -427,23 +427,26 @@ mod tests {
 
     #[test]
     fn a_founder_that_was_replaced_is_refused_in_its_first_directory() {
-        let (own, founder) = (hello(1, 101, true), hello(3, 103, true));
-        assert_eq!(judge(&own, &book(4, &[44]), &founder), Ok(Verdict::Established));
+        let (own, initial_member) = (hello(1, 101, true), hello(3, 103, true));
+        assert_eq!(judge(&own, &book(4, &[44]), &initial_member), Ok(Verdict::Established));
         let with_another = book(3, &[33]);
-        assert_eq!(judge(&own, &with_another, &founder), Err(HelloRefused::Replaced { node: NodeId(3) }));
+        assert_eq!(
+            judge(&own, &with_another, &initial_member),
+            Err(HelloRefused::Replaced { node: NodeId(3) })
+        );
         assert_eq!(judge(&own, &with_another, &hello(3, 33, true)), Ok(Verdict::Established));
     }
 
     #[test]
     fn a_node_that_joins_takes_no_part_in_a_formation() {
-        let (founder, joins) = (hello(1, 101, false), hello(3, 33, false));
+        let (initial_member, joins) = (hello(1, 101, false), hello(3, 33, false));
         let nobody = book(4, &[]);
-        for (own, peer) in [(&founder, &joins), (&joins, &founder)] {
+        for (own, peer) in [(&initial_member, &joins), (&joins, &initial_member)] {
             assert_eq!(judge(own, &nobody, peer), Err(HelloRefused::NotAdmitted { node: NodeId(3) }));
         }
         assert_eq!(judge(&joins, &nobody, &hello(7, 77, true)), Ok(Verdict::Forming));
-        assert_eq!(judge(&founder, &nobody, &hello(2, 102, true)), Ok(Verdict::Forming));
+        assert_eq!(judge(&initial_member, &nobody, &hello(2, 102, true)), Ok(Verdict::Forming));
         let stranger = HelloRefused::Incarnation { node: NodeId(2) };
-        assert_eq!(judge(&founder, &nobody, &hello(2, 22, true)), Err(stranger));
+        assert_eq!(judge(&initial_member, &nobody, &hello(2, 22, true)), Err(stranger));
     }
 }

@@ -329,8 +329,9 @@ impl Node {
             return Ok(()); // a joining node takes no part in a bootstrap
         }
         self.hellos.insert(hello.node, hello);
-        let founders = self.options.nodes.iter().map(|(n, _)| *n);
-        if first && founders.filter(|n| *n != self.options.node).all(|n| self.hellos.contains_key(&n)) {
+        let initial_members = self.options.nodes.iter().map(|(n, _)| *n);
+        if first && initial_members.filter(|n| *n != self.options.node).all(|n| self.hellos.contains_key(&n))
+        {
             return self.form(io);
         }
         Ok(())
@@ -344,14 +345,14 @@ impl Node {
         members.push(Member { node: self.options.node, incarnation: self.record.identity.incarnation });
         members.sort();
         let cluster = ClusterId(io.random().max(1));
-        let level = feature_level::of_founders(self.options.feature_level, self.hellos.values());
+        let level = feature_level::of_initial_members(self.options.feature_level, self.hellos.values());
         self.become_formed(io, Formed { cluster, members }, level)
     }
 
     fn become_formed(&mut self, io: &mut dyn Io, formed: Formed, level: u32) -> Result<(), Error> {
         let what =
             if self.record.identity.joined { "the cluster has admitted this node" } else { "cluster formed" };
-        tracing::info!(cluster = format!("{:016x}", formed.cluster.get()), founders = ?formed.members.iter().map(|m| m.node.get()).collect::<Vec<_>>(), "{what}");
+        tracing::info!(cluster = format!("{:016x}", formed.cluster.get()), initial_members = ?formed.members.iter().map(|m| m.node.get()).collect::<Vec<_>>(), "{what}");
         self.record.identity.formed = Some(formed.clone());
         self.record.identity.feature_level = level.max(feature_level::FIRST);
         self.store(io)?;

@@ -64,7 +64,7 @@ impl Shard {
             replicas: &open.replicas.partitions,
             map: self.node.map.as_deref(),
             is_disk_steady: open.disk.health == Health::Steady,
-            preferred: &|id| open.founding.replicas(id)?.first().copied(),
+            preferred: &|id| open.initial_placement.replicas(id)?.first().copied(),
             step: &|voters| self.addresses.step(own, voters),
         };
         let transfers = self.balancer.check(clock, &view);
@@ -122,7 +122,7 @@ impl Shard {
                 replica,
                 is_current: is_fresh && marks.applied == marks.high_water && replica.core().is_some(),
                 nodes: Nodes::new(self.options.node, &self.node, &self.addresses, &self.directories),
-                initial_members: open.founding.founders(),
+                initial_members: open.initial_placement.initial_members(),
                 disk_delay: &disk_delay,
             })
         });

@@ -8,7 +8,7 @@ use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
 use crate::replica::{Machine, PartitionReplica, Start, refuse_ahead};
 use crate::request::{RequestError, UnavailableReason};
-use crate::shard::recovery::{Founding, Recovering};
+use crate::shard::recovery::{InitialPlacement, Recovering};
 use crate::snapshot::format::Header;
 use crate::snapshot::{Snapshots, files};
 use std::path::Path;
@@ -72,7 +72,7 @@ fn is_of_space(error: &OpenError) -> bool {
 pub(crate) struct OpenedWal {
     wal: Wal,
     recovering: Recovering,
-    founding: Founding,
+    initial_placement: InitialPlacement,
     cluster: u32,
     epoch: u64,
     taken: (u64, u64),
@@ -103,11 +103,11 @@ impl Shard {
         identity: &Identity,
     ) -> Result<Option<OpenedWal>, Error> {
         let formed = identity.formed.clone().expect("the log is opened once the cluster is formed");
-        let founding = Founding::new(&self.options, &formed)
+        let initial_placement = InitialPlacement::new(&self.options, &formed)
             .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
         // A joined node holds none of a partition's initial replicas, even if it has the id of an initial member.
         let options = &self.options;
-        let founded = founding.held_by(options.node);
+        let founded = initial_placement.held_by(options.node);
         let mut recovering =
             Recovering::new(options.node, founded.filter(|id| !identity.joined && options.is_here(*id)));
         let options = crate::shard::recovery::wal_options(&self.options, identity, &formed);
@@ -120,7 +120,7 @@ impl Shard {
                 let (cluster, epoch, taken) = (formed.cluster.tag(), report.epoch, report.taken);
                 self.report = Some(report);
                 let directory = if identity.joined { identity.incarnation } else { Incarnation(0) };
-                Ok(Some(OpenedWal { wal, recovering, founding, cluster, epoch, taken, directory }))
+                Ok(Some(OpenedWal { wal, recovering, initial_placement, cluster, epoch, taken, directory }))
             }
             Err(error) if is_of_space(&error) => {
                 self.wait_for_space(error.to_string());
@@ -163,7 +163,7 @@ impl Shard {
         opened: OpenedWal,
         barred: bool,
     ) -> Result<(), Error> {
-        let OpenedWal { mut wal, mut recovering, founding, cluster, directory, .. } = opened;
+        let OpenedWal { mut wal, mut recovering, initial_placement, cluster, directory, .. } = opened;
         let mut others = Vec::new();
         let clock = io.clock();
         if let Some(space) = self.space.reported() {
@@ -174,8 +174,8 @@ impl Shard {
         }
         let mut replicas = Replicas::new(directory, self.options.peer_bytes_max);
         for id in recovering.partitions() {
-            let Some(voters) = founding.voters(id) else { continue };
-            let founder = directory == Incarnation(0) && voters.contains(&self.options.node);
+            let Some(voters) = initial_placement.voters(id) else { continue };
+            let initial_member = directory == Incarnation(0) && voters.contains(&self.options.node);
             let mut restored = recovering.take(id).map_err(|e| {
                 let why =
                     format!("the checkpoint of partition {id} cannot be used: {e}. Nothing was changed");
@@ -190,7 +190,7 @@ impl Shard {
                 replicas.insert_former(id, &restored, (wal.last(id) != Position::ZERO).then_some(kept_until));
                 continue;
             }
-            if !founder && restored.added() == Position::ZERO {
+            if !initial_member && restored.added() == Position::ZERO {
                 continue; // there was never a replica here
             }
             if let Some(report) = &self.report {
@@ -200,7 +200,7 @@ impl Shard {
             let header = Header { partition: id, covered: restored.snapshot(), cluster };
             let mut replica = Replica::new(config, restored, clock);
             replica.keep_earlier_lease_promises(clock.now);
-            let mut machine = self.machines.take_or_make(&self.options, &founding, id);
+            let mut machine = self.machines.take_or_make(&self.options, &initial_placement, id);
             let mut fg = Foreground::new(io);
             open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica, machine.as_mut())?;
             others.extend(fg.finish());
@@ -217,7 +217,8 @@ impl Shard {
             }
             replicas.partitions.insert(id, partition);
         }
-        let mut open = OpenWal::new(&self.options, cluster, founding, wal, replicas, self.disk.disk());
+        let mut open =
+            OpenWal::new(&self.options, cluster, initial_placement, wal, replicas, self.disk.disk());
         open.granted = Arc::clone(&self.node.granted);
         open.connect(&self.connected, clock);
         let (is_first, lacked_space) =
@@ -251,16 +252,17 @@ impl Shard {
     }
 
     fn begin_replica(&mut self, io: &mut dyn Io, id: PartitionId, added: Position) {
-        let Some(open) = self.state.open_mut().filter(|open| open.founding.replicas(id).is_some()) else {
+        let Some(open) = self.state.open_mut().filter(|open| open.initial_placement.replicas(id).is_some())
+        else {
             return;
         };
         let (replicas, _, mut cx) = open.split(io, &mut *self.transport, self.clock, &self.addresses);
         let Some(restored) = replicas.begin_replica(&mut cx, id, added) else { return };
-        let Some(voters) = open.founding.voters(id) else { return };
+        let Some(voters) = open.initial_placement.voters(id) else { return };
         let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
         let mut replica = Replica::new(config, restored, self.clock);
         replica.keep_earlier_lease_promises(self.clock.now);
-        let machine = self.machines.make(&self.options, &open.founding, id);
+        let machine = self.machines.make(&self.options, &open.initial_placement, id);
         let marks = self.marks.get(&id).cloned().unwrap_or_default();
         marks.note_cluster(open.cluster);
         let mut partition = PartitionReplica::new(id, replica, machine, marks, self.options.keep, self.clock);

@@ -5,7 +5,7 @@
 
 use super::MachineFactory;
 use super::open_wal::Parts;
-use super::recovery::Founding;
+use super::recovery::InitialPlacement;
 use crate::mailbox::inbox::Commands;
 use crate::mailbox::machine::{MachineError, MachineOrder, MachineRefusal, Moved, ORDERS_MAX};
 use crate::model::error::{Error, RecoveryReason};
@@ -50,11 +50,13 @@ impl Machines {
     pub(super) fn make(
         &mut self,
         options: &Options,
-        founding: &Founding,
+        initial_placement: &InitialPlacement,
         id: PartitionId,
     ) -> Option<Machine> {
-        let core =
-            || Box::new(CoreMachine::new(founding.metadata(), options.core_fault)) as Box<dyn StateMachine>;
+        let core = || {
+            Box::new(CoreMachine::new(initial_placement.metadata(), options.core_fault))
+                as Box<dyn StateMachine>
+        };
         let machine = match id == PartitionId::CORE {
             true => Some(core()),
             false => (self.factory)(id),
@@ -65,8 +67,8 @@ impl Machines {
     /// Makes the state machines of an initial member before the bootstrap. Its logs will be empty, so a state machine
     /// with entries is refused now, while the program's call to open the node can still fail.
     pub(super) fn make_first(&mut self, options: &Options) -> Result<(), Error> {
-        let founders = Ring::new(options.nodes.iter().map(|(node, _)| *node));
-        let placement = Placement::initial(&founders, options.partitions, options.replication);
+        let initial_members = Ring::new(options.nodes.iter().map(|(node, _)| *node));
+        let placement = Placement::initial(&initial_members, options.partitions, options.replication);
         let Some(placement) = placement.ok().filter(|_| !options.joins) else { return Ok(()) };
         for partition in placement.held_by(options.node).filter(|id| options.is_here(*id)) {
             let machine = (self.factory)(partition).map(Machine::new);
@@ -88,10 +90,10 @@ impl Machines {
     pub(super) fn take_or_make(
         &mut self,
         options: &Options,
-        founding: &Founding,
+        initial_placement: &InitialPlacement,
         id: PartitionId,
     ) -> Option<Machine> {
-        self.kept.remove(&id).unwrap_or_else(|| self.make(options, founding, id))
+        self.kept.remove(&id).unwrap_or_else(|| self.make(options, initial_placement, id))
     }
 
     /// Takes the error with which the node must end, if a restore has failed.

@@ -1,6 +1,6 @@
 //! A shard's open WAL and everything that depends on it, from one opening to the next.
 
-use super::recovery::Founding;
+use super::recovery::InitialPlacement;
 use super::replicas::Replicas;
 use super::state::State;
 use crate::model::address_book::AddressBook;
@@ -25,7 +25,7 @@ const BATCH_BYTES_ENOUGH: usize = 2 << 20;
 /// The open WAL and everything that depends on it. They are dropped and reopened together.
 pub(super) struct OpenWal {
     pub(super) cluster: u32,
-    pub(super) founding: Founding,
+    pub(super) initial_placement: InitialPlacement,
     pub(super) wal: Wal,
     pub(super) reads: ReadScheduler,
     pub(super) returning: BatchDelay,
@@ -53,7 +53,7 @@ impl OpenWal {
     pub(super) fn new(
         options: &Options,
         cluster: u32,
-        founding: Founding,
+        initial_placement: InitialPlacement,
         wal: Wal,
         replicas: Replicas,
         disk: Disk,
@@ -62,7 +62,7 @@ impl OpenWal {
         replicas.partitions.iter().filter(|(_, p)| p.is_damaged()).for_each(|(id, _)| outbox.damaged(id));
         OpenWal {
             cluster,
-            founding,
+            initial_placement,
             wal,
             reads: ReadScheduler::new(options.catch_up_rate),
             returning: BatchDelay::default(),

@@ -124,30 +124,30 @@ impl Replay for Recovering {
 
 /// The initial replicas of each partition. Every initial member computes the same from the member list.
 #[derive(Debug)]
-pub(crate) struct Founding {
-    founders: Vec<NodeId>,
+pub(crate) struct InitialPlacement {
+    initial_members: Vec<NodeId>,
     placement: Placement,
     /// The first voters of the consistent core.
     core: Vec<NodeId>,
 }
 
-impl Founding {
+impl InitialPlacement {
     /// # Errors
     /// If the members cannot hold so many replicas.
-    pub(crate) fn new(options: &Options, formed: &Formed) -> Result<Founding, PlacementError> {
-        let founders: Vec<NodeId> = formed.members.iter().map(|member| member.node).collect();
-        let ring = Ring::new(founders.iter().copied());
+    pub(crate) fn new(options: &Options, formed: &Formed) -> Result<InitialPlacement, PlacementError> {
+        let initial_members: Vec<NodeId> = formed.members.iter().map(|member| member.node).collect();
+        let ring = Ring::new(initial_members.iter().copied());
         let placement = Placement::initial(&ring, options.partitions, options.replication)?;
-        let mut core = first_voters(&founders);
+        let mut core = first_voters(&initial_members);
         if options.replication == 1 {
             core.truncate(1); // the logs of such a cluster are kept for single voters
         }
-        Ok(Founding { founders, placement, core })
+        Ok(InitialPlacement { initial_members, placement, core })
     }
 
     /// The initial members of the cluster.
-    pub(crate) fn founders(&self) -> &[NodeId] {
-        &self.founders
+    pub(crate) fn initial_members(&self) -> &[NodeId] {
+        &self.initial_members
     }
 
     /// Returns a partition's initial replicas, the preferred leader first, or `None` if there is no such partition.

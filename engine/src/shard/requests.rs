@@ -127,7 +127,7 @@ impl Shard {
     /// A node whose replica has left names the voters of that time, and one that never had a replica names the initial
     /// voters. So each node names one that was a member later than itself, and a client is not sent in a circle.
     pub(super) fn elsewhere(&self, open: &OpenWal, partition: PartitionId) -> RequestError {
-        if open.founding.replicas(partition).is_none() {
+        if open.initial_placement.replicas(partition).is_none() {
             return RequestError::NoSuchPartition(partition);
         }
         let hint = self.holder(open, partition);
@@ -137,7 +137,7 @@ impl Shard {
 
     /// A connected node that has a replica of a partition which has none here.
     pub(super) fn holder(&self, open: &OpenWal, partition: PartitionId) -> Option<NodeId> {
-        let formed = open.founding.replicas(partition)?;
+        let formed = open.initial_placement.replicas(partition)?;
         let former = open.replicas.former.get(&partition).and_then(|former| former.last.as_ref());
         // The map has the partition's later moves.
         let held = self.node.map.as_ref().and_then(|map| map.held(partition)).filter(|held| held.reported);

@@ -209,10 +209,11 @@ fn an_opening_refuses_a_state_machine_that_is_ahead_of_its_log() {
     is_refused(open(&World::new(1), turned::options(), 100), 0);
 
     // An initial member that still waits for the others.
-    let mut founder = Options { replication: 2, ..turned::options() };
-    founder.nodes.push((NodeId(2), "127.0.0.1:7201".parse().unwrap()));
-    is_refused(open(&World::new(2), founder.clone(), 100), 0);
-    open(&World::new(3), Options { joins: true, ..founder }, 100).expect("it has lost its log, and joins");
+    let mut initial_member = Options { replication: 2, ..turned::options() };
+    initial_member.nodes.push((NodeId(2), "127.0.0.1:7201".parse().unwrap()));
+    is_refused(open(&World::new(2), initial_member.clone(), 100), 0);
+    open(&World::new(3), Options { joins: true, ..initial_member }, 100)
+        .expect("it has lost its log, and joins");
 
     // An older copy of the log.
     let world = World::new(4);

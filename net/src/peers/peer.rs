@@ -369,9 +369,12 @@ mod tests {
             hello: Some(hello(peer, process, false)),
             ..channel(dialled, 1, process, peer)
         };
-        let (stranger, founder) = (unformed(false, 66, 3), unformed(true, 30, 3));
-        assert!(!stranger.suffices(own) && founder.suffices(own));
-        assert!(founder.replaces(&stranger, own, NOW, ET) && !stranger.replaces(&founder, own, NOW, ET));
+        let (stranger, initial_member) = (unformed(false, 66, 3), unformed(true, 30, 3));
+        assert!(!stranger.suffices(own) && initial_member.suffices(own));
+        assert!(
+            initial_member.replaces(&stranger, own, NOW, ET)
+                && !stranger.replaces(&initial_member, own, NOW, ET)
+        );
         // Node 3 keeps the connection of node 1 until node 1 is bootstrapped. Then it needs its own.
         let own = &hello(3, 30, false);
         let (by_1, by_1_formed) = (unformed(false, 10, 1), channel(false, 1, 10, 1));

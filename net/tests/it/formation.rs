@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 fn open(node: u64, dir: &TempDir, addresses: &[SocketAddr]) -> Engine {
     let mut config = Config::builder("test").profile("tiny").node(node, dir.path()).set("node.create", true);
     for (id, address) in (1..).zip(addresses) {
-        config = config.founder(id, *address);
+        config = config.initial_member(id, *address);
     }
     tidelog_net::open(config.build().unwrap()).unwrap()
 }

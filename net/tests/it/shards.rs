@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
-use tidelog::config::{Config, Founder};
+use tidelog::config::{Config, InitialMember};
 use tidelog::{Engine, NodeStatus, PartitionId};
 use tidelog_client::{Client, ClientOptions, ClientRequest, Level, Reply, Target};
 use tidelog_protocol::{Patience, Request, Until};
@@ -24,17 +24,17 @@ fn of_all_shards(ask: impl Fn() -> NodeStatus) -> NodeStatus {
     wait_for("the status of all shards", || Some(ask()).filter(NodeStatus::has_all_shards))
 }
 
-fn config(dir: &Path, founders: &[Founder], id: u64) -> Config {
+fn config(dir: &Path, initial_members: &[InitialMember], id: u64) -> Config {
     let mut config = Config::single(dir.join(format!("n{id}")));
     config.apply_profile("tiny").unwrap();
-    let own = founders.iter().find(|founder| founder.id == NodeId(id)).unwrap();
+    let own = initial_members.iter().find(|initial_member| initial_member.id == NodeId(id)).unwrap();
     config.node.id = NodeId(id);
     config.node.shards = u32::try_from(own.addresses.len()).unwrap();
     // A slow sync of a busy host does not change leaders.
     config.replication.stall_timeout = Duration::from_secs(10);
     config.cluster.name = "shards".into();
-    config.cluster.nodes = founders.to_vec();
-    (config.cluster.partitions, config.cluster.replication) = (PARTITIONS, founders.len());
+    config.cluster.nodes = initial_members.to_vec();
+    (config.cluster.partitions, config.cluster.replication) = (PARTITIONS, initial_members.len());
     config
 }
 
@@ -52,9 +52,10 @@ fn append(client: &Client, round: u64, kept: &mut BTreeMap<u64, Vec<String>>) {
 #[test]
 fn nodes_with_one_two_and_four_shards_are_one_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let founders: Vec<Founder> =
-        [(1, 1), (2, 2), (3, 4)].map(|(id, shards)| Founder::new(NodeId(id), addresses(shards))).to_vec();
-    let open = |id: u64| tidelog_net::open(config(dir.path(), &founders, id)).unwrap();
+    let initial_members: Vec<InitialMember> = [(1, 1), (2, 2), (3, 4)]
+        .map(|(id, shards)| InitialMember::new(NodeId(id), addresses(shards)))
+        .to_vec();
+    let open = |id: u64| tidelog_net::open(config(dir.path(), &initial_members, id)).unwrap();
     let mut nodes: BTreeMap<u64, Engine> = (1..=3).map(|id| (id, open(id))).collect();
     for node in nodes.values() {
         node.wait_serving(|_| {}).wait_timeout(LONG).unwrap();
@@ -62,7 +63,8 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
             node.partition_by_id(partition).unwrap().wait_for_leader().wait_timeout(LONG).unwrap();
         }
     }
-    let seeds = founders.iter().map(|founder| founder.addresses[0].socket().unwrap()).collect();
+    let seeds =
+        initial_members.iter().map(|initial_member| initial_member.addresses[0].socket().unwrap()).collect();
     let client = Client::connect(ClientOptions::new(seeds).cluster("shards").timeout(LONG)).unwrap();
     let mut kept = BTreeMap::new();
     (0..5).for_each(|round| append(&client, round, &mut kept));
@@ -114,9 +116,9 @@ fn nodes_with_one_two_and_four_shards_are_one_cluster() {
 #[test]
 fn any_shard_answers_clients_for_its_node() {
     let dir = tempfile::tempdir().unwrap();
-    let founders = [Founder::new(NodeId(1), addresses(3))];
-    let node = tidelog_net::open(config(dir.path(), &founders, 1)).unwrap();
-    for address in founders[0].addresses.clone() {
+    let initial_members = [InitialMember::new(NodeId(1), addresses(3))];
+    let node = tidelog_net::open(config(dir.path(), &initial_members, 1)).unwrap();
+    for address in initial_members[0].addresses.clone() {
         let client = Client::connect(ClientOptions::at(vec![address.clone()])).unwrap();
         for partition in (0..PARTITIONS).map(PartitionId) {
             let at = client.append(partition, "here").wait().unwrap();
@@ -141,11 +143,11 @@ fn any_shard_answers_clients_for_its_node() {
 fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
     const READS: usize = 4400;
     let dir = tempfile::tempdir().unwrap();
-    let founders = [Founder::new(NodeId(1), addresses(2))];
-    let mut config = config(dir.path(), &founders, 1);
+    let initial_members = [InitialMember::new(NodeId(1), addresses(2))];
+    let mut config = config(dir.path(), &initial_members, 1);
     config.limits = Config::single(dir.path()).limits;
     let node = tidelog_net::open(config).unwrap();
-    let (partition, address) = (PartitionId(1), founders[0].addresses[0].socket().unwrap());
+    let (partition, address) = (PartitionId(1), initial_members[0].addresses[0].socket().unwrap());
     let connect =
         || Client::connect(ClientOptions::new(vec![address]).timeout(LONG).in_flight_max(READS)).unwrap();
     let from = connect().append(partition, "before").wait().unwrap().index.next();
@@ -174,9 +176,10 @@ fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
 fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
     const MANY: u64 = 300;
     let dir = tempfile::tempdir().unwrap();
-    let founders = [(1, 1), (2, 2), (3, 3)].map(|(id, shards)| Founder::new(NodeId(id), addresses(shards)));
+    let initial_members =
+        [(1, 1), (2, 2), (3, 3)].map(|(id, shards)| InitialMember::new(NodeId(id), addresses(shards)));
     let nodes = [1, 2, 3].map(|id| {
-        let mut config = config(dir.path(), &founders, id);
+        let mut config = config(dir.path(), &initial_members, id);
         config.cluster.partitions = MANY;
         // On a busy host, short time-outs would change leaders while redirects are counted.
         config.replication.election_timeout = Duration::from_secs(2);
@@ -184,8 +187,10 @@ fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
     });
     let partitions = || (0..MANY).map(PartitionId);
     let connect = || {
-        Client::connect(ClientOptions::new(vec![founders[0].addresses[0].socket().unwrap()]).timeout(LONG))
-            .unwrap()
+        Client::connect(
+            ClientOptions::new(vec![initial_members[0].addresses[0].socket().unwrap()]).timeout(LONG),
+        )
+        .unwrap()
     };
     let operator = connect();
     nodes[0].wait_serving(|_| {}).wait_timeout(LONG).unwrap();

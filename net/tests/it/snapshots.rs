@@ -62,13 +62,13 @@ struct Node {
 }
 
 fn start(dir: &Path, addresses: &[SocketAddr; 3], id: u64) -> Node {
-    let founder = |id: usize| format!("{{ id = {id}, address = \"{}\" }}", addresses[id - 1]);
+    let initial_member = |id: usize| format!("{{ id = {id}, address = \"{}\" }}", addresses[id - 1]);
     let text = format!(
         "profile = [\"laptop\", \"tiny\"]\n[node]\nid = {id}\ndata_dir = {:?}\ncreate = true\n[cluster]\nname = \"snapshots\"\n\
          partitions = 1\nnodes = [{}]\n[replication]\nstall_timeout = \"10s\"\n[snapshot]\nevery = \"1MiB\"\n[retention]\nfollower_bytes = \"64KiB\"\n\
          follower_age = \"1s\"\n",
         dir.join(format!("n{id}")),
-        [1, 2, 3].map(founder).join(", ")
+        [1, 2, 3].map(initial_member).join(", ")
     );
     let machine = Shared::default();
     let own = machine.clone();

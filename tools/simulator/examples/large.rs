@@ -38,7 +38,8 @@ impl Cluster {
                 .node(id, "/data/node")
                 .set("node.create", true)
                 .set("cluster.partitions", partitions);
-            let config = (1..=count).fold(config, |config, id| config.founder(id, world.address(id, PORT)));
+            let config =
+                (1..=count).fold(config, |config, id| config.initial_member(id, world.address(id, PORT)));
             let options =
                 Options::from(&config.set("wal.segment_size", "16MiB").set("node.shards", 1).build()?);
             let net =

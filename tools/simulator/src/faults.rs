@@ -64,14 +64,14 @@ pub(crate) enum Blow {
     /// Power loss of an initial member during the bootstrap. Injected at the first boots.
     CrashInFormation,
     /// An initial member's disk is emptied before the bootstrap. Injected after the first boots.
-    WipeFounder,
+    WipeInitialMember,
     /// A disk is rolled back to an earlier state. Injected after the other faults have ended.
     RollBackDisk,
 }
 
 /// The faults that the schedule does not inject.
 const ELSEWHERE: [Blow; 4] =
-    [Blow::CrashInOpening, Blow::CrashInFormation, Blow::WipeFounder, Blow::RollBackDisk];
+    [Blow::CrashInOpening, Blow::CrashInFormation, Blow::WipeInitialMember, Blow::RollBackDisk];
 
 const BLOWS: [(Blow, &str); 26] = [
     (Blow::Crash, "driver: crash of one"),
@@ -98,7 +98,7 @@ const BLOWS: [(Blow, &str); 26] = [
     (Blow::LoseSegment, "driver: segment lost"),
     (Blow::CutSegment, "driver: segment cut short"),
     (Blow::CrashInFormation, "driver: crash in formation"),
-    (Blow::WipeFounder, "driver: founder wiped"),
+    (Blow::WipeInitialMember, "driver: founder wiped"),
     (Blow::RollBackDisk, "driver: disk rolled back"),
 ];
 

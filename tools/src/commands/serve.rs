@@ -78,8 +78,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             config.node.listen = args.listen.or(config.node.listen);
             let listen =
                 config.node.listen.clone().unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)).into());
-            for founder in &mut config.cluster.nodes {
-                founder.addresses = vec![listen.clone()];
+            for initial_member in &mut config.cluster.nodes {
+                initial_member.addresses = vec![listen.clone()];
             }
             config
         }

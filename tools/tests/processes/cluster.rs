@@ -57,15 +57,15 @@ impl Cluster {
     /// Like `prepare`, in an existing directory that is not deleted.
     pub(crate) fn prepare_in(dir: &Path, shape: &Shape<'_>) -> Cluster {
         let addresses: Vec<_> = (0..shape.nodes).map(|_| free_address()).collect();
-        let mut founders = String::new();
+        let mut initial_members = String::new();
         for (id, address) in (1..).zip(&addresses) {
-            writeln!(founders, "  {{ id = {id}, address = \"{address}\" }},").expect("a string grows");
+            writeln!(initial_members, "  {{ id = {id}, address = \"{address}\" }},").expect("a string grows");
         }
         let place = |id: u64| {
             let place = Place { config: dir.join(format!("n{id}.toml")), data: dir.join(format!("n{id}")) };
             let text = format!(
                 "profile = [\"laptop\", \"balanced\"]\n[node]\nid = {id}\ndata_dir = {:?}\ncreate = true\n\
-                 [cluster]\nname = {:?}\nnodes = [\n{founders}]\npartitions = {}\n{}{}",
+                 [cluster]\nname = {:?}\nnodes = [\n{initial_members}]\npartitions = {}\n{}{}",
                 place.data,
                 shape.name,
                 shape.partitions,

@@ -38,7 +38,7 @@ pub struct Member {
 
 impl Member {
     /// Returns the initial member on `node`.
-    pub const fn founder(node: NodeId) -> Member {
+    pub const fn initial(node: NodeId) -> Member {
         Member { node, added: Position::ZERO }
     }
 }
@@ -460,7 +460,7 @@ mod tests {
         assert!(!joint.leads_to(&joint.changed(at(9), &nodes([5]), &[])), "one change at a time");
         assert_eq!((new.voters(), new.learners()), (&nodes([1, 2, 4])[..], &nodes([3])[..]));
         assert_eq!(new.member(NodeId(4)), Some(Member { node: NodeId(4), added: at(5) }));
-        assert_eq!(new.member(NodeId(3)), Some(Member::founder(NodeId(3))));
+        assert_eq!(new.member(NodeId(3)), Some(Member::initial(NodeId(3))));
     }
 
     #[test]
@@ -468,7 +468,7 @@ mod tests {
         let all = Configuration::new(nodes(1..=3));
         let without = all.changed(at(5), &nodes(1..=2), &[]).left();
         let again = without.changed(at(9), &nodes(1..=2), &nodes([3]));
-        assert!(!without.names(Member::founder(NodeId(3))) && !again.names(Member::founder(NodeId(3))));
+        assert!(!without.names(Member::initial(NodeId(3))) && !again.names(Member::initial(NodeId(3))));
         assert!(again.names(Member { node: NodeId(3), added: at(9) }));
         assert!(!all.leads_to(&again), "the earlier replica has to leave first");
     }
@@ -484,9 +484,9 @@ mod tests {
         let other = [newcomer(3, 77)];
         assert_eq!(start.changed_with(at(5), &all, &[], &other), start, "a voter keeps its directory");
         let demoted = start.changed(at(5), &two, &three).left();
-        assert!(demoted.names(Member::founder(NodeId(3))));
+        assert!(demoted.names(Member::initial(NodeId(3))));
         let replaced = demoted.changed_with(at(7), &two, &three, &other);
-        assert!(demoted.leads_to(&replaced) && !replaced.names(Member::founder(NodeId(3))));
+        assert!(demoted.leads_to(&replaced) && !replaced.names(Member::initial(NodeId(3))));
         assert_eq!(replaced.member(NodeId(3)), Some(Member { node: NodeId(3), added: at(7) }));
         assert_eq!(replaced.newcomers(), other);
         // The node keeps its directory when it becomes a voter again. The directory is dropped when it leaves.

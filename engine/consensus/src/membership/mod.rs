@@ -114,7 +114,7 @@ mod tests {
     use tidelog_types::{Generation, Index, Position};
 
     fn of(node: u64, configuration: Configuration) -> Membership {
-        Membership::new(Member::founder(NodeId(node)), Arc::new(configuration))
+        Membership::new(Member::initial(NodeId(node)), Arc::new(configuration))
     }
 
     #[test]

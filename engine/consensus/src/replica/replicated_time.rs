@@ -82,7 +82,7 @@ mod tests {
     /// Node 0 of a partition with so many peers.
     fn leader(peers: u64) -> Membership {
         let configuration = Configuration::new((0..=peers).map(NodeId).collect());
-        Membership::new(Member::founder(NodeId(0)), configuration.into())
+        Membership::new(Member::initial(NodeId(0)), configuration.into())
     }
 
     fn timestamp(clock: Clock, last: u64, walls: &[u64]) -> u64 {

@@ -69,7 +69,7 @@ fn append(
     let entries = entries(prev, generation, count);
     let high_water = Index(mark);
     let append = Append { generation: Generation(generation), prev, count, high_water, round: 1 };
-    let (from, came) = (Member::founder(NodeId(from)), Entries::plain(&entries));
+    let (from, came) = (Member::initial(NodeId(from)), Entries::plain(&entries));
     replica.step(at(1), from, Message::Free(Free::Append(append)), came, &mut effects);
     effects
 }
@@ -127,7 +127,7 @@ fn one_message_does_not_use_up_the_generations() {
     let mut replica = replica();
     for message in messages.iter().cycle().take(600) {
         let mut effects = Effects::default();
-        replica.step(at(5), Member::founder(NodeId(2)), message.clone(), Entries::default(), &mut effects);
+        replica.step(at(5), Member::initial(NodeId(2)), message.clone(), Entries::default(), &mut effects);
         assert!(matches!(effects.trouble[..], [Trouble::Jump { .. }]));
         assert_eq!(replica.leader(), None, "what it says is not looked at");
     }
@@ -148,7 +148,7 @@ fn a_replica_that_was_away_for_millions_of_elections_catches_up() {
         let heartbeat = Free::Heartbeat { generation: Generation(far), high_water: Index(0), round: 1 };
         replica.step(
             at(round * TIMEOUT_MS),
-            Member::founder(NodeId(2)),
+            Member::initial(NodeId(2)),
             Message::Free(heartbeat),
             Entries::default(),
             &mut effects,
@@ -170,7 +170,7 @@ fn a_replica_believes_two_members_how_far_the_others_are() {
     let far = Generation(90 << 20);
     let mut says = |from: u64, message: Free| {
         let mut effects = Effects::default();
-        let member = Member::founder(NodeId(from));
+        let member = Member::initial(NodeId(from));
         replica.step(at(5), member, Message::Free(message), Entries::default(), &mut effects);
         if let Some(op) = effects.append.last() {
             replica.durable(at(5), op.ticket, &mut Effects::default());
@@ -191,7 +191,7 @@ fn a_replica_believes_two_members_how_far_the_others_are() {
 fn what_single_nodes_say_over_time_removes_no_replica() {
     let mut replica = replica();
     let mut says = |ms: u64, from: u64, message: Free| {
-        let (member, mut effects) = (Member::founder(NodeId(from)), Effects::default());
+        let (member, mut effects) = (Member::initial(NodeId(from)), Effects::default());
         replica.step(at(ms), member, Message::Free(message), Entries::default(), &mut effects);
         let op = effects.append.last().map(|op| op.ticket);
         op.into_iter().for_each(|ticket| replica.durable(at(ms), ticket, &mut Effects::default()));
@@ -219,7 +219,7 @@ fn a_bar_is_believed_only_where_it_is_so() {
         let message = Free::Lost { generation: Generation(generation), confirmed };
         replica.step(
             at(2),
-            Member::founder(NodeId(from)),
+            Member::initial(NodeId(from)),
             Message::Free(message),
             Entries::default(),
             &mut effects,

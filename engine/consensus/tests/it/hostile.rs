@@ -140,7 +140,7 @@ fn message() -> impl Strategy<Value = (Message, Vec<EntryMeta>)> {
 }
 
 fn member(node: u64) -> Member {
-    Member::founder(NodeId(node))
+    Member::initial(NodeId(node))
 }
 
 /// Returns contents for configuration entries, some of which validly follow the initial configuration.

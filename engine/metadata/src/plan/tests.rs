@@ -15,14 +15,14 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(founders: u64, partitions: u64, replication: usize) -> Cluster {
-        let ring = Ring::new((1..=founders).map(NodeId));
+    fn new(initial_members: u64, partitions: u64, replication: usize) -> Cluster {
+        let ring = Ring::new((1..=initial_members).map(NodeId));
         let placement = Placement::initial(&ring, partitions, replication).unwrap();
         let voters = (0..partitions).map(|p| placement.replicas(PartitionId(p)).unwrap().to_vec());
         let mut map = Map::founded(voters, replication);
         let reports = map.all().map(|(partition, held)| (partition, held.members.clone())).collect();
         map.apply(Command::Report(reports));
-        let sites = (1..=founders).map(|node| (NodeId(node), Site { is_up: true })).collect();
+        let sites = (1..=initial_members).map(|node| (NodeId(node), Site { is_up: true })).collect();
         Cluster { map, sites, entries: 0, moved: 0 }
     }
 
@@ -92,14 +92,17 @@ impl Cluster {
 /// R1: a new node gets its share, and nothing else moves.
 #[test]
 fn a_node_that_joins_takes_its_share_and_no_more() {
-    for (founders, partitions) in [(3, 1), (3, 8), (3, 300), (4, 64), (7, 100)] {
-        let mut cluster = Cluster::new(founders, partitions, 3);
+    for (initial_members, partitions) in [(3, 1), (3, 8), (3, 300), (4, 64), (7, 100)] {
+        let mut cluster = Cluster::new(initial_members, partitions, 3);
         assert_eq!(cluster.settle(), 0, "the first placement is level");
-        cluster.join(founders + 1);
+        cluster.join(initial_members + 1);
         let moved = cluster.settle();
         let replicas = partitions as f64 * 3.0;
         assert!(cluster.spread() <= 1, "{:?}", cluster.loads());
-        assert!(moved as f64 <= replicas * (1.0 / (founders + 1) as f64 + 0.05), "{moved} of {replicas}");
+        assert!(
+            moved as f64 <= replicas * (1.0 / (initial_members + 1) as f64 + 0.05),
+            "{moved} of {replicas}"
+        );
     }
 }
 
@@ -338,11 +341,11 @@ proptest! {
     /// balanced if there are no zones.
     #[test]
     fn planning_ends_in_order(
-        founders in 1u64..6, partitions in 1u64..40,
+        initial_members in 1u64..6, partitions in 1u64..40,
         steps in proptest::collection::vec((0u8..6, 1u64..9), 1..12),
     ) {
-        let replication = usize::try_from(founders.min(3)).unwrap();
-        let mut cluster = Cluster::new(founders, partitions, replication);
+        let replication = usize::try_from(initial_members.min(3)).unwrap();
+        let mut cluster = Cluster::new(initial_members, partitions, replication);
         for (what, node) in steps {
             let id = NodeId(node);
             match what {

@@ -4,7 +4,7 @@ use crate::loopback::free_address;
 use crate::waiting::LONG;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog::config::{Config, Founder};
+use tidelog::config::{Config, InitialMember};
 use tidelog::{Engine, Partition};
 use tidelog_client::{Client, ClientOptions};
 use tidelog_types::{NodeId, PartitionId};
@@ -13,20 +13,20 @@ pub(crate) const P: PartitionId = PartitionId(0);
 
 pub(crate) struct Nodes {
     dir: tempfile::TempDir,
-    founders: Vec<Founder>,
+    initial_members: Vec<InitialMember>,
     nodes: BTreeMap<u64, Engine>,
 }
 
 /// Returns `count` initial members at free addresses.
-fn founders(count: u64) -> Vec<Founder> {
-    (1..=count).map(|id| Founder::new(NodeId(id), vec![free_address()])).collect()
+fn initial_members(count: u64) -> Vec<InitialMember> {
+    (1..=count).map(|id| InitialMember::new(NodeId(id), vec![free_address()])).collect()
 }
 
 impl Nodes {
     /// Starts `count` nodes, and waits until all of them know a leader.
     pub(crate) fn start(count: u64) -> Nodes {
-        let founders = founders(count);
-        let mut nodes = Nodes { dir: tempfile::tempdir().unwrap(), founders, nodes: BTreeMap::new() };
+        let initial_members = initial_members(count);
+        let mut nodes = Nodes { dir: tempfile::tempdir().unwrap(), initial_members, nodes: BTreeMap::new() };
         (1..=count).for_each(|id| nodes.open(id));
         for id in 1..=count {
             nodes.wait(id);
@@ -41,8 +41,8 @@ impl Nodes {
         config.replication.stall_timeout = Duration::from_secs(10);
         config.node.id = NodeId(id);
         config.cluster.name = "reads".into();
-        config.cluster.nodes = self.founders.clone();
-        (config.cluster.partitions, config.cluster.replication) = (1, self.founders.len());
+        config.cluster.nodes = self.initial_members.clone();
+        (config.cluster.partitions, config.cluster.replication) = (1, self.initial_members.len());
         self.nodes.insert(id, tidelog_net::open(config).unwrap());
     }
 
@@ -58,14 +58,14 @@ impl Nodes {
     /// Restarts a node at another address and with only wrong addresses for the others, so that no channel comes up.
     /// Returns a client that asks this node first.
     pub(crate) fn open_cut_off(&mut self, id: u64) -> Client {
-        let elsewhere = founders(self.founders.len() as u64);
+        let elsewhere = initial_members(self.initial_members.len() as u64);
         let first = elsewhere[id as usize - 1].addresses[0].clone();
         std::fs::remove_file(self.dir.path().join(format!("n{id}/addresses"))).unwrap();
-        let real = std::mem::replace(&mut self.founders, elsewhere);
+        let real = std::mem::replace(&mut self.initial_members, elsewhere);
         self.open(id);
-        self.founders = real;
-        let seeds =
-            std::iter::once(first).chain(self.founders.iter().map(|founder| founder.addresses[0].clone()));
+        self.initial_members = real;
+        let seeds = std::iter::once(first)
+            .chain(self.initial_members.iter().map(|initial_member| initial_member.addresses[0].clone()));
         Client::connect(ClientOptions::at(seeds.collect()).timeout(LONG)).unwrap()
     }
 
@@ -84,7 +84,8 @@ impl Nodes {
     }
 
     pub(crate) fn client(&self) -> Client {
-        let seeds: Vec<_> = self.founders.iter().map(|founder| founder.addresses[0].clone()).collect();
+        let seeds: Vec<_> =
+            self.initial_members.iter().map(|initial_member| initial_member.addresses[0].clone()).collect();
         Client::connect(ClientOptions::at(seeds).cluster("reads").timeout(LONG)).unwrap()
     }
 

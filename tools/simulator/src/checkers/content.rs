@@ -25,7 +25,7 @@ pub(crate) struct Content {
     /// The new members, if the entry is a membership change.
     pub(crate) members: Option<Arc<Members>>,
     /// Bit n is set if the entry was durable at the partition's initial replica on node n.
-    founders: u64,
+    initial_members: u64,
     /// The other replicas at which the entry was durable.
     later: Vec<Member>,
 }
@@ -34,14 +34,14 @@ impl Content {
     /// Whether it was ever durable at a replica.
     pub(crate) fn was_on(&self, member: &Member) -> bool {
         match member {
-            (node, (0, 0)) => self.founders >> node & 1 == 1,
+            (node, (0, 0)) => self.initial_members >> node & 1 == 1,
             _ => self.later.contains(member),
         }
     }
 
     /// Returns the number of initial replicas at which the entry was durable.
-    fn founders(&self) -> usize {
-        self.founders.count_ones() as usize
+    fn initial_members(&self) -> usize {
+        self.initial_members.count_ones() as usize
     }
 }
 
@@ -78,7 +78,7 @@ impl Contents {
     pub(crate) fn is_decided(&self, partition: u64, content: &Content, members: Option<&Members>) -> bool {
         let had = |member: &Member| content.was_on(member);
         match members {
-            None => 2 * content.founders() > self.formed(partition),
+            None => 2 * content.initial_members() > self.formed(partition),
             Some(members) if content.members.is_some() => members.decide(&had),
             Some(members) => members.is_incoming(&had),
         }
@@ -184,11 +184,11 @@ impl Contents {
             log_start: record.log_start,
             ident: record.ident,
             members: record.members.clone(),
-            founders: 0,
+            initial_members: 0,
             later: Vec::new(),
         });
         match (node, added) {
-            (_, (0, 0)) => known.founders |= 1 << node,
+            (_, (0, 0)) => known.initial_members |= 1 << node,
             member if known.later.contains(&member) => {}
             member => known.later.push(member),
         }

@@ -91,11 +91,11 @@ impl Run {
     }
 
     /// Empties the disk of an initial member before the bootstrap. It then takes part with a new incarnation.
-    pub(super) fn wipe_founder(&mut self, id: u64) -> Verdict {
+    pub(super) fn wipe_initial_member(&mut self, id: u64) -> Verdict {
         if self.is_formed() {
             return Ok(());
         }
-        self.deal(Blow::WipeFounder);
+        self.deal(Blow::WipeInitialMember);
         let own = self.world.disk_image(id);
         if self.world.is_up(id) {
             self.end(id, true);
@@ -176,7 +176,7 @@ impl Run {
     /// Handles the alarm that wipes an initial member or gives a wiped node its disk back.
     pub(super) fn wipe_alarm(&mut self, id: u64) -> Verdict {
         match self.impostors.get(&id) {
-            None if !self.calm => self.wipe_founder(id),
+            None if !self.calm => self.wipe_initial_member(id),
             None => Ok(()),
             Some(_) => {
                 self.put_own_disk_back(id);

@@ -59,7 +59,7 @@ pub struct Node {
     /// The disk's state as the shard sees it.
     pub health: tidelog_consensus::Disk,
     /// Whether the node is an initial member.
-    founder: bool,
+    initial_member: bool,
     /// Whether the process runs. A node without a replica waits until a leader sends to one.
     runs: bool,
 }
@@ -76,7 +76,7 @@ impl Node {
 
     /// Whether it has a replica of the partition, running or not.
     pub fn holds(&self) -> bool {
-        !self.disk.removed && (self.founder || self.disk.added != Position::ZERO)
+        !self.disk.removed && (self.initial_member || self.disk.added != Position::ZERO)
     }
 }
 
@@ -201,7 +201,7 @@ impl World {
                 inquired: Generation::ZERO,
                 skew_ms: 0,
                 health: tidelog_consensus::Disk::default(),
-                founder: id <= voters,
+                initial_member: id <= voters,
                 runs: false,
             };
             world.nodes.insert(id, node);

@@ -388,9 +388,9 @@ fn a_cluster_moves_to_nodes_that_joined_later() {
             s.leader(CORE);
             s.wait(s.client_with(s.options(&[1, 2, 3])).append(P0)).unwrap();
 
-            for founder in 1..=3 {
-                s.remove(founder);
-                s.kill(founder);
+            for initial_member in 1..=3 {
+                s.remove(initial_member);
+                s.kill(initial_member);
             }
             s.kill_all();
             (4..=6).for_each(|node| s.start(node));
