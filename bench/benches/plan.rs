@@ -19,7 +19,7 @@ fn core() -> Core {
     let ring = Ring::new((1..NODES).map(NodeId));
     let placement = Placement::initial(&ring, PARTITIONS, 3).expect("there are enough nodes");
     let voters = |id| placement.replicas(PartitionId(id)).expect("it is placed").to_vec();
-    let mut core = Core::founded((0..PARTITIONS).map(voters), 3);
+    let mut core = Core::bootstrap((0..PARTITIONS).map(voters), 3);
     let reports = core.map().all().map(|(partition, held)| (partition, held.members.clone())).collect();
     core.apply(Position::new(Index(1), Generation(1)), &Command::Report(reports).encode());
     core

@@ -40,8 +40,8 @@ pub mod feature_level {
 }
 
 /// The bootstrap of a cluster.
-pub mod formation {
-    pub use crate::model::formation::*;
+pub mod bootstrap {
+    pub use crate::model::bootstrap::*;
 }
 
 /// The identity of a data directory.

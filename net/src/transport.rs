@@ -14,7 +14,7 @@ use core::time::Duration;
 use std::net::SocketAddr;
 use tidelog::Error;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
     ClientRef, Event, PeerMessage, PeerShard, Queue, ShardHeartbeat, Transport,

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use tidelog::config::{self, Config};
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{Request, Response};
 use tidelog::internal::transport::{ClientRef, Event, PeerMessage, PeerShard, Transport};

@@ -81,9 +81,9 @@ pub struct Core {
 
 impl Core {
     /// Returns the state before the first command. `placement` gives the initial members of each partition.
-    pub fn founded(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Core {
+    pub fn bootstrap(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Core {
         Core {
-            map: Map::founded(placement, replication),
+            map: Map::bootstrap(placement, replication),
             keys: Keys::default(),
             leases: Leases::default(),
             skipped: Index::ZERO,

@@ -136,15 +136,15 @@ pub struct Map {
 }
 
 impl Map {
-    pub(crate) fn founded(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Map {
-        let formed = |mut voters: Vec<NodeId>| {
+    pub(crate) fn bootstrap(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Map {
+        let initial = |mut voters: Vec<NodeId>| {
             voters.sort_unstable();
             Held { members: Members { voters, ..Members::default() }, reported: false }
         };
         Map {
             version: 0,
             replication: u32::try_from(replication).unwrap_or(u32::MAX),
-            partitions: placement.into_iter().map(formed).map(Arc::new).collect(),
+            partitions: placement.into_iter().map(initial).map(Arc::new).collect(),
             orders: BTreeMap::new(),
             nodes: BTreeMap::new(),
             register: Register::default(),
@@ -171,7 +171,7 @@ impl Map {
             nodes: told.nodes.iter().map(marks).collect(),
             frozen: told.frozen,
             full: told.full.iter().copied().collect(),
-            ..Map::founded([], told.replication)
+            ..Map::bootstrap([], told.replication)
         }
     }
 
@@ -616,7 +616,7 @@ mod tests {
     }
 
     fn map() -> Map {
-        Map::founded(vec![nodes(&[3, 1, 2]); 3], 3)
+        Map::bootstrap(vec![nodes(&[3, 1, 2]); 3], 3)
     }
 
     fn report(map: &mut Map, members: Members) {

@@ -351,7 +351,7 @@ mod tests {
         let (mut behind, mut seen, mut answers) = (None, Vec::new(), 0);
         loop {
             let query = Query::List { prefix: b"b".to_vec(), behind: behind.take() };
-            let bytes = answer(&Map::founded([], 3), &space, &Leases::default(), &query).unwrap().encode();
+            let bytes = answer(&Map::bootstrap([], 3), &space, &Leases::default(), &query).unwrap().encode();
             assert!(bytes.len() <= ANSWER_BYTES_MAX);
             let Some(Answer::Keys { version: 40, keys, more }) = Answer::decode(&bytes) else { panic!() };
             seen.extend(keys.iter().map(|view| view.key[1]));
@@ -363,7 +363,7 @@ mod tests {
         }
         assert!(answers > 1 && seen.iter().copied().eq(20..40), "{seen:?}");
         let get = |key: &[u8]| match answer(
-            &Map::founded([], 3),
+            &Map::bootstrap([], 3),
             &space,
             &Leases::default(),
             &Query::Get(key.to_vec()),
@@ -376,7 +376,7 @@ mod tests {
 
     #[test]
     fn a_long_map_comes_in_several_answers() {
-        let map = Map::founded(vec![[1, 2, 3].map(NodeId).to_vec(); 9000], 3);
+        let map = Map::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 9000], 3);
         let (mut first, mut seen, mut answers) = (Some(PartitionId(0)), Vec::new(), 0);
         while let Some(from) = first {
             let query = Query::decode(&Query::Partitions(from).encode()).unwrap();

@@ -184,7 +184,7 @@ pub(crate) mod tests {
     }
 
     fn map() -> Map {
-        Map::founded(vec![vec![NodeId(1)]], 1)
+        Map::bootstrap(vec![vec![NodeId(1)]], 1)
     }
 
     #[test]

@@ -156,7 +156,7 @@ mod tests {
     }
 
     fn map() -> Map {
-        Map::founded(vec![nodes(&[1, 2, 3]); 2], 3)
+        Map::bootstrap(vec![nodes(&[1, 2, 3]); 2], 3)
     }
 
     #[test]
@@ -245,10 +245,10 @@ mod tests {
         map.apply(Command::Remove { node: NodeId(3), force: false });
         let now = settle(&map, of(&[1, 2, 3], &[4]), &[1, 2, 3, 4], &[]);
         assert_eq!(now, of(&[1, 2, 4], &[3]), "it holds partitions");
-        let mut empty = Map::founded(vec![nodes(&[1, 2, 4]); 2], 3);
+        let mut empty = Map::bootstrap(vec![nodes(&[1, 2, 4]); 2], 3);
         empty.apply(Command::Remove { node: NodeId(3), force: false });
         assert_eq!(settle(&empty, now, &[1, 2, 3, 4], &[]), of(&[1, 2, 4], &[]));
-        let mut last = Map::founded(vec![nodes(&[1]); 2], 3);
+        let mut last = Map::bootstrap(vec![nodes(&[1]); 2], 3);
         last.apply(Command::Remove { node: NodeId(1), force: false });
         assert_eq!(settle(&last, of(&[1], &[]), &[1], &[]), of(&[1], &[]), "somebody has to stay");
     }

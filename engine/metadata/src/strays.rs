@@ -71,7 +71,7 @@ mod tests {
                 Members { at, voters: nodes(voters), learners: nodes(learners), directories: vec![] },
             )])
         };
-        let (mut map, mut strays) = (Map::founded([nodes(&[1, 2, 3])], 3), Strays::default());
+        let (mut map, mut strays) = (Map::bootstrap([nodes(&[1, 2, 3])], 3), Strays::default());
         let mut after = |command| {
             map.apply(command);
             strays.note(&map);

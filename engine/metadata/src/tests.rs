@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use tidelog_types::{Generation, Index, ResourceId};
 
 fn core() -> Core {
-    Core::founded(vec![[1, 2, 3].map(NodeId).to_vec(); 4], 3)
+    Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 4], 3)
 }
 
 /// The state, and the index of its last entry.
@@ -58,7 +58,7 @@ fn a_saved_state_comes_back() {
     assert_eq!(restored, then, "commands after the snapshot began are not in it");
     restored.restore(&mut changed.0.save()).unwrap();
     assert_eq!(restored, changed.0);
-    let mut other = Core::founded(vec![[1, 2, 3].map(NodeId).to_vec(); 5], 3);
+    let mut other = Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 5], 3);
     let error = other.restore(&mut changed.0.save()).unwrap_err().to_string();
     assert!(error.contains("4 partitions"), "{error}");
 }
@@ -147,7 +147,7 @@ fn leases_from_before_a_recovery_are_over() {
     let (_, core) = apply(after, Command::Expire(vec![(part, 1)]));
     assert!(core.assignments().iter().all(|decided| decided.to == Some(other)));
     assert_eq!(core.assignments().len(), 2);
-    let mut restored = super::Core::founded(vec![[1, 2, 3].map(NodeId).to_vec(); 4], 3);
+    let mut restored = super::Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 4], 3);
     restored.restore(&mut core.save()).unwrap();
     assert_eq!(restored, core);
 }

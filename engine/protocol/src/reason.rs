@@ -35,7 +35,7 @@ pub enum UnavailableReason {
     #[default]
     Other,
     /// The cluster is not bootstrapped yet. All its initial members must run and be connected.
-    NotFormed,
+    NotBootstrapped,
     /// The node is opening its WAL, after a failure or for lack of space.
     Opening,
     /// The node is stopping, or has ended. Another node may serve the request.

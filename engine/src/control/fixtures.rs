@@ -2,7 +2,7 @@
 
 use super::{Nodes, PeerDirectories, ReplicaSet, ReplicaView};
 use crate::model::address_book::AddressBook;
-use crate::model::formation::{Formed, Member};
+use crate::model::bootstrap::{Bootstrapped, Member};
 use std::collections::BTreeMap;
 use tidelog_consensus::Configuration;
 use tidelog_metadata::{Command, Core, Map, Stated, Statement};
@@ -40,7 +40,7 @@ pub(super) struct Cluster {
     pub(super) core: Core,
     pub(super) connected: PeerDirectories,
     applied: u64,
-    formed: Formed,
+    bootstrapped: Bootstrapped,
     book: AddressBook,
 }
 
@@ -52,10 +52,10 @@ impl Cluster {
         let mut connected = PeerDirectories::default();
         members[1..].iter().for_each(|it| connected.connected(it.node, it.incarnation, 1));
         Cluster {
-            core: Core::founded(placement.iter().map(|voters| ids(voters)), 3),
+            core: Core::bootstrap(placement.iter().map(|voters| ids(voters)), 3),
             connected,
             applied: 0,
-            formed: Formed { cluster: ClusterId(1), members },
+            bootstrapped: Bootstrapped { cluster: ClusterId(1), members },
             book: AddressBook::new(OWN, (1..=nodes).map(|node| (NodeId(node), address(node)))),
         }
     }
@@ -65,7 +65,12 @@ impl Cluster {
     }
 
     pub(super) fn nodes(&self) -> Nodes<'_> {
-        Nodes { own: OWN, formed: Some(&self.formed), book: &self.book, connected: &self.connected }
+        Nodes {
+            own: OWN,
+            bootstrapped: Some(&self.bootstrapped),
+            book: &self.book,
+            connected: &self.connected,
+        }
     }
 
     pub(super) fn apply(&mut self, commands: impl IntoIterator<Item = Command>) {

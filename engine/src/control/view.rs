@@ -2,7 +2,7 @@
 
 use super::PeerDirectories;
 use crate::model::address_book::AddressBook;
-use crate::model::formation::Formed;
+use crate::model::bootstrap::Bootstrapped;
 use crate::model::view::NodeView;
 use tidelog_consensus::{Configuration, Newcomer};
 use tidelog_metadata::{Map, Members, directory_tag};
@@ -57,7 +57,7 @@ pub(crate) trait ReplicaSet {
 #[derive(Clone, Copy)]
 pub(crate) struct Nodes<'a> {
     pub(super) own: NodeId,
-    pub(super) formed: Option<&'a Formed>,
+    pub(super) bootstrapped: Option<&'a Bootstrapped>,
     pub(super) book: &'a AddressBook,
     pub(super) connected: &'a PeerDirectories,
 }
@@ -69,12 +69,12 @@ impl<'a> Nodes<'a> {
         book: &'a AddressBook,
         connected: &'a PeerDirectories,
     ) -> Self {
-        Nodes { own, formed: view.formed.as_ref(), book, connected }
+        Nodes { own, bootstrapped: view.bootstrapped.as_ref(), book, connected }
     }
 
     /// The data directory with which a node took part in the bootstrap.
     pub(super) fn initial_directory(&self, node: NodeId) -> Option<Incarnation> {
-        self.formed?.member(node).map(|member| member.incarnation)
+        self.bootstrapped?.member(node).map(|member| member.incarnation)
     }
 
     /// The tag of the data directory on which a node runs, if it is connected.

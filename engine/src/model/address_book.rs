@@ -14,7 +14,7 @@ mod file;
 pub use file::{put_statement, read_statement};
 pub use tidelog_metadata::{Stated, Statement};
 
-use crate::model::formation::Hello;
+use crate::model::bootstrap::Hello;
 use crate::model::router;
 use std::collections::BTreeMap;
 use tidelog_consensus::Newcomer;
@@ -316,7 +316,7 @@ mod tests {
 
     /// The map of a core that has admitted these directories, one after the other.
     fn admitted(all: &[Stated]) -> Map {
-        let mut core = Core::founded([nodes(&[1, 2, 3])], 3);
+        let mut core = Core::bootstrap([nodes(&[1, 2, 3])], 3);
         for stated in all.iter().cloned() {
             let replaces = core.map().register().get(stated.node).map(|it| it.incarnation);
             core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());

@@ -9,7 +9,7 @@
 //!
 //! A new cluster uses the highest level that all initial members support.
 
-use super::formation::Hello;
+use super::bootstrap::Hello;
 
 /// The highest level that this program supports.
 pub const SPOKEN: u32 = 1;

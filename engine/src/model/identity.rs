@@ -7,7 +7,7 @@ mod file;
 
 pub use file::{Copy, FileError, Flaw, Found, Loaded, file_name, wal_dir};
 
-use crate::model::formation::{Formed, Member};
+use crate::model::bootstrap::{Bootstrapped, Member};
 use crate::model::openings::Opening;
 use tidelog_io::Place;
 use tidelog_types::limits::{PAGE_BYTES, PAYLOAD_BYTES_MAX};
@@ -49,7 +49,7 @@ pub struct Identity {
     /// Version of key hash and placement ([`crate::internal::MAP_VERSION`]).
     pub key_hash: u32,
     /// Set once the cluster is bootstrapped.
-    pub formed: Option<Formed>,
+    pub bootstrapped: Option<Bootstrapped>,
     /// The epoch that this shard's WAL began at the node's last start, or 0 if it was never opened. A WAL without that
     /// epoch has been rolled back.
     pub wal_epoch: u32,
@@ -169,14 +169,14 @@ impl Identity {
     pub fn encode(&self) -> [u8; PAGE_BYTES] {
         let mut page = [0u8; PAGE_BYTES];
         let mut put = |at: usize, bytes: &[u8]| page[at..at + bytes.len()].copy_from_slice(bytes);
-        let members = self.formed.as_ref().map_or(&[][..], |f| &f.members);
+        let members = self.bootstrapped.as_ref().map_or(&[][..], |f| &f.members);
         assert!(self.cluster_name.len() <= NAME_BYTES_MAX, "the configuration bounds the cluster's name");
         assert!(members.len() <= MEMBERS_MAX, "the configuration bounds the number of nodes");
         put(0, MAGIC);
         put(12, &VERSION.to_le_bytes());
         put(16, &self.node.get().to_le_bytes());
         put(24, &self.incarnation.get().to_le_bytes());
-        put(32, &self.formed.as_ref().map_or(0, |f| f.cluster.get()).to_le_bytes());
+        put(32, &self.bootstrapped.as_ref().map_or(0, |f| f.cluster.get()).to_le_bytes());
         put(40, &self.partitions.to_le_bytes());
         put(48, &self.replication.to_le_bytes());
         put(52, &self.shard_count.to_le_bytes());
@@ -268,12 +268,12 @@ impl Identity {
             })
             .collect();
         let cluster = ClusterId(u64_at(page, 32));
-        let formed = match (cluster.get(), members.is_empty()) {
+        let bootstrapped = match (cluster.get(), members.is_empty()) {
             (0, true) => None,
-            (1.., false) => Some(Formed { cluster, members }),
+            (1.., false) => Some(Bootstrapped { cluster, members }),
             _ => return Err(IdentityError::Field("cluster id")),
         };
-        let wal_epoch = match (u32_at(page, 72), formed.is_some()) {
+        let wal_epoch = match (u32_at(page, 72), bootstrapped.is_some()) {
             (0, _) => 0,
             (epoch, true) => epoch,
             _ => return Err(IdentityError::Field("log epoch")),
@@ -288,7 +288,7 @@ impl Identity {
             partitions: u64_at(page, 40),
             replication: u32_at(page, 48),
             key_hash: u32_at(page, 56),
-            formed,
+            bootstrapped,
             wal_epoch,
             openings,
             place,
@@ -350,7 +350,7 @@ pub(super) mod tests {
             partitions: 8,
             replication: 3,
             key_hash: 1,
-            formed: Some(Formed {
+            bootstrapped: Some(Bootstrapped {
                 cluster: ClusterId(5),
                 members: (1..=3)
                     .map(|n| Member { node: NodeId(n), incarnation: Incarnation(n + 75) })
@@ -368,9 +368,9 @@ pub(super) mod tests {
 
     #[test]
     fn round_trip() {
-        let unformed = Identity { formed: None, wal_epoch: 0, ..sample() };
+        let unbootstrapped = Identity { bootstrapped: None, wal_epoch: 0, ..sample() };
         assert_eq!(Identity::decode(&sample().encode()), Ok(sample()));
-        assert_eq!(Identity::decode(&unformed.encode()), Ok(unformed));
+        assert_eq!(Identity::decode(&unbootstrapped.encode()), Ok(unbootstrapped));
         let by_inode = Identity { place: Some(Place { inode: 9, born_ns: None }), ..sample() };
         assert_eq!(Identity::decode(&by_inode.encode()), Ok(by_inode));
         let confirmed = Position::new(Index(7), Generation(3));
@@ -390,9 +390,10 @@ pub(super) mod tests {
         let openings: Vec<Opening> = (1..=64).map(|epoch| Opening { epoch, name: 9, taken: 9 }).collect();
         let member = |n| Member { node: NodeId(n), incarnation: Incarnation(n) };
         for (members, kept) in [(3, 64), (128, 64), (200, 16), (224, 0)] {
-            let formed = Some(Formed { cluster: ClusterId(5), members: (1..=members).map(member).collect() });
+            let bootstrapped =
+                Some(Bootstrapped { cluster: ClusterId(5), members: (1..=members).map(member).collect() });
             let read =
-                Identity::decode(&Identity { formed, openings: openings.clone(), ..sample() }.encode());
+                Identity::decode(&Identity { bootstrapped, openings: openings.clone(), ..sample() }.encode());
             assert_eq!(read.unwrap().openings, openings[64 - kept..], "{members} members");
         }
     }

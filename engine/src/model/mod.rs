@@ -4,9 +4,9 @@
 //! Nothing in here starts a thread or knows a shard.
 
 pub(crate) mod address_book;
+pub(crate) mod bootstrap;
 pub(crate) mod error;
 pub(crate) mod feature_level;
-pub(crate) mod formation;
 pub(crate) mod identity;
 pub(crate) mod keep;
 pub(crate) mod openings;

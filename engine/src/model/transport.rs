@@ -4,7 +4,7 @@
 
 use crate::config::Config;
 use crate::model::address_book::{AddressBook, NEWCOMERS_MAX, Stated, Statement};
-use crate::model::formation::Hello;
+use crate::model::bootstrap::Hello;
 use crate::model::openings::PeerOpenings;
 pub use crate::model::router::{PeerShard, owner, share_partition};
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! The data that a node and its shards exchange: the node publishes a [`NodeView`], and the shards report [`News`].
 
 use super::address_book::AddressBook;
-use super::formation::{Formed, Hello};
+use super::bootstrap::{Bootstrapped, Hello};
 use super::identity::{Barred, Identity};
 use super::transport::Learned;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use tidelog_types::NodeId;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeView {
     /// The cluster, once it is bootstrapped.
-    pub(crate) formed: Option<Formed>,
+    pub(crate) bootstrapped: Option<Bootstrapped>,
     /// Why the node does not serve its log, or takes no part in its cluster.
     pub(crate) waiting: Option<String>,
     pub(crate) address: Option<SocketAddr>,

@@ -34,7 +34,7 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
     let mut fg = Foreground::new(io);
     let identity = match Identity::load(&mut fg, &options.data_dir)? {
         Some(Loaded { found: Found { identity, flaw: None }, place })
-            if options.joins && !identity.joined && identity.formed.is_none() =>
+            if options.joins && !identity.joined && identity.bootstrapped.is_none() =>
         {
             check(&identity, options)?;
             stands(&identity, place, options)?;
@@ -275,7 +275,7 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
         ("[node] shards", u64::from(identity.shard_count), shards),
     ] {
         if directory != configured {
-            let way_out = match identity.formed {
+            let way_out = match identity.bootstrapped {
                 Some(_) if what == "[node] shards" => {
                     "This cannot be changed later: correct the configuration, or replace the node by one with an empty directory (`tidelog serve --join`, then `tidelog member replace`)"
                 }
@@ -293,8 +293,8 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
         }
     }
     // A joined node finds the other nodes through its log.
-    if let Some(formed) = identity.formed.as_ref().filter(|_| !identity.joined) {
-        let members: Vec<u64> = formed.members.iter().map(|m| m.node.get()).collect();
+    if let Some(bootstrapped) = identity.bootstrapped.as_ref().filter(|_| !identity.joined) {
+        let members: Vec<u64> = bootstrapped.members.iter().map(|m| m.node.get()).collect();
         let configured: Vec<u64> = options.nodes.iter().map(|(n, _)| n.get()).collect();
         if members != configured {
             return refuse(
@@ -403,7 +403,7 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
         partitions: options.partitions,
         replication: u32::try_from(options.replication).unwrap_or(u32::MAX),
         key_hash: MAP_VERSION,
-        formed: None,
+        bootstrapped: None,
         wal_epoch: 0,
         openings: Vec::new(),
         place: None,

@@ -1,7 +1,7 @@
 //! The node: the part that all shards of a process have in common.
 //!
 //! A node knows its [`Identity`], bootstraps the cluster together with the other initial members
-//! ([`crate::model::formation`]), and has its shards open their WALs once there is a cluster. It also reports whether it
+//! ([`crate::model::bootstrap`]), and has its shards open their WALs once there is a cluster. It also reports whether it
 //! serves. A node has no thread. Its owner calls [`Node::turn`], which runs a turn of shard 0 and then handles the
 //! events that the shards report (`News`). The engine does this on the thread of shard 0, the simulator on its own.
 //!
@@ -19,9 +19,9 @@ use crate::mailbox::inbox::Commands;
 use crate::mailbox::life_cycle::{LifeCycle, Serving};
 use crate::mailbox::marks::SharedMarks;
 use crate::model::address_book::AddressBook;
+use crate::model::bootstrap::{Bootstrapped, Hello, Member};
 use crate::model::error::Error;
 use crate::model::feature_level;
-use crate::model::formation::{Formed, Hello, Member};
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use crate::model::transport::{Learned, Transport};
@@ -95,7 +95,7 @@ impl Node {
             hellos: BTreeMap::new(),
             refusals: BTreeMap::new(),
             view: Arc::new(NodeView {
-                formed: identity.formed.clone(),
+                bootstrapped: identity.bootstrapped.clone(),
                 shards: identity.shard_count,
                 feature_level: identity.feature_level,
                 process,
@@ -112,8 +112,8 @@ impl Node {
             siblings,
             full: BTreeMap::new(),
         };
-        if node.is_alone() && node.record.identity.formed.is_none() {
-            node.form(io)?;
+        if node.is_alone() && node.record.identity.bootstrapped.is_none() {
+            node.bootstrap(io)?;
         } else {
             // The other shards open their WALs at the same time.
             node.publish(|_| {});
@@ -237,7 +237,7 @@ impl Node {
         self.shard.meet(io);
         let file = self.book.encode();
         // A node without peers does not need the file.
-        let is_needed = self.record.identity.formed.is_some() && self.book.peers().next().is_some();
+        let is_needed = self.record.identity.bootstrapped.is_some() && self.book.peers().next().is_some();
         if is_needed && file != self.stored_book {
             self.stored_book.clone_from(&file);
             self.shard.store_book(io, file);
@@ -307,21 +307,22 @@ impl Node {
         self.shard.hello(&self.record.identity)
     }
 
-    // --- bootstrap: see `model::formation` -----------------------------------------------------------------
+    // --- bootstrap: see `model::bootstrap` -----------------------------------------------------------------
 
     /// Handles a peer's hello, before or after the bootstrap. Only hellos from the configured addresses can bootstrap
     /// the cluster or supply its member list, because anyone can connect to this node and claim the id of an initial
     /// member.
     fn heard(&mut self, io: &mut dyn Io, hello: Hello, dialled: bool, admitted: bool) -> Result<(), Error> {
         let first = self.options.nodes.first().map(|(n, _)| *n) == Some(self.options.node);
-        if self.record.identity.formed.is_some() || !dialled && (first || hello.formed.is_some()) {
+        if self.record.identity.bootstrapped.is_some() || !dialled && (first || hello.bootstrapped.is_some())
+        {
             return Ok(());
         }
-        if let Some(formed) = &hello.formed {
+        if let Some(bootstrapped) = &hello.bootstrapped {
             let own = Member { node: self.options.node, incarnation: self.record.identity.incarnation };
-            if formed.members.contains(&own) || self.record.identity.joined && admitted {
-                let (formed, level) = (formed.clone(), hello.feature_level_used);
-                return self.become_formed(io, formed, level);
+            if bootstrapped.members.contains(&own) || self.record.identity.joined && admitted {
+                let (bootstrapped, level) = (bootstrapped.clone(), hello.feature_level_used);
+                return self.become_bootstrapped(io, bootstrapped, level);
             }
             return Ok(());
         }
@@ -332,33 +333,38 @@ impl Node {
         let initial_members = self.options.nodes.iter().map(|(n, _)| *n);
         if first && initial_members.filter(|n| *n != self.options.node).all(|n| self.hellos.contains_key(&n))
         {
-            return self.form(io);
+            return self.bootstrap(io);
         }
         Ok(())
     }
 
     /// Bootstraps the cluster. This node has the lowest id, and every other initial member has sent a hello without a
     /// cluster.
-    fn form(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+    fn bootstrap(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let mut members: Vec<Member> =
             self.hellos.values().map(|h| Member { node: h.node, incarnation: h.incarnation }).collect();
         members.push(Member { node: self.options.node, incarnation: self.record.identity.incarnation });
         members.sort();
         let cluster = ClusterId(io.random().max(1));
         let level = feature_level::of_initial_members(self.options.feature_level, self.hellos.values());
-        self.become_formed(io, Formed { cluster, members }, level)
+        self.become_bootstrapped(io, Bootstrapped { cluster, members }, level)
     }
 
-    fn become_formed(&mut self, io: &mut dyn Io, formed: Formed, level: u32) -> Result<(), Error> {
+    fn become_bootstrapped(
+        &mut self,
+        io: &mut dyn Io,
+        bootstrapped: Bootstrapped,
+        level: u32,
+    ) -> Result<(), Error> {
         let what =
             if self.record.identity.joined { "the cluster has admitted this node" } else { "cluster formed" };
-        tracing::info!(cluster = format!("{:016x}", formed.cluster.get()), initial_members = ?formed.members.iter().map(|m| m.node.get()).collect::<Vec<_>>(), "{what}");
-        self.record.identity.formed = Some(formed.clone());
+        tracing::info!(cluster = format!("{:016x}", bootstrapped.cluster.get()), initial_members = ?bootstrapped.members.iter().map(|m| m.node.get()).collect::<Vec<_>>(), "{what}");
+        self.record.identity.bootstrapped = Some(bootstrapped.clone());
         self.record.identity.feature_level = level.max(feature_level::FIRST);
         self.store(io)?;
         self.hellos.clear();
         self.publish(|view| {
-            view.formed = Some(formed.clone());
+            view.bootstrapped = Some(bootstrapped.clone());
             view.feature_level = level.max(feature_level::FIRST);
         });
         self.record.open_wal(io, &mut self.shard)?;
@@ -385,7 +391,7 @@ impl Node {
             let reasons = self.refusals.iter().map(|(node, (_, why))| format!("node {node}: {why}"));
             reasons.collect::<Vec<_>>().join("; ")
         };
-        if self.shard.is_formed() {
+        if self.shard.is_bootstrapped() {
             // One connected peer is enough, whatever the others' refusals are. The node also serves its log if its
             // peers are merely down.
             let heard = self.shard.is_connected() || self.is_alone();
@@ -399,7 +405,7 @@ impl Node {
                 (false, true) => early.then(|| "no peer has been heard yet".to_owned()),
             };
         }
-        if self.record.identity.formed.is_some() {
+        if self.record.identity.bootstrapped.is_some() {
             let why = self.shard.space_trouble();
             return Some(why.unwrap_or_else(|| "the log is being opened again after a failure".to_owned()));
         }

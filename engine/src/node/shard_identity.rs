@@ -93,7 +93,11 @@ impl ShardIdentity {
     /// # Errors
     /// If the WAL or a state machine cannot be used.
     pub(super) fn prepare(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
-        if self.identity.formed.is_some() { self.open_wal(io, shard) } else { shard.make_first_machines() }
+        if self.identity.bootstrapped.is_some() {
+            self.open_wal(io, shard)
+        } else {
+            shard.make_first_machines()
+        }
     }
 
     /// Opens the WAL again if the shard asks for that, and tells the peers. Returns whether it tried.

@@ -91,13 +91,13 @@ impl Sibling {
             self.news.push(News::Listens(address));
             return Ok(());
         };
-        let before = (record.identity.formed.is_some(), record.identity.barred);
+        let before = (record.identity.bootstrapped.is_some(), record.identity.barred);
         record.follow(identity);
-        let (formed, barred) = (identity.formed.is_some(), identity.barred);
+        let (bootstrapped, barred) = (identity.bootstrapped.is_some(), identity.barred);
         if let Some(barred) = barred.filter(|_| before.1.is_none()) {
             self.shard.bar(barred);
         }
-        if formed && !before.0 {
+        if bootstrapped && !before.0 {
             record.open_wal(io, &mut self.shard)?;
         }
         self.shard.meet(io);
@@ -111,7 +111,7 @@ impl Sibling {
         self.news.retain(|news| {
             !matches!(news, News::Hello { .. } | News::Up(_) | News::Down(_) | News::Raise(_))
         });
-        let trouble = if self.shard.is_formed() {
+        let trouble = if self.shard.is_bootstrapped() {
             None
         } else {
             let why = self.shard.space_trouble().unwrap_or_else(|| "its log is not open".to_owned());

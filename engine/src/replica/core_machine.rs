@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn a_command_that_panics_changes_nothing() {
         let fault: fn(&[u8]) = |command| assert!(!command.contains(&b'!'), "a bug");
-        let mut machine = CoreMachine::new(Core::founded([], 1), Some(fault));
+        let mut machine = CoreMachine::new(Core::bootstrap([], 1), Some(fault));
         for index in 1..=REDO_MAX as u64 + 7 {
             apply(&mut machine, index, &put(&index.to_string())).unwrap();
         }
@@ -128,11 +128,11 @@ mod tests {
 
     #[test]
     fn a_node_that_has_applied_a_skipped_entry_does_not_go_on() {
-        let mut machine = CoreMachine::new(Core::founded([], 1), None);
+        let mut machine = CoreMachine::new(Core::bootstrap([], 1), None);
         apply(&mut machine, 1, &put("a")).unwrap();
         assert!(apply(&mut machine, 2, &Command::Skip(Index(1))).is_err());
         machine.skip(Index(2));
-        let mut restored = CoreMachine::new(Core::founded([], 1), None);
+        let mut restored = CoreMachine::new(Core::bootstrap([], 1), None);
         restored.restore(Index(3), &mut machine.snapshot().unwrap()).unwrap();
         assert_eq!(apply(&mut restored, 4, &Command::Skip(Index(2))), Ok(()), "the command may come twice");
     }

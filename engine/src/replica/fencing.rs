@@ -53,7 +53,7 @@ mod tests {
     /// Two nodes know the core up to different commands. The one that is behind takes the earlier holder for the present one.
     #[test]
     fn an_earlier_holder_of_a_forgotten_resource_is_refused_also_by_a_node_that_is_behind() {
-        let (mut core, mut index) = (Core::founded([], 1), 0);
+        let (mut core, mut index) = (Core::bootstrap([], 1), 0);
         let mut grant = |resource: &str, holder: &str| {
             index += 1;
             let (resource, holder) = (resource.to_owned(), holder.to_owned());
@@ -88,7 +88,7 @@ mod tests {
     /// The core has lost the grant to the later holder, whose records are in a log that has forgotten them.
     #[test]
     fn an_earlier_holder_does_not_come_back_when_the_core_has_lost_the_later_one() {
-        let mut core = Core::founded([], 1);
+        let mut core = Core::bootstrap([], 1);
         let mut grant = |index, generation, resource: &str| {
             let command = Command::Grant { resource: resource.into(), holder: "a".into(), time_ms: 5000 };
             let at = Position::new(Index(index), Generation(generation));
@@ -161,7 +161,7 @@ mod tests {
         /// No holder appends after a later one, whatever the core loses, a partition forgets or a node has not learned.
         #[test]
         fn holders_append_in_the_order_of_their_tokens(steps in proptest::collection::vec(step(), 1..60)) {
-            let mut core = History(vec![Core::founded([], 1)], 1);
+            let mut core = History(vec![Core::bootstrap([], 1)], 1);
             let mut granted = vec![core.grant(0, 0)];
             // The tokens and floor that the partition remembers, and the tokens that are really in its log.
             let (mut tokens, mut floor, mut log) = (BTreeMap::new(), 0, BTreeMap::new());

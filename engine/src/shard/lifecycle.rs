@@ -102,22 +102,23 @@ impl Shard {
         io: &mut dyn Io,
         identity: &Identity,
     ) -> Result<Option<OpenedWal>, Error> {
-        let formed = identity.formed.clone().expect("the log is opened once the cluster is formed");
-        let initial_placement = InitialPlacement::new(&self.options, &formed)
+        let bootstrapped =
+            identity.bootstrapped.clone().expect("the log is opened once the cluster is formed");
+        let initial_placement = InitialPlacement::new(&self.options, &bootstrapped)
             .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
         // A joined node holds none of a partition's initial replicas, even if it has the id of an initial member.
         let options = &self.options;
-        let founded = initial_placement.held_by(options.node);
+        let bootstrap = initial_placement.held_by(options.node);
         let mut recovering =
-            Recovering::new(options.node, founded.filter(|id| !identity.joined && options.is_here(*id)));
-        let options = crate::shard::recovery::wal_options(&self.options, identity, &formed);
+            Recovering::new(options.node, bootstrap.filter(|id| !identity.joined && options.is_here(*id)));
+        let options = crate::shard::recovery::wal_options(&self.options, identity, &bootstrapped);
         let mut others = Vec::new();
         let opened = Wal::open_beside(io, options, &mut recovering, &mut others);
         self.hand_out(io, others);
         match opened {
             Ok((wal, report)) => {
                 tracing::info!(found = crate::shard::recovery::describe(&report), "log opened");
-                let (cluster, epoch, taken) = (formed.cluster.tag(), report.epoch, report.taken);
+                let (cluster, epoch, taken) = (bootstrapped.cluster.tag(), report.epoch, report.taken);
                 self.report = Some(report);
                 let directory = if identity.joined { identity.incarnation } else { Incarnation(0) };
                 Ok(Some(OpenedWal { wal, recovering, initial_placement, cluster, epoch, taken, directory }))

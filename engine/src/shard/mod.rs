@@ -67,8 +67,8 @@ use crate::mailbox::inbox::{Command, Commands};
 use crate::mailbox::marks::{Leadership, SharedMarks};
 use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
+use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
-use crate::model::formation::Hello;
 use crate::model::identity::{Barred, Identity};
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
@@ -278,7 +278,7 @@ impl Shard {
             barred: identity.barred.is_some(),
             joined: identity.joined,
             openings: identity.openings.clone(),
-            formed: identity.formed.clone(),
+            bootstrapped: identity.bootstrapped.clone(),
             statement: view
                 .book
                 .statement(options.node, identity.incarnation)
@@ -353,7 +353,7 @@ impl Shard {
     }
 
     /// Whether the cluster is bootstrapped and the WAL is open.
-    pub fn is_formed(&self) -> bool {
+    pub fn is_bootstrapped(&self) -> bool {
         self.state.open().is_some()
     }
 

@@ -1,7 +1,7 @@
 //! The glue between the WAL, the placement and the consensus core when a WAL is opened: the settings of each, and the
 //! state of each partition, gathered from the replayed records.
 
-use crate::model::formation::Formed;
+use crate::model::bootstrap::Bootstrapped;
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use std::collections::BTreeMap;
@@ -134,8 +134,11 @@ pub(crate) struct InitialPlacement {
 impl InitialPlacement {
     /// # Errors
     /// If the members cannot hold so many replicas.
-    pub(crate) fn new(options: &Options, formed: &Formed) -> Result<InitialPlacement, PlacementError> {
-        let initial_members: Vec<NodeId> = formed.members.iter().map(|member| member.node).collect();
+    pub(crate) fn new(
+        options: &Options,
+        bootstrapped: &Bootstrapped,
+    ) -> Result<InitialPlacement, PlacementError> {
+        let initial_members: Vec<NodeId> = bootstrapped.members.iter().map(|member| member.node).collect();
         let ring = Ring::new(initial_members.iter().copied());
         let placement = Placement::initial(&ring, options.partitions, options.replication)?;
         let mut core = first_voters(&initial_members);
@@ -174,17 +177,21 @@ impl InitialPlacement {
     pub(crate) fn metadata(&self) -> Core {
         let partitions = (0..self.placement.partitions()).map(PartitionId);
         let replicas = partitions.filter_map(|partition| Some(self.placement.replicas(partition)?.to_vec()));
-        Core::founded(replicas, self.placement.replication())
+        Core::bootstrap(replicas, self.placement.replication())
     }
 }
 
-pub(crate) fn wal_options(options: &Options, identity: &Identity, formed: &Formed) -> tidelog_wal::Options {
+pub(crate) fn wal_options(
+    options: &Options,
+    identity: &Identity,
+    bootstrapped: &Bootstrapped,
+) -> tidelog_wal::Options {
     tidelog_wal::Options {
         dir: crate::model::identity::wal_dir(&options.data_dir, options.shard),
         node: options.node,
         shard: options.shard,
         store: identity.incarnation,
-        cluster_tag: formed.cluster.tag(),
+        cluster_tag: bootstrapped.cluster.tag(),
         segment_bytes: options.segment_bytes,
         batch_bytes_max: options.batch_bytes_max,
         in_flight_max: options.batches_in_flight_max,

@@ -137,12 +137,12 @@ impl Shard {
 
     /// A connected node that has a replica of a partition which has none here.
     pub(super) fn holder(&self, open: &OpenWal, partition: PartitionId) -> Option<NodeId> {
-        let formed = open.initial_placement.replicas(partition)?;
+        let bootstrapped = open.initial_placement.replicas(partition)?;
         let former = open.replicas.former.get(&partition).and_then(|former| former.last.as_ref());
         // The map has the partition's later moves.
         let held = self.node.map.as_ref().and_then(|map| map.held(partition)).filter(|held| held.reported);
         let mapped = held.map(|held| &held.members.voters[..]).filter(|on| !on.contains(&self.options.node));
-        let replicas = mapped.unwrap_or_else(|| former.map_or(formed, Configuration::voters));
+        let replicas = mapped.unwrap_or_else(|| former.map_or(bootstrapped, Configuration::voters));
         replicas.iter().find(|node| reaches(&self.connected, **node, partition)).copied()
     }
 
@@ -181,11 +181,11 @@ impl Shard {
                 (UnavailableReason::Opening, "the log is not open: there is no space for its next segment")
             }
             (Some(_), _) => return DISK_FULL,
-            (None, _) if self.node.formed.is_some() => {
+            (None, _) if self.node.bootstrapped.is_some() => {
                 (UnavailableReason::Opening, "the shard's log is being opened again")
             }
             (None, _) => (
-                UnavailableReason::NotFormed,
+                UnavailableReason::NotBootstrapped,
                 "the cluster is not formed yet: all nodes in [cluster] nodes must run and be connected at the same time",
             ),
         };

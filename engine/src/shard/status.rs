@@ -104,7 +104,7 @@ impl Shard {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: self
                 .node
-                .formed
+                .bootstrapped
                 .as_ref()
                 .map(|f| format!("{:08x}", f.cluster.tag()))
                 .unwrap_or_default(),

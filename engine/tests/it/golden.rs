@@ -21,7 +21,7 @@ fn identity() {
         partitions: 8,
         replication: 3,
         key_hash: 0x1_0001,
-        formed: None,
+        bootstrapped: None,
         wal_epoch: 0,
         openings: Vec::new(),
         place: Some(tidelog_io::Place { inode: 0x2a, born_ns: Some(0x1234) }),

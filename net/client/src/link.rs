@@ -37,7 +37,7 @@ pub(super) struct Link {
     /// The most requests in flight that the node accepts.
     pub(super) in_flight_max: usize,
     /// Whether the node's hello named a cluster. A node without one may join any cluster while the connection lasts.
-    pub(super) is_formed: bool,
+    pub(super) is_bootstrapped: bool,
     pub(super) dirty: bool,
     /// The time since which an answer or a hello is awaited, and the silence after which the node is in
     /// doubt.
@@ -56,7 +56,7 @@ impl Link {
             in_flight: 0,
             asked_since: now,
             in_flight_max: usize::MAX,
-            is_formed: false,
+            is_bootstrapped: false,
             dirty: false,
             watched: None,
         }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use connection::ClientConnection;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{ClientRef, Event, Queue};
 use tidelog_connection::{Key, KeyMap, Pipe};
 use tidelog_protocol::{Request, RequestError, Response, SessionScope};
@@ -158,13 +158,13 @@ impl ClientServer {
         };
         ServerHello {
             node: own.node,
-            cluster: own.formed.as_ref().map(|f| f.cluster.tag()),
+            cluster: own.bootstrapped.as_ref().map(|f| f.cluster.tag()),
             partitions: own.partitions,
             shard: own.shard,
             shard_count: own.shard_count,
             in_flight_max: u32::try_from(self.limits.requests_in_flight_max).unwrap_or(u32::MAX),
             // Clients do not need the name before bootstrap, and with it a stranger could pose as an initial member.
-            cluster_name: own.formed.as_ref().map_or_else(String::new, |_| own.cluster_name.clone()),
+            cluster_name: own.bootstrapped.as_ref().map_or_else(String::new, |_| own.cluster_name.clone()),
             nodes: book.iter().filter_map(|(node, address)| Some((node, text(address)?))).collect(),
         }
     }

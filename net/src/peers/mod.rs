@@ -20,7 +20,7 @@ use searches::{AGAIN, AGAIN_CONNECTED, Search, Searches, not_found};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::formation::{Hello, HelloRefused, Verdict, judge, judge_newcomer};
+use tidelog::internal::bootstrap::{Hello, HelloRefused, Verdict, judge, judge_newcomer};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
     Event, Expelled, Introduced, Learned, NotFound, PeerMessage, PeerShard, Queue, ShardHeartbeat, owner,
@@ -566,7 +566,8 @@ impl PeerNetwork {
         channel.holds = heard.holds;
         let before = channel.hello.replace(heard.hello.clone());
         let first = before.is_none();
-        let formed_now = heard.hello.formed.is_some() && before.is_none_or(|hello| hello.formed.is_none());
+        let bootstrapped_now =
+            heard.hello.bootstrapped.is_some() && before.is_none_or(|hello| hello.bootstrapped.is_none());
         // A peer that repeats its hello over an established channel has missed this node's hello.
         let missed = channel.established && now.since(channel.hello_at) >= self.options.channel_timeout;
         if missed {
@@ -576,7 +577,7 @@ impl PeerNetwork {
         if first && !self.register(cx, key, at) {
             return;
         }
-        if (first || formed_now) && !self.is_connected(at) {
+        if (first || bootstrapped_now) && !self.is_connected(at) {
             let (now, random) = (cx.io.clock().now, cx.io.random());
             self.peers.get_mut(&at).into_iter().for_each(|peer| peer.dial_soon(now, random));
         }
@@ -956,7 +957,7 @@ impl PeerNetwork {
     /// which every client is told anyway.
     fn introduction(&self, attempt: u64, answers: bool) -> Option<PeerHello> {
         let own = self.hello.as_ref()?;
-        let names = answers && own.formed.is_some();
+        let names = answers && own.bootstrapped.is_some();
         let known = self.book.iter().filter(|_| names).map(|(node, at)| (node, at.clone())).collect();
         let (hello, to_shard) = (own.introduction(), own.shard);
         Some(PeerHello { hello, attempt, to_shard, introduces: true, known, ..PeerHello::default() })

@@ -8,7 +8,7 @@ use crate::wire::{PeerHello, WireError};
 use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{Ends, PeerShard};
 use tidelog_connection::{Key, jittered};
 use tidelog_types::{Address, Monotonic, NodeId, Position, ShardId};
@@ -256,7 +256,7 @@ impl Channel {
         }
         if new_hello.process != old_hello.process {
             let configured = self.expected.is_some() && old.expected.is_none();
-            return !old.present || own.formed.is_none() && configured;
+            return !old.present || own.bootstrapped.is_none() && configured;
         }
         match (self.expected.is_some(), old.expected.is_some()) {
             (mine, theirs) if mine == theirs => self.attempt > old.attempt,
@@ -269,7 +269,7 @@ impl Channel {
     /// own connection would be the one kept.
     pub(crate) fn suffices(&self, own: &Hello) -> bool {
         let Some(peer) = &self.hello else { return true };
-        own.formed.is_some() || self.expected.is_some() || !own_dial_stays(own, peer)
+        own.bootstrapped.is_some() || self.expected.is_some() || !own_dial_stays(own, peer)
     }
 }
 
@@ -277,8 +277,8 @@ impl Channel {
 /// bootstrapped, the other needs its own connection, to adopt the cluster over it. Otherwise the node with the lower id
 /// keeps its own.
 fn own_dial_stays(own: &Hello, peer: &Hello) -> bool {
-    match (own.formed.is_some(), peer.formed.is_some()) {
-        (own_formed, peer_formed) if own_formed != peer_formed => peer_formed,
+    match (own.bootstrapped.is_some(), peer.bootstrapped.is_some()) {
+        (own_bootstrapped, peer_bootstrapped) if own_bootstrapped != peer_bootstrapped => peer_bootstrapped,
         _ => own.node < peer.node,
     }
 }
@@ -286,13 +286,13 @@ fn own_dial_stays(own: &Hello, peer: &Hello) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog::internal::formation::Formed;
+    use tidelog::internal::bootstrap::Bootstrapped;
     use tidelog_types::{ClusterId, Incarnation};
 
     const ET: Duration = Duration::from_millis(500);
     const NOW: Duration = Duration::ZERO;
 
-    fn hello(node: u64, process: u64, formed: bool) -> Hello {
+    fn hello(node: u64, process: u64, bootstrapped: bool) -> Hello {
         Hello {
             cluster_name: "c".into(),
             node: NodeId(node),
@@ -305,7 +305,7 @@ mod tests {
             payload_bytes_max: 1,
             feature_level: 1,
             heartbeat_ms: 50,
-            formed: formed.then(|| Formed { cluster: ClusterId(1), members: vec![] }),
+            bootstrapped: bootstrapped.then(|| Bootstrapped { cluster: ClusterId(1), members: vec![] }),
             ..Hello::default()
         }
     }
@@ -365,11 +365,11 @@ mod tests {
     #[test]
     fn an_unformed_node_wants_the_peer_at_its_configured_address() {
         let own = &hello(1, 10, false);
-        let unformed = |dialled, process, peer| Channel {
+        let unbootstrapped = |dialled, process, peer| Channel {
             hello: Some(hello(peer, process, false)),
             ..channel(dialled, 1, process, peer)
         };
-        let (stranger, initial_member) = (unformed(false, 66, 3), unformed(true, 30, 3));
+        let (stranger, initial_member) = (unbootstrapped(false, 66, 3), unbootstrapped(true, 30, 3));
         assert!(!stranger.suffices(own) && initial_member.suffices(own));
         assert!(
             initial_member.replaces(&stranger, own, NOW, ET)
@@ -377,11 +377,14 @@ mod tests {
         );
         // Node 3 keeps the connection of node 1 until node 1 is bootstrapped. Then it needs its own.
         let own = &hello(3, 30, false);
-        let (by_1, by_1_formed) = (unformed(false, 10, 1), channel(false, 1, 10, 1));
-        assert!(by_1.suffices(own) && !by_1_formed.suffices(own));
-        assert!(channel(true, 1, 10, 1).replaces(&by_1_formed, own, NOW, ET));
-        let (formed, by_3) = (&hello(1, 10, true), unformed(false, 30, 3));
-        assert!(by_3.replaces(&unformed(true, 30, 3), formed, NOW, ET), "node 1 sees it in the same way");
+        let (by_1, by_1_bootstrapped) = (unbootstrapped(false, 10, 1), channel(false, 1, 10, 1));
+        assert!(by_1.suffices(own) && !by_1_bootstrapped.suffices(own));
+        assert!(channel(true, 1, 10, 1).replaces(&by_1_bootstrapped, own, NOW, ET));
+        let (bootstrapped, by_3) = (&hello(1, 10, true), unbootstrapped(false, 30, 3));
+        assert!(
+            by_3.replaces(&unbootstrapped(true, 30, 3), bootstrapped, NOW, ET),
+            "node 1 sees it in the same way"
+        );
     }
 
     /// Connects to an address that drops packets last for minutes.

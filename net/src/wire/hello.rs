@@ -2,7 +2,7 @@
 
 use tidelog::config::SHARDS_MAX;
 use tidelog::internal::address_book::{KNOWN_MAX, put_statement, read_statement};
-use tidelog::internal::formation::{Formed, Hello, Member};
+use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::openings::{OPENINGS_MAX, Opening};
 use tidelog_protocol::frame::{FrameHeader, FrameKind, NODES_MAX, Reader, WireError, put_address, put_frame};
 use tidelog_types::{Address, ClusterId, Incarnation, NodeId};
@@ -45,7 +45,7 @@ impl PeerHello {
     /// If name and members are over the frame's limit. The configuration bounds both.
     pub fn put(&self, out: &mut Vec<u8>) {
         let h = &self.hello;
-        let members = h.formed.as_ref().map_or(&[][..], |f| &f.members);
+        let members = h.bootstrapped.as_ref().map_or(&[][..], |f| &f.members);
         assert!(members.len() <= NODES_MAX, "the configuration bounds the number of nodes");
         let mut meta = Vec::with_capacity(80 + 16 * members.len() + h.cluster_name.len());
         for word in [h.node.0, h.incarnation.0, h.process, h.partitions] {
@@ -64,7 +64,7 @@ impl PeerHello {
         ] {
             meta.extend_from_slice(&word.to_le_bytes());
         }
-        meta.extend_from_slice(&h.formed.as_ref().map_or(0, |f| f.cluster.0).to_le_bytes());
+        meta.extend_from_slice(&h.bootstrapped.as_ref().map_or(0, |f| f.cluster.0).to_le_bytes());
         meta.extend_from_slice(&u32::try_from(members.len()).unwrap_or(u32::MAX).to_le_bytes());
         meta.extend_from_slice(&u32::try_from(h.openings.len()).unwrap_or(u32::MAX).to_le_bytes());
         for member in members {
@@ -131,9 +131,9 @@ impl PeerHello {
         for _ in 0..member_count {
             members.push(Member { node: NodeId(r.u64()?), incarnation: Incarnation(r.u64()?) });
         }
-        let formed = match (cluster.0, members.is_empty()) {
+        let bootstrapped = match (cluster.0, members.is_empty()) {
             (0, true) => None,
-            (1.., false) => Some(Formed { cluster, members }),
+            (1.., false) => Some(Bootstrapped { cluster, members }),
             _ => return Err(WireError::Field("cluster id")),
         };
         let cluster_name = r.text(name_len, "cluster name")?;
@@ -175,7 +175,7 @@ impl PeerHello {
         }
         let (joined, introduces) = (marks & JOINED != 0, marks & INTRODUCES != 0);
         let named = match introduces {
-            true => process == 0 && formed.is_none() && joined == (incarnation.0 != 0),
+            true => process == 0 && bootstrapped.is_none() && joined == (incarnation.0 != 0),
             false => process != 0 && incarnation.0 != 0,
         };
         if node.0 == 0 || node > NodeId::MAX || !named {
@@ -199,7 +199,7 @@ impl PeerHello {
             barred: barred == 1,
             joined,
             openings,
-            formed,
+            bootstrapped,
             statement,
         };
         let admitted = marks & ADMITTED != 0;

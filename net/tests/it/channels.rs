@@ -3,7 +3,7 @@
 use crate::common::*;
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::Opening;
 use tidelog::internal::transport::{PeerBody, Transport};
 use tidelog_consensus::{Free, Message};
@@ -52,7 +52,7 @@ fn messages_arrive_whole_and_in_their_lane_s_order() {
 fn unformed_nodes_say_hello_and_nothing_else_until_both_are_formed() {
     let mut cluster = Cluster::new(5);
     for node in 1..=3 {
-        cluster.start(tidelog::internal::formation::Hello { formed: None, ..hello(node) });
+        cluster.start(tidelog::internal::bootstrap::Hello { bootstrapped: None, ..hello(node) });
     }
     assert!(cluster.run_until(2 * SECOND, |c| c.nodes.values().all(|n| {
         let mut from: Vec<u64> = n.hellos.iter().map(|h| h.node.0).collect();
@@ -63,17 +63,17 @@ fn unformed_nodes_say_hello_and_nothing_else_until_both_are_formed() {
     cluster.run(3 * SECOND);
     assert!(cluster.nodes.values().all(|n| n.ups == 0));
     assert!(!cluster.send(1, 2, heartbeat(1)), "nothing flows");
-    let formed = formed(&[1, 2, 3]);
-    cluster.form(1, &formed);
+    let bootstrapped = bootstrapped(&[1, 2, 3]);
+    cluster.bootstrap(1, &bootstrapped);
     cluster.run(SECOND);
     assert!(cluster.nodes.values().all(|n| n.ups == 0));
-    let told = |c: &Cluster, n: u64| c.nodes[&n].hellos.iter().any(|h| h.formed.is_some());
+    let told = |c: &Cluster, n: u64| c.nodes[&n].hellos.iter().any(|h| h.bootstrapped.is_some());
     assert!(told(&cluster, 2) && told(&cluster, 3));
-    cluster.form(2, &formed);
+    cluster.bootstrap(2, &bootstrapped);
     assert!(cluster.run_until(SECOND, |c| c.nodes[&1].up == [2] && c.nodes[&2].up == [1]));
     assert!(cluster.send(1, 2, heartbeat(1)) && cluster.send(2, 1, heartbeat(2)));
     assert!(!cluster.send(1, 3, heartbeat(1)));
-    cluster.form(3, &formed);
+    cluster.bootstrap(3, &bootstrapped);
     assert!(cluster.run_until(SECOND, Cluster::all_up));
     assert!(cluster.run_until(SECOND, |c| c.nodes[&1].rounds() == [2] && c.nodes[&2].rounds() == [1]));
     assert!(cluster.nodes.values().all(|n| n.downs == 0), "the connections stayed");
@@ -86,14 +86,14 @@ fn openings_told_before_formation_are_remembered() {
     for seed in 0..10 {
         let mut cluster = Cluster::new(seed);
         for node in 1..=3 {
-            cluster.start(Hello { formed: None, ..hello(node) });
+            cluster.start(Hello { bootstrapped: None, ..hello(node) });
         }
         cluster.run(SECOND);
         let opening = |name| vec![Opening { epoch: 1, name, taken: 0 }];
         for node in 1..=3 {
             // A node opens its WAL as soon as it is bootstrapped.
             cluster.node(node).own.openings = opening(node);
-            cluster.form(node, &formed(&[1, 2, 3]));
+            cluster.bootstrap(node, &bootstrapped(&[1, 2, 3]));
             cluster.run(SECOND / 10);
         }
         assert!(cluster.run_until(SECOND, Cluster::all_up));
@@ -110,11 +110,11 @@ fn openings_told_before_formation_are_remembered() {
 
 #[test]
 fn a_node_with_a_wrong_identity_is_refused_and_the_others_do_not_mind() {
-    let wrong: [fn(&mut tidelog::internal::formation::Hello); 5] = [
+    let wrong: [fn(&mut tidelog::internal::bootstrap::Hello); 5] = [
         |h| h.cluster_name = "other".into(),
         |h| h.incarnation = Incarnation(999),
         |h| h.partitions = 9,
-        |h| h.formed.as_mut().unwrap().cluster = tidelog_types::ClusterId(78),
+        |h| h.bootstrapped.as_mut().unwrap().cluster = tidelog_types::ClusterId(78),
         |h| h.shard = 1,
     ];
     for (i, spoil) in wrong.into_iter().enumerate() {
@@ -148,7 +148,7 @@ fn two_nodes_under_one_id_are_told_apart() {
     let nodes: Vec<_> = (1..=3).map(|n| (NodeId(n), cluster.address(n))).collect();
     let mut options = tidelog_net::internal::NetOptions::new(NodeId(2), nodes, HEARTBEAT);
     options.listen = cluster.world.address(4, PORT).into();
-    let impostor = tidelog::internal::formation::Hello { incarnation: Incarnation(55), ..hello(2) };
+    let impostor = tidelog::internal::bootstrap::Hello { incarnation: Incarnation(55), ..hello(2) };
     let mut io = cluster.world.node(4);
     let mut net = tidelog_net::internal::NetTransport::new(options);
     net.start(&mut io, impostor).unwrap();
@@ -179,7 +179,7 @@ fn a_second_process_on_one_directory_is_not_heard_while_the_first_one_is_alive()
     options.listen = cluster.world.address(4, PORT).into();
     let mut io = cluster.world.node(4);
     let mut net = tidelog_net::internal::NetTransport::new(options);
-    net.start(&mut io, tidelog::internal::formation::Hello { process: 4242, ..hello(2) }).unwrap();
+    net.start(&mut io, tidelog::internal::bootstrap::Hello { process: 4242, ..hello(2) }).unwrap();
     let (ups, mut heard) = (cluster.nodes[&1].ups, 0);
     let mut reasons = Vec::new();
     for _ in 0..3000 {
@@ -405,14 +405,14 @@ fn a_hello_that_went_astray_is_said_again() {
     let mut cluster = Cluster::new(12);
     cluster.world.frames(&[1, 2, 3], wire::frame_length);
     for node in 1..=3 {
-        cluster.start(tidelog::internal::formation::Hello { formed: None, ..hello(node) });
+        cluster.start(tidelog::internal::bootstrap::Hello { bootstrapped: None, ..hello(node) });
     }
     cluster.run(2 * SECOND);
     let before: Vec<usize> = cluster.nodes.values().map(|n| n.net.connections()).collect();
-    let formed = formed(&[1, 2, 3]);
+    let bootstrapped = bootstrapped(&[1, 2, 3]);
     for node in 1..=3 {
         cluster.world.set_net_faults(NetFaults { drop: Rate::ALWAYS, ..NetFaults::NONE });
-        cluster.form(node, &formed);
+        cluster.bootstrap(node, &bootstrapped);
         cluster.run(100 * MS);
         cluster.world.set_net_faults(NetFaults::NONE);
         cluster.run(2 * SECOND);

@@ -431,7 +431,7 @@ fn addresses_of_two_clusters_are_refused_unless_the_client_names_one() {
             cluster.kill(1);
             let mut other = hello(1);
             other.cluster_name = other_name.into();
-            other.formed.as_mut().unwrap().cluster.0 += 1;
+            other.bootstrapped.as_mut().unwrap().cluster.0 += 1;
             cluster.start(other);
             cluster.node(1).mood = Mood::Leads;
             let seeds = order.map(|node| cluster.address(node)).to_vec();
@@ -540,14 +540,14 @@ fn a_client_sends_nothing_to_another_cluster_that_is_formed_at_its_addresses() {
         cluster.ask(CLIENT, 0, ClientRequest::append(P, payload(0)));
         all_done(&mut cluster, 1, SECOND);
         (1..=3).for_each(|node| cluster.kill(node));
-        let mut unformed = hello(1);
-        let mut formed = unformed.formed.take().unwrap();
-        formed.cluster.0 += u64::from(is_other);
-        cluster.start(unformed);
+        let mut unbootstrapped = hello(1);
+        let mut bootstrapped = unbootstrapped.bootstrapped.take().unwrap();
+        bootstrapped.cluster.0 += u64::from(is_other);
+        cluster.start(unbootstrapped);
         cluster.run(SECOND);
         cluster.ask(CLIENT, 1, ClientRequest::append(P, payload(1)));
         cluster.run(SECOND);
-        cluster.form(1, &formed);
+        cluster.bootstrap(1, &bootstrapped);
         cluster.node(1).mood = Mood::Leads;
         all_done(&mut cluster, 2, 60 * SECOND);
         assert_eq!(cluster.nodes[&1].log.len(), usize::from(!is_other));

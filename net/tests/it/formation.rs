@@ -7,7 +7,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::Engine;
 use tidelog::config::Config;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::bootstrap::Hello;
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello};
 use tidelog_types::{Incarnation, NodeId};
 
@@ -74,7 +74,7 @@ fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
         };
         say(&mut conn, 0);
         let heard = hear(&mut conn);
-        assert!(heard.hello.formed.is_none());
+        assert!(heard.hello.bootstrapped.is_none());
         say(&mut conn, heard.hello.process);
         strangers.push(conn);
     }

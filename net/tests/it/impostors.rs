@@ -6,7 +6,7 @@ use crate::common::*;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use tidelog::config::Config;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::identity::Identity;
 use tidelog::internal::transport::Transport;
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello, RefusalCode};
@@ -18,10 +18,10 @@ use tidelog_types::{ClusterId, Incarnation, NodeId, PartitionId};
 fn messages_before_the_channel_is_up_reach_nobody() {
     let mut cluster = cluster_with(1, tidelog_net::internal::Limits::default());
     // A stranger sends a valid hello, as a node that is not bootstrapped.
-    let unformed = Hello { formed: None, process: 5, ..hello(3) };
+    let unbootstrapped = Hello { bootstrapped: None, process: 5, ..hello(3) };
     cluster.kill(3);
     assert!(cluster.run_until(2 * SECOND, |c| c.nodes[&1].up == [2]));
-    cluster.stranger_mut(STRANGER).say(1, &said_to(0, unformed));
+    cluster.stranger_mut(STRANGER).say(1, &said_to(0, unbootstrapped));
     cluster.run(100 * MS);
     let slot = wire::encode_message(PartitionId(0), &heartbeat(1).message);
     let mut frame = forged(FrameKind::Messages, 64, 0);
@@ -99,15 +99,15 @@ fn a_stranger_is_told_nothing_that_would_let_it_pass_for_a_node() {
     let mut cluster = cluster_with(5, tidelog_net::internal::Limits::default());
     let other = |incarnation: Incarnation, cluster: u64| {
         let mut hello = Hello { process: 5, incarnation, ..hello(3) };
-        hello.formed.as_mut().unwrap().cluster = ClusterId(cluster);
+        hello.bootstrapped.as_mut().unwrap().cluster = ClusterId(cluster);
         said_to(0, hello)
     };
     cluster.stranger_mut(STRANGER).say(1, &other(Incarnation(999), CLUSTER.0));
     cluster.stranger_mut(STRANGER).say(2, &other(directory(3), CLUSTER.0 + 1));
     cluster.stranger_mut(STRANGER).say(3, &client_hello());
     cluster.stranger_mut(STRANGER).say(4, &other(directory(3), CLUSTER.tag().into()));
-    let unformed = Hello { process: 5, incarnation: Incarnation(999), formed: None, ..hello(3) };
-    cluster.stranger_mut(STRANGER).say(5, &said_to(0, unformed));
+    let unbootstrapped = Hello { process: 5, incarnation: Incarnation(999), bootstrapped: None, ..hello(3) };
+    cluster.stranger_mut(STRANGER).say(5, &said_to(0, unbootstrapped));
     cluster.run(SECOND);
     for n in 1..=5 {
         let (_, heard, _) = &cluster.strangers[&STRANGER].conns[&n];
@@ -130,7 +130,7 @@ fn a_status_tells_neither_the_id_of_the_cluster_nor_the_name_of_the_directory() 
     let node = tidelog_net::open(Config::single(data.path())).unwrap();
     let identity = std::fs::read(data.path().join("identity")).unwrap();
     let identity = Identity::decode(&identity[..PAGE_BYTES]).unwrap();
-    let cluster = identity.formed.unwrap().cluster;
+    let cluster = identity.bootstrapped.unwrap().cluster;
 
     let mut stream = TcpStream::connect(node.ready().address.unwrap()).unwrap();
     let status = Request::Status { first: PartitionId(0), partitions_max: 0 };

@@ -3,7 +3,7 @@
 use crate::common::*;
 use std::net::SocketAddr;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{Ends, Event, Learned, PeerMessage, Transport};
 use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Command, Core, Stated, Statement};
@@ -16,7 +16,7 @@ const STRANGER: u64 = 9;
 const DIRECTORY: Incarnation = directory(4);
 
 fn waiting() -> Hello {
-    Hello { joined: true, formed: None, ..hello(4) }
+    Hello { joined: true, bootstrapped: None, ..hello(4) }
 }
 
 /// Three initial members, and node 4, which waits to be admitted.
@@ -90,7 +90,7 @@ fn a_statement_is_adopted_after_a_dial_back_and_never_against_a_live_channel() {
 
 /// The core has admitted these directories of node 4, one after the other.
 fn admit(cluster: &mut Cluster, directories: &[Incarnation]) {
-    let (mut core, mut replaces) = (Core::founded([vec![NodeId(1)]], 1), None);
+    let (mut core, mut replaces) = (Core::bootstrap([vec![NodeId(1)]], 1), None);
     for incarnation in directories.iter().copied() {
         let stated =
             Stated { node: NodeId(4), incarnation, joined: true, statement: statement(cluster, 4, 1) };
@@ -137,7 +137,7 @@ fn a_node_that_waits_is_found_admitted_and_replaced() {
 
     admit(&mut cluster, &[DIRECTORY]);
     assert!(cluster.run_until(5 * SECOND, |c| !c.nodes[&4].hellos.is_empty()));
-    cluster.form(4, &formed(&[1, 2, 3]));
+    cluster.bootstrap(4, &bootstrapped(&[1, 2, 3]));
     assert!(cluster.run_until(5 * SECOND, |c| c.nodes.values().all(|n| n.up.len() == 3)));
 
     // The joined node may send as a replica that an entry has added, but not as an initial replica.
@@ -162,8 +162,8 @@ fn a_node_that_waits_is_found_admitted_and_replaced() {
 fn a_node_that_was_started_without_join_is_not_waited_for() {
     let mut cluster = Cluster::of_three(1);
     let nodes: Vec<_> = (1..=4).map(|n| (NodeId(n), cluster.address(n))).collect();
-    let unformed = Hello { formed: None, ..hello(4) };
-    cluster.start_with(unformed, NetOptions::new(NodeId(4), nodes, HEARTBEAT));
+    let unbootstrapped = Hello { bootstrapped: None, ..hello(4) };
+    cluster.start_with(unbootstrapped, NetOptions::new(NodeId(4), nodes, HEARTBEAT));
     let at_4 = cluster.address(4);
     let why = found(&mut cluster, 4, at_4).unwrap_err();
     assert!(why.contains("node 4 was started without --join") && why.contains("serve --join"), "{why}");
@@ -176,17 +176,16 @@ fn strangers_are_no_newcomers() {
     admit(&mut cluster, &[Incarnation(304), Incarnation(305)]);
     let joined = Hello { joined: true, process: 5, ..hello(4) };
     let other_cluster = Hello {
-        formed: joined
-            .formed
-            .clone()
-            .map(|formed| tidelog::internal::formation::Formed { cluster: ClusterId(78), ..formed }),
+        bootstrapped: joined.bootstrapped.clone().map(|bootstrapped| {
+            tidelog::internal::bootstrap::Bootstrapped { cluster: ClusterId(78), ..bootstrapped }
+        }),
         ..joined.clone()
     };
     let replaced = Hello { incarnation: Incarnation(304), ..joined.clone() };
     let asks = hello(4).introduction();
     let cases = [
         (other_cluster, Some(RefusalCode::Identity)),
-        (Hello { formed: None, ..joined }, Some(RefusalCode::NotAdmitted)),
+        (Hello { bootstrapped: None, ..joined }, Some(RefusalCode::NotAdmitted)),
         (replaced, Some(RefusalCode::Replaced)),
         (asks, None),
     ];
@@ -214,7 +213,7 @@ fn strangers_are_no_newcomers() {
                 refusal = Refusal::decode(&header, meta).unwrap().code;
             } else {
                 let hello = PeerHello::decode(&header, meta).unwrap().hello;
-                assert_eq!((hello.incarnation, hello.process, hello.formed), (Incarnation(0), 0, None));
+                assert_eq!((hello.incarnation, hello.process, hello.bootstrapped), (Incarnation(0), 0, None));
             }
             rest = &rest[header.frame_bytes()..];
         }
@@ -298,7 +297,7 @@ fn a_search_tells_a_stranger_nothing() {
     admit(&mut cluster, &[DIRECTORY]);
     cluster.run(SECOND / 10);
     let told = told(&cluster, n);
-    assert!(told.len() == 1 && told[0].introduces && told[0].hello.formed.is_none(), "{told:?}");
+    assert!(told.len() == 1 && told[0].introduces && told[0].hello.bootstrapped.is_none(), "{told:?}");
 }
 
 /// Regression: a node that had just joined was refused as an older state of itself, because its hello from before it
@@ -321,7 +320,7 @@ fn a_refusal_of_an_earlier_hello_bars_nobody() {
         cluster.run_until(SECOND, |c| c.strangers[&1].conns.get(&first).is_some_and(|c| !c.1.is_empty()))
     );
     cluster.node(2).own.openings = vec![tidelog::internal::openings::Opening { epoch: 1, name: 7, taken: 0 }];
-    cluster.form(2, &formed(&[1, 2, 3]));
+    cluster.bootstrap(2, &bootstrapped(&[1, 2, 3]));
     refuse(&mut cluster, 1, first);
     assert_eq!(cluster.nodes[&2].verdicts, []);
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake};
 use std::time::Duration;
-use tidelog::internal::formation::{Formed, Hello, Member};
+use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::transport::{Event, Transport};
 use tidelog_io::{BackEnd, IoOptions, Wait, Waker, open_back_end};
 use tidelog_net::client::{Client, ClientError, ClientOptions, ClientRequest, Target};
@@ -50,7 +50,7 @@ impl Server {
                 payload_bytes_max: 2 << 20,
                 feature_level: 1,
                 heartbeat_ms: 50,
-                formed: Some(Formed {
+                bootstrapped: Some(Bootstrapped {
                     cluster: ClusterId(7),
                     members: vec![Member { node: NodeId(1), incarnation: Incarnation(1) }],
                 }),

@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 use std::time::Duration;
-use tidelog::internal::formation::{Formed, Hello, Member};
+use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::transport::{Ends, PeerBody, ShardHeartbeat, SnapshotMessage};
 use tidelog_consensus::{Append, Asserting, Disk, Free, Health, Message, Repair};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello};
@@ -166,50 +166,54 @@ fn ends() -> impl Strategy<Value = Ends> {
 
 fn peer_hello() -> impl Strategy<Value = PeerHello> {
     let members = prop::option::of((1u64.., prop::collection::vec((1u64.., 1u64..), 1..9)));
-    ("\\PC{0,40}", any::<[u64; 4]>(), any::<[u32; 8]>(), members).prop_map(|(name, w, h, formed)| PeerHello {
-        hello: Hello {
-            cluster_name: name,
-            node: NodeId(w[0].max(1)),
-            incarnation: Incarnation(w[1].max(1)),
-            process: w[2].max(1),
-            shard: h[0] % (h[1] % 64 + 1),
-            shard_count: h[1] % 64 + 1,
-            // Ports are named once all shards listen.
-            ports: if h[1] % 64 == 0 || h[0] % 2 == 0 {
-                Vec::new()
-            } else {
-                (0..=h[1] % 64).map(|shard| (h[7] % 60_000 + shard) as u16).collect()
+    ("\\PC{0,40}", any::<[u64; 4]>(), any::<[u32; 8]>(), members).prop_map(|(name, w, h, bootstrapped)| {
+        PeerHello {
+            hello: Hello {
+                cluster_name: name,
+                node: NodeId(w[0].max(1)),
+                incarnation: Incarnation(w[1].max(1)),
+                process: w[2].max(1),
+                shard: h[0] % (h[1] % 64 + 1),
+                shard_count: h[1] % 64 + 1,
+                // Ports are named once all shards listen.
+                ports: if h[1] % 64 == 0 || h[0] % 2 == 0 {
+                    Vec::new()
+                } else {
+                    (0..=h[1] % 64).map(|shard| (h[7] % 60_000 + shard) as u16).collect()
+                },
+                partitions: w[3],
+                replication: h[2],
+                key_hash: h[3],
+                payload_bytes_max: h[4],
+                feature_level: h[5] & 0xffff,
+                feature_level_used: h[5] >> 16,
+                heartbeat_ms: h[6],
+                barred: h[6] % 2 == 1,
+                joined: h[5] % 2 == 1,
+                openings: Vec::new(),
+                statement: (h[4] % 2 == 1).then(|| tidelog::internal::address_book::Statement {
+                    number: w[3],
+                    address: format!("db{}:{}", h[2], h[3] % 60_000).parse().unwrap(),
+                    zone: "z".repeat(h[3] as usize % 65),
+                }),
+                bootstrapped: bootstrapped.map(|(cluster, members)| Bootstrapped {
+                    cluster: ClusterId(cluster),
+                    members: members
+                        .into_iter()
+                        .map(|(n, i)| Member { node: NodeId(n), incarnation: Incarnation(i) })
+                        .collect(),
+                }),
             },
-            partitions: w[3],
-            replication: h[2],
-            key_hash: h[3],
-            payload_bytes_max: h[4],
-            feature_level: h[5] & 0xffff,
-            feature_level_used: h[5] >> 16,
-            heartbeat_ms: h[6],
-            barred: h[6] % 2 == 1,
-            joined: h[5] % 2 == 1,
-            openings: Vec::new(),
-            statement: (h[4] % 2 == 1).then(|| tidelog::internal::address_book::Statement {
-                number: w[3],
-                address: format!("db{}:{}", h[2], h[3] % 60_000).parse().unwrap(),
-                zone: "z".repeat(h[3] as usize % 65),
-            }),
-            formed: formed.map(|(cluster, members)| Formed {
-                cluster: ClusterId(cluster),
-                members: members
-                    .into_iter()
-                    .map(|(n, i)| Member { node: NodeId(n), incarnation: Incarnation(i) })
-                    .collect(),
-            }),
-        },
-        attempt: w[3] ^ 5,
-        to_shard: h[7],
-        to_process: w[3] ^ 9,
-        admitted: h[5] % 3 == 1,
-        introduces: false,
-        holds: w[3] ^ 3,
-        known: (0..h[2] % 4).map(|n| (NodeId(n.into()), format!("[::{n}]:{n}").parse().unwrap())).collect(),
+            attempt: w[3] ^ 5,
+            to_shard: h[7],
+            to_process: w[3] ^ 9,
+            admitted: h[5] % 3 == 1,
+            introduces: false,
+            holds: w[3] ^ 3,
+            known: (0..h[2] % 4)
+                .map(|n| (NodeId(n.into()), format!("[::{n}]:{n}").parse().unwrap()))
+                .collect(),
+        }
     })
 }
 
@@ -294,8 +298,8 @@ proptest! {
     #[test]
     fn an_introduction_names_a_directory_only_if_the_node_waits(said in peer_hello()) {
         let hello = said.hello.introduction();
-        let waits = said.hello.joined && said.hello.formed.is_none();
-        prop_assert_eq!((hello.joined, hello.incarnation.0 != 0, &hello.formed), (waits, waits, &None));
+        let waits = said.hello.joined && said.hello.bootstrapped.is_none();
+        prop_assert_eq!((hello.joined, hello.incarnation.0 != 0, &hello.bootstrapped), (waits, waits, &None));
         let said = PeerHello { hello, introduces: true, ..said };
         let mut out = Vec::new();
         said.put(&mut out);

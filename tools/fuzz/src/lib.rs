@@ -136,9 +136,9 @@ pub fn identity(data: &[u8]) {
 /// as a query. A node that restarts from snapshots must agree with one that never does. The whole input is also read as
 /// a snapshot.
 pub fn consistent_core(data: &[u8]) {
-    let founded = || Core::founded(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3);
-    let _ = founded().restore(&mut &data[..]);
-    let (mut steady, mut restarted, mut rest) = (founded(), founded(), data);
+    let bootstrap = || Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3);
+    let _ = bootstrap().restore(&mut &data[..]);
+    let (mut steady, mut restarted, mut rest) = (bootstrap(), bootstrap(), data);
     let mut at = Position::new(Index(0), Generation(1));
     while let [event, length, more @ ..] = rest {
         let (bytes, later) = more.split_at(more.len().min(usize::from(*length)));
@@ -149,7 +149,7 @@ pub fn consistent_core(data: &[u8]) {
             2 => at.generation.0 += 1 << 16,
             3 => payload = Command::Assign(steady.assignments()).encode(),
             4 => {
-                let mut saved = std::mem::replace(&mut restarted, founded()).save();
+                let mut saved = std::mem::replace(&mut restarted, bootstrap()).save();
                 restarted.restore(&mut saved).expect("a saved state is taken");
             }
             _ => {}

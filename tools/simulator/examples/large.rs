@@ -95,10 +95,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let count = words.next().map_or(Ok(64), |count| count.parse())?;
     let partitions = words.next().map_or(Ok(10_000), |partitions| partitions.parse())?;
     let mut cluster = Cluster::start(count, partitions)?;
-    let formed =
+    let bootstrapped =
         cluster.until(|map| map.all().all(|(_, held)| held.reported) && map.orders().next().is_none())?;
     println!(
-        "{count} nodes, {partitions} partitions: all are led, and in the map of every node, after {formed} ms"
+        "{count} nodes, {partitions} partitions: all are led, and in the map of every node, after {bootstrapped} ms"
     );
 
     cluster.arrivals.clear();

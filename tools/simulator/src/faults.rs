@@ -62,7 +62,7 @@ pub(crate) enum Blow {
     /// A segment's file is shorter than it was when its node starts.
     CutSegment,
     /// Power loss of an initial member during the bootstrap. Injected at the first boots.
-    CrashInFormation,
+    CrashInBootstrap,
     /// An initial member's disk is emptied before the bootstrap. Injected after the first boots.
     WipeInitialMember,
     /// A disk is rolled back to an earlier state. Injected after the other faults have ended.
@@ -71,7 +71,7 @@ pub(crate) enum Blow {
 
 /// The faults that the schedule does not inject.
 const ELSEWHERE: [Blow; 4] =
-    [Blow::CrashInOpening, Blow::CrashInFormation, Blow::WipeInitialMember, Blow::RollBackDisk];
+    [Blow::CrashInOpening, Blow::CrashInBootstrap, Blow::WipeInitialMember, Blow::RollBackDisk];
 
 const BLOWS: [(Blow, &str); 26] = [
     (Blow::Crash, "driver: crash of one"),
@@ -97,7 +97,7 @@ const BLOWS: [(Blow, &str); 26] = [
     (Blow::WipeDirectory, "driver: directory wiped"),
     (Blow::LoseSegment, "driver: segment lost"),
     (Blow::CutSegment, "driver: segment cut short"),
-    (Blow::CrashInFormation, "driver: crash in formation"),
+    (Blow::CrashInBootstrap, "driver: crash in formation"),
     (Blow::WipeInitialMember, "driver: founder wiped"),
     (Blow::RollBackDisk, "driver: disk rolled back"),
 ];

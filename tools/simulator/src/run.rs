@@ -98,7 +98,7 @@ struct Run {
     /// Whether nodes that stop stay down.
     closing: bool,
     /// The processes, as (node, boot), whose disk was seen to record the bootstrap.
-    formed: BTreeSet<(u64, u64)>,
+    bootstrapped: BTreeSet<(u64, u64)>,
     /// Machines whose disk is not their node's own.
     impostors: BTreeMap<u64, identity::Impostor>,
     /// The hostile member, while it is active.
@@ -186,7 +186,7 @@ impl Run {
             turned: BTreeSet::new(),
             calm: false,
             closing: false,
-            formed: BTreeSet::new(),
+            bootstrapped: BTreeSet::new(),
             impostors: BTreeMap::new(),
             hostile: None,
             habits: None,
@@ -458,7 +458,7 @@ impl Run {
         if self.impostors.contains_key(&id) {
             return self.check_impostor(id);
         }
-        self.check_formation(id)?;
+        self.check_bootstrap(id)?;
         self.cluster.nodes.get_mut(&id).map_or(Ok(()), |node| self.checkers.after_turn(node))?;
         let Some((partition, first)) = self.cluster.proven_damage(id, self.profile.partitions) else {
             return Ok(());

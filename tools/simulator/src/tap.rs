@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::formation::Hello;
+use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::Response;
 use tidelog::internal::transport::{

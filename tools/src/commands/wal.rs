@@ -185,8 +185,8 @@ fn eyes(io: &mut dyn Io, log: &Path, found: Option<&Found>) -> Eyes {
     Eyes {
         single_voter: identity.is_some_and(|identity| identity.replication == 1),
         cluster_tag: identity
-            .and_then(|identity| identity.formed.as_ref())
-            .map(|formed| formed.cluster.tag()),
+            .and_then(|identity| identity.bootstrapped.as_ref())
+            .map(|bootstrapped| bootstrapped.cluster.tag()),
         epoch_min: last_epoch(io, log, identity),
     }
 }

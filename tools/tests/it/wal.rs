@@ -448,7 +448,7 @@ fn one_index_and_generation_with_two_contents_is_a_contradiction_and_damage_is_s
 
 /// Adds the identity file of a bootstrapped cluster of `replication` nodes, with each partition on all of them.
 fn with_identity(data_dir: &Path, replication: u64) {
-    use tidelog::internal::formation::{Formed, Member};
+    use tidelog::internal::bootstrap::{Bootstrapped, Member};
     let members =
         (1..=replication).map(|node| Member { node: NodeId(node), incarnation: Incarnation(6 + node) });
     let identity = tidelog::internal::identity::Identity {
@@ -459,7 +459,7 @@ fn with_identity(data_dir: &Path, replication: u64) {
         partitions: 2,
         replication: u32::try_from(replication).expect("few"),
         key_hash: tidelog::internal::MAP_VERSION,
-        formed: Some(Formed { cluster: tidelog_types::ClusterId(5), members: members.collect() }),
+        bootstrapped: Some(Bootstrapped { cluster: tidelog_types::ClusterId(5), members: members.collect() }),
         wal_epoch: 1,
         openings: Vec::new(),
         place: None,

@@ -33,9 +33,9 @@ pub(crate) struct Configurations {
 impl Configurations {
     /// Creates the configurations of a log that begins after an entry at which `placed` is in force.
     pub(crate) fn from(placed: Placed) -> Configurations {
-        let formed = placed.0 == Position::ZERO;
-        let entries = if formed { Vec::new() } else { vec![placed] };
-        Configurations { shortened: !formed, entries, unknown: IndexSet::default() }
+        let initial = placed.0 == Position::ZERO;
+        let entries = if initial { Vec::new() } else { vec![placed] };
+        Configurations { shortened: !initial, entries, unknown: IndexSet::default() }
     }
 
     /// Returns a copy with only the newest known configuration.
@@ -58,14 +58,14 @@ impl Configurations {
         self.unknown.first_from(self.newest_at().index.next()).is_some()
     }
 
-    /// Returns the configuration in force at `index`, or `None` if it is unknown or forgotten. `formed` is the initial
+    /// Returns the configuration in force at `index`, or `None` if it is unknown or forgotten. `initial` is the initial
     /// configuration.
-    pub(crate) fn at(&self, index: Index, formed: &Arc<Configuration>) -> Option<Placed> {
+    pub(crate) fn at(&self, index: Index, initial: &Arc<Configuration>) -> Option<Placed> {
         let after = self.entries.partition_point(|(at, _)| at.index <= index);
         let placed = match after.checked_sub(1).and_then(|last| self.entries.get(last)) {
             Some(placed) => placed.clone(),
             None if self.shortened => return None,
-            None => (Position::ZERO, Arc::clone(formed)),
+            None => (Position::ZERO, Arc::clone(initial)),
         };
         let lost = self.unknown.first_from(placed.0.index.next());
         lost.is_none_or(|(lost, _)| lost > index).then_some(placed)
@@ -76,12 +76,12 @@ impl Configurations {
         self.entries.iter().map(|(_, configuration)| &**configuration)
     }
 
-    /// Whether `next` may follow the current configurations. `formed` is the initial configuration.
-    pub(crate) fn fits(&self, next: &Reconfiguration, formed: Option<&Configuration>) -> bool {
+    /// Whether `next` may follow the current configurations. `initial` is the initial configuration.
+    pub(crate) fn fits(&self, next: &Reconfiguration, initial: Option<&Configuration>) -> bool {
         if self.is_uncertain() {
             return true; // its predecessor may be lost
         }
-        let before = self.newest().map(|(_, configuration)| &**configuration).or(formed);
+        let before = self.newest().map(|(_, configuration)| &**configuration).or(initial);
         let follows = |before: &Configuration| next.recovers || before.leads_to(&next.configuration);
         next.replaces == self.newest_at() && before.is_none_or(follows)
     }
@@ -193,7 +193,7 @@ mod tests {
         Position::new(Index(index), Generation(1))
     }
 
-    fn formed() -> Arc<Configuration> {
+    fn initial() -> Arc<Configuration> {
         Arc::new(Configuration::new(vec![NodeId(1)]))
     }
 
@@ -201,20 +201,20 @@ mod tests {
     fn two() -> Configurations {
         let mut all = Configurations::default();
         let (one, learners) = ([NodeId(1)], [NodeId(2), NodeId(3)]);
-        let first = formed().changed(position(5), &one, &learners[..1]);
+        let first = initial().changed(position(5), &one, &learners[..1]);
         let second = first.changed(position(8), &one, &learners);
         for (at, replaces, configuration) in [(5, 0, first), (8, 5, second)] {
             let replaces = if replaces == 0 { Position::ZERO } else { position(replaces) };
             let next = Reconfiguration { replaces, configuration, recovers: false };
-            assert!(all.fits(&next, Some(&formed())));
+            assert!(all.fits(&next, Some(&initial())));
             all.push(position(at), next.configuration.clone());
-            assert!(!all.fits(&next, Some(&formed())), "it names the one that it follows");
+            assert!(!all.fits(&next, Some(&initial())), "it names the one that it follows");
         }
         all
     }
 
     fn learners_at(all: &Configurations, index: u64) -> Option<usize> {
-        all.at(Index(index), &formed()).map(|(_, configuration)| configuration.learners().len())
+        all.at(Index(index), &initial()).map(|(_, configuration)| configuration.learners().len())
     }
 
     #[test]

@@ -49,9 +49,9 @@ fn restored() -> Restored {
     restored.entry(&EntryMeta { log_start: Some(Index(4)), ..entry(RecordKind::LogStart, 5, (3, 3)) });
     let lost =
         |first, last| DamagedRange { first: Index(first), last: Index(last), generation: Generation(3) };
-    let formed = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
+    let initial = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
     let at = Position::new(Index(6), Generation(3));
-    let configuration = formed.changed(at, formed.voters(), &[NodeId(4)]);
+    let configuration = initial.changed(at, initial.voters(), &[NodeId(4)]);
     let change = Reconfiguration { replaces: Position::ZERO, configuration, recovers: false };
     restored.configuration(NodeId(1), &entry(RecordKind::Configuration, 6, (3, 3)), &change.encode());
     restored.damaged(lost(4, 4));

@@ -145,7 +145,7 @@ fn member(node: u64) -> Member {
 
 /// Returns contents for configuration entries, some of which validly follow the initial configuration.
 fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
-    let formed = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
+    let initial = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
     let kinds = entries.iter().filter(|entry| entry.kind == RecordKind::Configuration);
     let content = |entry: &EntryMeta| {
         let (index, timestamp) = (entry.position.index, entry.timestamp.0);
@@ -155,7 +155,7 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
             vec![NodeId(2), NodeId(4)]
         };
         let at = Position::new(Index(index.0.clamp(1, 1 << 40)), Generation(1));
-        let configuration = formed.changed(at, &voters, &[NodeId(5)]);
+        let configuration = initial.changed(at, &voters, &[NodeId(5)]);
         (index, Reconfiguration { replaces: Position::ZERO, configuration, recovers: false })
     };
     kinds.map(content).collect()

@@ -19,7 +19,7 @@ impl Cluster {
         let ring = Ring::new((1..=initial_members).map(NodeId));
         let placement = Placement::initial(&ring, partitions, replication).unwrap();
         let voters = (0..partitions).map(|p| placement.replicas(PartitionId(p)).unwrap().to_vec());
-        let mut map = Map::founded(voters, replication);
+        let mut map = Map::bootstrap(voters, replication);
         let reports = map.all().map(|(partition, held)| (partition, held.members.clone())).collect();
         map.apply(Command::Report(reports));
         let sites = (1..=initial_members).map(|node| (NodeId(node), Site { is_up: true })).collect();
@@ -330,7 +330,7 @@ fn a_drained_node_gives_up_a_replica_too_many() {
 #[test]
 fn nothing_is_planned_for_members_that_nobody_has_reported() {
     let mut cluster = Cluster::new(3, 8, 3);
-    cluster.map = Map::founded(vec![[1, 2, 3].map(NodeId).to_vec(); 8], 3);
+    cluster.map = Map::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 8], 3);
     cluster.join(4);
     assert_eq!(plan(&cluster.map, &cluster.sites), []);
 }

@@ -32,7 +32,7 @@ macro_rules! reasons {
 reasons! {
     BusyReason { Load = 0, DiskFull = 1, HandingOver = 2, NotGranted = 3, }
     UnavailableReason {
-        Other = 0, NotFormed = 1, Opening = 2, Stopped = 3, Unreadable = 4, NoSnapshot = 5, Late = 6,
+        Other = 0, NotBootstrapped = 1, Opening = 2, Stopped = 3, Unreadable = 4, NoSnapshot = 5, Late = 6,
     }
     InvalidReason { Other = 0, NoStateMachine = 1, UnknownNode = 2, NotPermitted = 3, Token = 4, }
     TransferReason {

@@ -125,7 +125,8 @@ prop_compose! {
 
 fn refused() -> impl Strategy<Value = RequestError> {
     use {InvalidReason as I, TransferReason as T, UnavailableReason as U};
-    let unavailable = [U::Other, U::NotFormed, U::Opening, U::Stopped, U::Unreadable, U::NoSnapshot, U::Late];
+    let unavailable =
+        [U::Other, U::NotBootstrapped, U::Opening, U::Stopped, U::Unreadable, U::NoSnapshot, U::Late];
     let invalid = [I::Other, I::NoStateMachine, I::UnknownNode, I::NotPermitted];
     let transfer = [T::Other, T::NoVoter, T::Changing, T::Unsteady, T::Behind, T::Late, T::Overtaken];
     let one = move |why: String, (u, i, t): (usize, usize, usize)| {

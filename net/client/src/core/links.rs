@@ -139,7 +139,7 @@ impl ClientCore {
             self.partitions.or(NonZeroU64::new(hello.partitions).filter(|_| hello.cluster.is_some()));
         let Some(link) = self.links.get_mut(key) else { return Ok(()) };
         link.state = State::Up;
-        link.is_formed = hello.cluster.is_some();
+        link.is_bootstrapped = hello.cluster.is_some();
         link.in_flight_max = usize::try_from(hello.in_flight_max).unwrap_or(usize::MAX).max(1);
         let address = link.address;
         // The reconnect back-off keeps growing for a node without a cluster.

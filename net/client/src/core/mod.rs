@@ -566,11 +566,11 @@ impl ClientCore {
         self.compare_seeds(io);
         self.pump(io);
         let now = io.clock().now;
-        let mut unformed = Vec::new();
+        let mut unbootstrapped = Vec::new();
         for key in std::mem::take(&mut self.dirty) {
             let Some(link) = self.links.get_mut(key) else { continue };
             link.dirty = false;
-            if !link.is_ready() || link.is_formed && !self.seeds.agree() {
+            if !link.is_ready() || link.is_bootstrapped && !self.seeds.agree() {
                 continue; // it is marked again when it becomes ready
             }
             let mut gather = Gather::new();
@@ -588,8 +588,8 @@ impl ClientCore {
                 else {
                     continue; // the request has timed out
                 };
-                if !link.is_formed && asked.request.partition().is_some() {
-                    unformed.push((key, request));
+                if !link.is_bootstrapped && asked.request.partition().is_some() {
+                    unbootstrapped.push((key, request));
                     continue;
                 }
                 let sent = patience::fitted(&asked.request, asked.route, asked.deadline.since(now));
@@ -621,7 +621,7 @@ impl ClientCore {
                 self.watch(key, soonest, now);
             }
         }
-        for (link, request) in unformed {
+        for (link, request) in unbootstrapped {
             self.greet_again(io, link, request);
         }
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::formation::{Formed, Hello, Member};
+use tidelog::internal::bootstrap::{Bootstrapped, Hello, Member};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{
     BusyReason, Level, NodeStatus, Records, Reply, Request, RequestError, Response,
@@ -63,7 +63,7 @@ pub(crate) struct Node {
     pub(crate) hellos: Vec<Hello>,
     pub(crate) sought: Vec<(u64, Result<Option<Incarnation>, NotFound>)>,
     /// Whether the node was already bootstrapped at its start.
-    formed: bool,
+    bootstrapped: bool,
     pub(crate) heard: Vec<(u64, PeerMessage)>,
     /// The appended payloads in order, with their sessions.
     pub(crate) log: Vec<(Option<SessionRef>, Bytes)>,
@@ -184,9 +184,9 @@ pub(crate) const fn directory(node: u64) -> Incarnation {
     Incarnation(0xd1ec_7031_0000_0000 + node)
 }
 
-pub(crate) fn formed(nodes: &[u64]) -> Formed {
+pub(crate) fn bootstrapped(nodes: &[u64]) -> Bootstrapped {
     let members = nodes.iter().map(|n| Member { node: NodeId(*n), incarnation: directory(*n) }).collect();
-    Formed { cluster: CLUSTER, members }
+    Bootstrapped { cluster: CLUSTER, members }
 }
 
 pub(crate) fn hello(node: u64) -> Hello {
@@ -201,7 +201,7 @@ pub(crate) fn hello(node: u64) -> Hello {
         payload_bytes_max: 2 << 20,
         feature_level: 1,
         heartbeat_ms: 50,
-        formed: Some(formed(&[1, 2, 3])),
+        bootstrapped: Some(bootstrapped(&[1, 2, 3])),
         ..Hello::default()
     }
 }
@@ -267,7 +267,7 @@ impl Cluster {
         let id = hello.node.0;
         self.processes += 1;
         hello.process = self.processes;
-        let (own, formed) = (hello.clone(), hello.formed.is_some());
+        let (own, bootstrapped) = (hello.clone(), hello.bootstrapped.is_some());
         let mut io = self.world.node(id);
         let mut net = NetTransport::new(options);
         self.front_ends.drain(..).for_each(|front_end| net.add_front_end(front_end));
@@ -285,7 +285,7 @@ impl Cluster {
             downs: 0,
             hellos: vec![],
             sought: vec![],
-            formed,
+            bootstrapped,
             heard: vec![],
             log: vec![],
             asked: 0,
@@ -363,9 +363,9 @@ impl Cluster {
     }
 
     /// Bootstraps a node, and announces its new identity to its peers.
-    pub(crate) fn form(&mut self, id: u64, formed: &Formed) {
+    pub(crate) fn bootstrap(&mut self, id: u64, bootstrapped: &Bootstrapped) {
         let node = self.node(id);
-        node.own.formed = Some(formed.clone());
+        node.own.bootstrapped = Some(bootstrapped.clone());
         node.net.introduce(&mut node.io, node.own.clone());
         node.net.flush(&mut node.io);
         let deadline = node.net.deadline();
@@ -451,7 +451,7 @@ impl Node {
                         // Before both nodes are bootstrapped, a connection can go down without having been up.
                         let mut hellos = self.hellos.iter().filter(|hello| hello.node == node.node);
                         assert!(
-                            hellos.any(|hello| hello.formed.is_none()) || !self.formed,
+                            hellos.any(|hello| hello.bootstrapped.is_none()) || !self.bootstrapped,
                             "down follows up"
                         );
                     }

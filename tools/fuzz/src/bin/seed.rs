@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use core::time::Duration;
 use std::path::Path;
-use tidelog::internal::formation::{Formed, Member};
+use tidelog::internal::bootstrap::{Bootstrapped, Member};
 use tidelog::internal::identity::Identity;
 use tidelog::internal::openings::Opening;
 use tidelog::internal::request::{Request, RequestError, UnavailableReason};
@@ -50,7 +50,7 @@ fn main() {
         partitions: 8,
         replication: 3,
         key_hash: tidelog::internal::MAP_VERSION,
-        formed: Some(Formed { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
+        bootstrapped: Some(Bootstrapped { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
         wal_epoch: 1,
         place: None,
         barred: None,

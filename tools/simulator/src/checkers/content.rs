@@ -66,7 +66,7 @@ impl Contents {
     }
 
     /// Returns the number of initial voters of a partition.
-    fn formed(&self, partition: u64) -> usize {
+    fn initial(&self, partition: u64) -> usize {
         if partition == tidelog_types::PartitionId::CORE.get() { self.core } else { self.replication }
     }
 
@@ -78,7 +78,7 @@ impl Contents {
     pub(crate) fn is_decided(&self, partition: u64, content: &Content, members: Option<&Members>) -> bool {
         let had = |member: &Member| content.was_on(member);
         match members {
-            None => 2 * content.initial_members() > self.formed(partition),
+            None => 2 * content.initial_members() > self.initial(partition),
             Some(members) if content.members.is_some() => members.decide(&had),
             Some(members) => members.is_incoming(&had),
         }
@@ -96,8 +96,8 @@ impl Contents {
         match members {
             None => {
                 let denials = by.iter().filter(|(_, added)| *added == (0, 0)).count();
-                let formed = self.formed(partition);
-                2 * (formed - denials.min(formed)) <= formed
+                let initial = self.initial(partition);
+                2 * (initial - denials.min(initial)) <= initial
             }
             Some(members) => members.deny(&|member| by.contains(member)),
         }
@@ -150,8 +150,8 @@ impl Contents {
         let follows = match &before {
             Some(before) => before.lead_to(next),
             None => {
-                let formed = if next.outgoing.is_empty() { &next.voters } else { &next.outgoing };
-                formed.len() == self.formed(partition) && formed.iter().all(|(_, added)| *added == (0, 0))
+                let initial = if next.outgoing.is_empty() { &next.voters } else { &next.outgoing };
+                initial.len() == self.initial(partition) && initial.iter().all(|(_, added)| *added == (0, 0))
             }
         };
         ensure(15, follows, || format!("{} from {before:?} to {next:?}", here()))

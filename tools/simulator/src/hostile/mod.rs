@@ -19,7 +19,7 @@ use line::Line;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::formation::{Formed, Hello};
+use tidelog::internal::bootstrap::{Bootstrapped, Hello};
 use tidelog_consensus::Replica;
 use tidelog_io::{Io, ListenerId, Op, Output, Token, Wait};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello};
@@ -298,7 +298,11 @@ impl Hostile {
         self.told.to_leaders += u64::from(leads);
         self.told.to_followers += u64::from(!leads);
         let throne = self.thrones.get(&partition.0).copied();
-        let tag = self.hello.formed.as_ref().map_or(0, |formed: &Formed| formed.cluster.tag());
+        let tag = self
+            .hello
+            .bootstrapped
+            .as_ref()
+            .map_or(0, |bootstrapped: &Bootstrapped| bootstrapped.cluster.tag());
         let mut words =
             words::Words { random: &mut self.random, habits: &self.habits, replica, partition, throne, tag };
         let bytes = words.frame();

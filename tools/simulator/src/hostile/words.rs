@@ -206,7 +206,7 @@ pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<
     let hello = &mut said.hello;
     match random.below(14) {
         0 => hello.incarnation = Incarnation(random.bits()),
-        1 => hello.formed = None,
+        1 => hello.bootstrapped = None,
         2 => hello.barred = true,
         3 => hello.partitions = random.below(6),
         4 => hello.shard = random.below(3) as u32,
@@ -214,13 +214,13 @@ pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<
         6 => said.to_process = random.bits(),
         7 => said.attempt = random.bits(),
         8 => {
-            if let Some(formed) = &mut hello.formed {
-                formed.cluster = ClusterId(random.bits());
+            if let Some(bootstrapped) = &mut hello.bootstrapped {
+                bootstrapped.cluster = ClusterId(random.bits());
             }
         }
         9 => {
-            if let Some(formed) = &mut hello.formed {
-                formed.members.pop();
+            if let Some(bootstrapped) = &mut hello.bootstrapped {
+                bootstrapped.members.pop();
             }
         }
         10 => hello.cluster_name = "another".into(),
@@ -234,7 +234,10 @@ pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<
             said.known = (1..9).filter_map(nowhere).collect();
         }
         _ => {
-            let members = hello.formed.as_ref().map_or_else(Vec::new, |formed| formed.members.clone());
+            let members = hello
+                .bootstrapped
+                .as_ref()
+                .map_or_else(Vec::new, |bootstrapped| bootstrapped.members.clone());
             let others: Vec<_> =
                 members.iter().filter(|m| Some(m.node.0) != to || random.below(8) == 0).collect();
             if let Some(member) = random.pick(&others).filter(|_| other_names) {

@@ -16,8 +16,9 @@ impl Run {
     /// Under faults, a node may start with another zone or address. The first node keeps its address, so that every
     /// list of nodes has one seed that is right.
     pub(super) fn draw_statement(&mut self, id: u64) {
-        let is_formed = |node: &u64| identity(self, *node).is_some_and(|it| it.formed.is_some());
-        if !self.cluster.statements.are_drawn || self.calm || !self.profile.nodes.iter().all(is_formed) {
+        let is_bootstrapped = |node: &u64| identity(self, *node).is_some_and(|it| it.bootstrapped.is_some());
+        if !self.cluster.statements.are_drawn || self.calm || !self.profile.nodes.iter().all(is_bootstrapped)
+        {
             return;
         }
         let statements = &mut self.cluster.statements;

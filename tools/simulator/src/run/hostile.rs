@@ -72,7 +72,7 @@ impl Run {
             return Ok(());
         };
         let hello = self.cluster.hello(liar);
-        let Some(hello) = hello.filter(|hello| hello.formed.is_some()) else { return Ok(()) };
+        let Some(hello) = hello.filter(|hello| hello.bootstrapped.is_some()) else { return Ok(()) };
         self.world.kill(liar);
         self.cluster.bury(liar);
         self.checkers.history_is_there()?;

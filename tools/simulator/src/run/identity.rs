@@ -24,7 +24,7 @@ const DOUBLE: u64 = 1 << 20;
 const WIPED_NS: (u64, u64) = (SECOND / 10, 3 * SECOND);
 /// The number of disk operations of a first start among which a crash may fall. They cover the creation of the
 /// directory, the bootstrap, and the first opening of the WAL.
-const FORMATION_OPERATIONS: u64 = 40;
+const BOOTSTRAP_OPERATIONS: u64 = 40;
 
 /// A machine whose disk is not its node's own.
 #[derive(Debug)]
@@ -58,12 +58,12 @@ impl Run {
                     .random
                     .pick(&[Moment::Before, Moment::Inside, Moment::After])
                     .unwrap_or(&Moment::Inside);
-                (self.random.below(FORMATION_OPERATIONS), moment)
+                (self.random.below(BOOTSTRAP_OPERATIONS), moment)
             });
             match crash {
                 None => self.boot(id)?,
                 Some(crash) => {
-                    self.deal(Blow::CrashInFormation);
+                    self.deal(Blow::CrashInBootstrap);
                     let end = self.start_process(id, Some(crash));
                     self.check(id)?;
                     end.map_or(Ok(()), |end| self.ended(id, end))?;
@@ -83,16 +83,16 @@ impl Run {
     }
 
     /// Whether any disk records a completed bootstrap.
-    fn is_formed(&self) -> bool {
+    fn is_bootstrapped(&self) -> bool {
         self.profile
             .nodes
             .iter()
-            .any(|id| identity(self, *id).is_some_and(|identity| identity.formed.is_some()))
+            .any(|id| identity(self, *id).is_some_and(|identity| identity.bootstrapped.is_some()))
     }
 
     /// Empties the disk of an initial member before the bootstrap. It then takes part with a new incarnation.
     pub(super) fn wipe_initial_member(&mut self, id: u64) -> Verdict {
-        if self.is_formed() {
+        if self.is_bootstrapped() {
             return Ok(());
         }
         self.deal(Blow::WipeInitialMember);
@@ -109,12 +109,13 @@ impl Run {
 
     /// Copies, duplicates or wipes a node's directory. The node must then be refused or unable to act.
     pub(super) fn spoil_directory(&mut self, blow: Blow, id: u64) -> Verdict {
-        let settled = identity(self, id).is_some_and(|identity| identity.formed.is_some());
+        let settled = identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
         // While no other node has bootstrapped, none knows the old incarnation of an emptied node. It would be an
         // initial member of another cluster.
-        let formed = |other: &u64| identity(self, *other).is_some_and(|identity| identity.formed.is_some());
+        let bootstrapped =
+            |other: &u64| identity(self, *other).is_some_and(|identity| identity.bootstrapped.is_some());
         let alone = blow == Blow::WipeDirectory
-            && !self.profile.nodes.iter().any(|other| *other != id && formed(other));
+            && !self.profile.nodes.iter().any(|other| *other != id && bootstrapped(other));
         if !settled
             || alone
             || self.impostors.contains_key(&id)
@@ -187,15 +188,17 @@ impl Run {
 
     /// Checks that a node that runs replicas has durably recorded the members, so that a power loss cannot make it
     /// bootstrap again.
-    pub(super) fn check_formation(&mut self, id: u64) -> Verdict {
+    pub(super) fn check_bootstrap(&mut self, id: u64) -> Verdict {
         let Some(node) = self.cluster.nodes.get(&id) else { return Ok(()) };
-        let formed = node.process.as_ref().is_some_and(|process| process.shards().any(Shard::is_formed));
-        if !formed || !self.formed.insert((id, node.boots)) {
+        let bootstrapped =
+            node.process.as_ref().is_some_and(|process| process.shards().any(Shard::is_bootstrapped));
+        if !bootstrapped || !self.bootstrapped.insert((id, node.boots)) {
             return Ok(());
         }
         let page = self.world.durable_range(id, Path::new("/data/node/identity"), 0, PAGE_BYTES);
-        let durable =
-            page.and_then(|page| Identity::decode(&page).ok()).is_some_and(|found| found.formed.is_some());
+        let durable = page
+            .and_then(|page| Identity::decode(&page).ok())
+            .is_some_and(|found| found.bootstrapped.is_some());
         ensure(9, durable, || {
             format!("node {id} runs replicas, and its disk may forget that the cluster was formed")
         })
@@ -207,15 +210,18 @@ impl Run {
         let Some(node) = self.cluster.nodes.get_mut(&id) else { return Ok(()) };
         let sent = node.take_sent();
         node.take_applied();
-        let formed = node.process.as_ref().is_some_and(|process| process.shards().any(Shard::is_formed));
+        let bootstrapped =
+            node.process.as_ref().is_some_and(|process| process.shards().any(Shard::is_bootstrapped));
         match impostor {
-            Impostor::Wiped(_) if formed => {
+            Impostor::Wiped(_) if bootstrapped => {
                 // Before the others have bootstrapped, it is an initial member like any other.
                 let known = self.profile.nodes.iter().filter(|other| **other != id);
-                let known = known.filter_map(|other| identity(self, *other)?.formed).collect::<Vec<_>>();
+                let known =
+                    known.filter_map(|other| identity(self, *other)?.bootstrapped).collect::<Vec<_>>();
                 let own = identity(self, id).map(|identity| identity.incarnation);
-                let counts =
-                    known.iter().all(|formed| formed.members.iter().any(|m| Some(m.incarnation) == own));
+                let counts = known
+                    .iter()
+                    .all(|bootstrapped| bootstrapped.members.iter().any(|m| Some(m.incarnation) == own));
                 ensure(20, counts, || format!("node {id} was emptied, and takes part"))?;
                 self.impostors.remove(&id);
                 Ok(())
@@ -224,7 +230,7 @@ impl Run {
                 // The others bootstrapped with its old incarnation.
                 let lost = sent.first().map(|(_, message)| format!("{message:?}"));
                 ensure(20, lost.is_none(), || format!("node {id} was emptied, and sent {lost:?}"))?;
-                if !self.calm && self.is_formed_without(id) {
+                if !self.calm && self.is_bootstrapped_without(id) {
                     self.put_own_disk_back(id);
                 }
                 Ok(())
@@ -250,18 +256,20 @@ impl Run {
     /// Whether the cluster bootstrapped with this node's current incarnation.
     fn is_member_as_it_is(&self, id: u64) -> bool {
         let own = identity(self, id).map(|identity| identity.incarnation);
-        let formed = self.profile.nodes.iter().filter_map(|other| identity(self, *other)?.formed);
+        let bootstrapped = self.profile.nodes.iter().filter_map(|other| identity(self, *other)?.bootstrapped);
         own.is_some()
-            && formed.flat_map(|formed| formed.members).any(|m| m.node.0 == id && Some(m.incarnation) == own)
+            && bootstrapped
+                .flat_map(|bootstrapped| bootstrapped.members)
+                .any(|m| m.node.0 == id && Some(m.incarnation) == own)
     }
 
     /// Whether the cluster bootstrapped with another incarnation of this node.
-    fn is_formed_without(&self, id: u64) -> bool {
+    fn is_bootstrapped_without(&self, id: u64) -> bool {
         let own = identity(self, id).map(|identity| identity.incarnation);
         let others = self.profile.nodes.iter().filter(|other| **other != id);
-        others
-            .filter_map(|other| identity(self, *other)?.formed)
-            .any(|formed| formed.members.iter().any(|m| m.node.0 == id && Some(m.incarnation) != own))
+        others.filter_map(|other| identity(self, *other)?.bootstrapped).any(|bootstrapped| {
+            bootstrapped.members.iter().any(|m| m.node.0 == id && Some(m.incarnation) != own)
+        })
     }
 
     /// In the calm, rolls back the disk of a node that leads no partition to before its last acknowledgements. The

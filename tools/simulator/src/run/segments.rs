@@ -44,7 +44,7 @@ impl Segments {
 impl Run {
     /// Ends a node, removes or truncates one of its segments, starts it, checks the result, and restores the disk.
     pub(super) fn take_segment(&mut self, blow: Blow, id: u64) -> Verdict {
-        let settled = identity(self, id).is_some_and(|identity| identity.formed.is_some());
+        let settled = identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
         let runs = self.cluster.nodes.get(&id).is_some_and(|node| node.process.is_some());
         if !settled || !runs || self.impostors.contains_key(&id) {
             return Ok(());

@@ -219,7 +219,7 @@ impl Plan {
         let segment_bytes = std::fs::metadata(&finding.file).map_err(Failure::failed)?.len();
         let spares = names.iter().filter(|name| name.starts_with("free-") && name.ends_with(".wal")).count();
         let shard = dir.file_name().and_then(|name| name.to_str()?.strip_prefix("shard-")?.parse().ok());
-        let Some((shard, formed)) = shard.zip(identity.formed.as_ref()) else { return Ok(()) };
+        let Some((shard, bootstrapped)) = shard.zip(identity.bootstrapped.as_ref()) else { return Ok(()) };
         self.steps.push(Step::TruncateTail {
             file: finding.file.display().to_string(),
             offset: finding.offset,
@@ -229,7 +229,7 @@ impl Plan {
         });
         self.recovery = Some(Box::new(Recovery {
             options: Options {
-                cluster_tag: formed.cluster.tag(),
+                cluster_tag: bootstrapped.cluster.tag(),
                 segment_bytes,
                 spares: spares.clamp(1, tidelog_wal::SPARES_LIMIT),
                 single_voter: true,

@@ -21,7 +21,7 @@ struct Seen {
 #[derive(Clone, Debug)]
 pub struct Checker {
     /// The initial configuration.
-    formed: Configuration,
+    initial: Configuration,
     leaders: BTreeMap<Generation, u64>,
     leader_logs: BTreeMap<Generation, Vec<Position>>,
     votes: BTreeMap<(u64, Generation), NodeId>,
@@ -50,7 +50,7 @@ pub struct Checker {
 impl Checker {
     pub fn new(voters: u64, spares: u64) -> Checker {
         Checker {
-            formed: Configuration::new((1..=voters).map(NodeId).collect()),
+            initial: Configuration::new((1..=voters).map(NodeId).collect()),
             leaders: BTreeMap::new(),
             leader_logs: BTreeMap::new(),
             votes: BTreeMap::new(),
@@ -95,7 +95,9 @@ impl Checker {
     /// The configurations of a log, with their entries' indexes.
     fn configurations(&self, disk: &Disk) -> Vec<(Index, Configuration)> {
         let of = |entry: &Stored| Some((entry.meta.position.index, entry.reconfiguration()?.configuration));
-        core::iter::once((Index::ZERO, self.formed.clone())).chain(disk.log().iter().filter_map(of)).collect()
+        core::iter::once((Index::ZERO, self.initial.clone()))
+            .chain(disk.log().iter().filter_map(of))
+            .collect()
     }
 
     /// Returns the configuration under which this log's owner could commit, when `committed` was the last known
@@ -466,7 +468,7 @@ impl Checker {
                 let gone = Member { node: NodeId(to), added: packet.numbers.1 };
                 let changes = self.committed.range(..=by.index).rev();
                 let now = changes.filter_map(|(_, (entry, _))| entry.reconfiguration()).next();
-                let now = now.map_or(self.formed.clone(), |change| change.configuration);
+                let now = now.map_or(self.initial.clone(), |change| change.configuration);
                 let kept = now.member(gone.node) == Some(gone);
                 assert!(!kept, "invariant 15, {event}: {from} sends {gone:?} away, which {now:?} has");
             }

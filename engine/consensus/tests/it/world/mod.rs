@@ -124,7 +124,7 @@ pub struct World {
     pub installed: u64,
     /// A node whose disk loses nothing. With short logs, some node must know the removed entries' effects.
     pub sound: Option<u64>,
-    formed: Configuration,
+    initial: Configuration,
     /// The outcome of the last planned transfer that was asked for or aborted, and how many were aborted.
     pub transferred: String,
     pub aborted: u64,
@@ -181,7 +181,7 @@ impl World {
             recovered: 0,
             installed: 0,
             sound: None,
-            formed: Configuration::new((1..=voters).map(NodeId).collect()),
+            initial: Configuration::new((1..=voters).map(NodeId).collect()),
             transferred: String::new(),
             aborted: 0,
             blocked: BTreeMap::new(),
@@ -285,8 +285,8 @@ impl World {
     /// Starts a node from its disk.
     pub fn start(&mut self, id: u64) {
         let clock = self.clock(id);
-        let formed = self.formed.clone();
-        let spares = self.nodes.len() > formed.voters().len();
+        let initial = self.initial.clone();
+        let spares = self.nodes.len() > initial.voters().len();
         let node = self.nodes.get_mut(&id).unwrap();
         node.runs = true;
         if !node.holds() {
@@ -299,7 +299,7 @@ impl World {
         let config = Config {
             node: NodeId(id),
             partition: PartitionId(7),
-            configuration: formed,
+            configuration: initial,
             election_timeout: ELECTION,
             stall_timeout: STALL,
             heartbeat: HEARTBEAT,

@@ -32,7 +32,7 @@ pub struct Member {
 
 /// The cluster's id and initial members, as fixed at bootstrap.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Formed {
+pub struct Bootstrapped {
     /// Random name of the cluster.
     pub cluster: ClusterId,
     /// All initial members, ordered by node id.
@@ -82,7 +82,7 @@ pub struct Hello {
     /// The newest openings of the shard's WAL, in order.
     pub openings: Vec<Opening>,
     /// Set once the node is bootstrapped.
-    pub formed: Option<Formed>,
+    pub bootstrapped: Option<Bootstrapped>,
     /// The node's address and zone, or `None` until it listens.
     pub statement: Option<Statement>,
 }
@@ -216,10 +216,10 @@ pub enum Verdict {
     /// Both nodes are bootstrapped and know each other. The channel may carry messages.
     Established,
     /// One of the nodes is not bootstrapped yet. The connection stays open but carries nothing else.
-    Forming,
+    Bootstrapping,
 }
 
-impl Formed {
+impl Bootstrapped {
     /// The member that is `node`.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|m| m.node == node)
@@ -254,7 +254,7 @@ fn agree(own: &Hello, peer: &Hello) -> Result<(), HelloRefused> {
             return Err(HelloRefused::TooOld { node, theirs: speaks, ours: uses });
         }
     }
-    if let (Some(ours), Some(theirs)) = (&own.formed, &peer.formed)
+    if let (Some(ours), Some(theirs)) = (&own.bootstrapped, &peer.bootstrapped)
         && ours.cluster != theirs.cluster
     {
         return Err(HelloRefused::ClusterId { node });
@@ -280,15 +280,15 @@ impl Hello {
     /// introduction names neither the cluster's id nor a member's data directory: both would let a stranger impersonate
     /// a node. Only a node that waits to be admitted names its directory.
     pub fn introduction(&self) -> Hello {
-        let waits = self.joined && self.formed.is_none();
-        let named = waits || self.formed.is_some();
+        let waits = self.joined && self.bootstrapped.is_none();
+        let named = waits || self.bootstrapped.is_some();
         Hello {
             cluster_name: if named { self.cluster_name.clone() } else { String::new() },
             incarnation: if waits { self.incarnation } else { Incarnation(0) },
             process: 0,
             joined: waits,
             openings: Vec::new(),
-            formed: None,
+            bootstrapped: None,
             ..self.clone()
         }
     }
@@ -322,12 +322,14 @@ pub fn judge_newcomer(own: &Hello, peer: &Hello) -> Result<Option<Incarnation>, 
 pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<Verdict, HelloRefused> {
     agree(own, peer)?;
     let node = peer.node;
-    let known = |formed: &Formed, node: NodeId, incarnation: Incarnation| match formed.member(node) {
+    let known = |bootstrapped: &Bootstrapped, node: NodeId, incarnation: Incarnation| match bootstrapped
+        .member(node)
+    {
         Some(m) if m.incarnation == incarnation => Ok(()),
         _ => Err(HelloRefused::Incarnation { node }),
     };
-    if let Some(formed) = &own.formed {
-        if peer.joined && peer.formed.is_none() && !book.admits(node, peer.incarnation) {
+    if let Some(bootstrapped) = &own.bootstrapped {
+        if peer.joined && peer.bootstrapped.is_none() && !book.admits(node, peer.incarnation) {
             return Err(HelloRefused::NotAdmitted { node });
         }
         if !peer.joined {
@@ -335,33 +337,37 @@ pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<Verdict, H
             if !own.joined && !book.contains_key(&node) {
                 return Err(HelloRefused::UnknownNode { node });
             }
-            known(formed, node, peer.incarnation)?;
+            known(bootstrapped, node, peer.incarnation)?;
         }
         if book.is_replaced(node, peer.incarnation, peer.joined) {
             return Err(HelloRefused::Replaced { node });
         }
-    } else if peer.formed.is_none() && (own.joined || peer.joined) {
+    } else if peer.bootstrapped.is_none() && (own.joined || peer.joined) {
         return Err(HelloRefused::NotAdmitted { node: if peer.joined { node } else { own.node } });
     } else if !own.joined && !book.contains_key(&node) {
         return Err(HelloRefused::UnknownNode { node });
     }
-    if let Some(formed) = &peer.formed {
+    if let Some(bootstrapped) = &peer.bootstrapped {
         if !own.joined {
-            known(formed, own.node, own.incarnation)?;
+            known(bootstrapped, own.node, own.incarnation)?;
         }
         // An initial member that is not bootstrapped will make this list durable. So the list must name exactly the
         // configured members, and this very peer.
         if !peer.joined {
-            known(formed, node, peer.incarnation)?;
+            known(bootstrapped, node, peer.incarnation)?;
         }
-        if own.formed.is_none() && !own.joined {
-            known(formed, node, peer.incarnation)?;
-            if !formed.members.iter().map(|m| m.node).eq(book.iter().map(|(node, _)| node)) {
+        if own.bootstrapped.is_none() && !own.joined {
+            known(bootstrapped, node, peer.incarnation)?;
+            if !bootstrapped.members.iter().map(|m| m.node).eq(book.iter().map(|(node, _)| node)) {
                 return Err(HelloRefused::Members { node });
             }
         }
     }
-    Ok(if own.formed.is_some() && peer.formed.is_some() { Verdict::Established } else { Verdict::Forming })
+    Ok(if own.bootstrapped.is_some() && peer.bootstrapped.is_some() {
+        Verdict::Established
+    } else {
+        Verdict::Bootstrapping
+    })
 }
 
 #[cfg(test)]
@@ -375,7 +381,7 @@ mod tests {
     }
 
     /// Directory 100 + n belongs to initial member n. All others belong to joined nodes.
-    fn hello(node: u64, incarnation: u64, formed: bool) -> Hello {
+    fn hello(node: u64, incarnation: u64, bootstrapped: bool) -> Hello {
         let member = |n: u64| Member { node: NodeId(n), incarnation: Incarnation(100 + n) };
         Hello {
             cluster_name: "c".into(),
@@ -390,14 +396,15 @@ mod tests {
             feature_level: 1,
             heartbeat_ms: 50,
             joined: incarnation != 100 + node,
-            formed: formed.then(|| Formed { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
+            bootstrapped: bootstrapped
+                .then(|| Bootstrapped { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
             ..Hello::default()
         }
     }
 
     /// Returns the book of a cluster that has admitted these directories of a node, one after the other.
     fn book(node: u64, incarnations: &[u64]) -> AddressBook {
-        let (mut core, mut replaces) = (Core::founded([vec![NodeId(1)]], 1), None);
+        let (mut core, mut replaces) = (Core::bootstrap([vec![NodeId(1)]], 1), None);
         for incarnation in incarnations.iter().copied().map(Incarnation) {
             let statement = Statement { number: 1, address: address(node), zone: String::new() };
             let stated = Stated { node: NodeId(node), incarnation, joined: true, statement };
@@ -416,7 +423,7 @@ mod tests {
         let refused = |of: Result<Verdict, HelloRefused>| of.unwrap_err();
         let waits = hello(4, 44, false);
         assert_eq!(refused(judge(&own, &nobody, &waits)), HelloRefused::NotAdmitted { node: NodeId(4) });
-        assert_eq!(judge(&own, &book(4, &[44]), &waits), Ok(Verdict::Forming));
+        assert_eq!(judge(&own, &book(4, &[44]), &waits), Ok(Verdict::Bootstrapping));
         // The peer knows the cluster's id, so some node has admitted it.
         assert_eq!(judge(&own, &nobody, &hello(4, 44, true)), Ok(Verdict::Established));
         let replaced = refused(judge(&own, &book(4, &[44, 45]), &hello(4, 44, true)));
@@ -444,8 +451,8 @@ mod tests {
         for (own, peer) in [(&initial_member, &joins), (&joins, &initial_member)] {
             assert_eq!(judge(own, &nobody, peer), Err(HelloRefused::NotAdmitted { node: NodeId(3) }));
         }
-        assert_eq!(judge(&joins, &nobody, &hello(7, 77, true)), Ok(Verdict::Forming));
-        assert_eq!(judge(&initial_member, &nobody, &hello(2, 102, true)), Ok(Verdict::Forming));
+        assert_eq!(judge(&joins, &nobody, &hello(7, 77, true)), Ok(Verdict::Bootstrapping));
+        assert_eq!(judge(&initial_member, &nobody, &hello(2, 102, true)), Ok(Verdict::Bootstrapping));
         let stranger = HelloRefused::Incarnation { node: NodeId(2) };
         assert_eq!(judge(&initial_member, &nobody, &hello(2, 22, true)), Err(stranger));
     }
