@@ -126,7 +126,7 @@ pub use codec::DecodeError;
 pub use config::Config;
 pub use disk::{Disk, Health};
 pub use effects::{Effects, LogOp, LogOpKind, Outgoing, ReadOutcome, Trouble};
-pub use membership::{Change, ChangeRefused, Configuration, Member, Newcomer, Reconfiguration};
+pub use membership::{Change, ChangeRefused, Configuration, JoinedNode, Member, Reconfiguration};
 pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Refused};

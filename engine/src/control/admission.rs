@@ -7,14 +7,14 @@
 //! Clients are never told the name of a data directory, so a leader finds it out itself. The operator's
 //! command asks again until it is known.
 
-use super::view::newcomer_in;
+use super::view::joined_node_in;
 use super::{Nodes, ReplicaView};
-use crate::model::address_book::{AddressBook, NEWCOMERS_MAX, Stated};
+use crate::model::address_book::{AddressBook, JOINED_NODES_MAX, Stated};
 use crate::model::transport::{Introduced, NotFound};
 use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_consensus::Newcomer;
+use tidelog_consensus::JoinedNode;
 use tidelog_metadata::{Command, Map};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
@@ -68,7 +68,7 @@ impl Admission {
     /// Forgets the lookups of nodes that were admitted between two versions of the address book. Such a lookup may have
     /// found the directory that the admission replaced.
     pub(crate) fn follow_book(&mut self, before: &AddressBook, after: &AddressBook) {
-        self.sought.retain(|node, _| before.newcomer(*node) == after.newcomer(*node));
+        self.sought.retain(|node, _| before.joined_node(*node) == after.joined_node(*node));
     }
 
     /// Admits the node at an address to the cluster, and sets `action` if a step is due. The core carries the admission
@@ -96,7 +96,7 @@ impl Admission {
             Ok(stated) => stated,
             Err(NotFound { again, why }) => return refused(again, why),
         };
-        let found = stated.joined.then_some(Newcomer { node, incarnation: stated.incarnation });
+        let found = stated.joined.then_some(JoinedNode { node, incarnation: stated.incarnation });
         let Some(map) = map else {
             return Err(RequestError::unavailable(
                 UnavailableReason::Opening,
@@ -116,14 +116,14 @@ impl Admission {
             );
             return refused(false, why);
         }
-        if found != newcomer_in(map, node) || !is_member && !joins || map.leaves(node) && !replace {
+        if found != joined_node_in(map, node) || !is_member && !joins || map.leaves(node) && !replace {
             let replaces = map.register().get(node).map(|it| it.incarnation);
             *action = Some(AdmissionAction::Record(Command::Admit { stated, replaces }));
             return refused(true, format!("the consistent core is recording the admission of node {node}"));
         }
         // With an even number of voters, a vote is about to go to a learner.
         let is_seated = named.is_voter(node) || named.voters().len() % 2 == 1 || map.is_full(node);
-        match is_member && named.newcomer(node) == found && is_seated && core.has_stable_members() {
+        match is_member && named.joined_node(node) == found && is_seated && core.has_stable_members() {
             true => Ok(Reply::Reconfigured { position }),
             false => refused(
                 true,
@@ -183,7 +183,7 @@ impl Admission {
             return Ok(Stated { node, incarnation, joined: false, statement });
         }
         // A directory that is connected was admitted before, though a recovery of the core may have lost that.
-        let another = match nodes.book.newcomer(node) {
+        let another = match nodes.book.joined_node(node) {
             Some(known) => known.incarnation != incarnation,
             None => nodes.initial_directory(node).is_some(),
         };
@@ -194,7 +194,7 @@ impl Admission {
         }
         if !nodes.book.has_room_for(node) {
             return Err(never(format!(
-                "{NEWCOMERS_MAX} nodes of the cluster have joined it after its formation, and this version admits no more"
+                "{JOINED_NODES_MAX} nodes of the cluster have joined it after its formation, and this version admits no more"
             )));
         }
         Ok(Stated { node, incarnation, joined: true, statement })

@@ -2,12 +2,12 @@
 //!
 //! [`Moves`] decides which steps are due, and remembers what the others wait for. It does no I/O.
 
-use super::view::{newcomer_in, tag_in};
+use super::view::{joined_node_in, tag_in};
 use super::{Nodes, REPEAT_AFTER, ReplicaSet, ReplicaView};
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_consensus::{Change, ChangeRefused, Newcomer};
+use tidelog_consensus::{Change, ChangeRefused, JoinedNode};
 use tidelog_metadata::{Map, Members, Reason};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId, Position, filled};
 
@@ -39,12 +39,17 @@ pub(crate) struct MemberChange {
     now: Members,
     next: Members,
     /// The joined nodes whose data directories enter the configuration.
-    newcomers: Vec<Newcomer>,
+    joined_nodes: Vec<JoinedNode>,
 }
 
 impl MemberChange {
-    pub(super) fn new(partition: PartitionId, now: Members, next: Members, newcomers: Vec<Newcomer>) -> Self {
-        MemberChange { partition, now, next, newcomers }
+    pub(super) fn new(
+        partition: PartitionId,
+        now: Members,
+        next: Members,
+        joined_nodes: Vec<JoinedNode>,
+    ) -> Self {
+        MemberChange { partition, now, next, joined_nodes }
     }
 
     pub(crate) fn partition(&self) -> PartitionId {
@@ -59,7 +64,7 @@ impl MemberChange {
     /// The change as the protocol takes it.
     pub(crate) fn into_proposal(self) -> Change {
         let Members { voters, learners, .. } = self.next;
-        Change { expect: self.now.at.index, voters, learners, newcomers: self.newcomers, renews: true }
+        Change { expect: self.now.at.index, voters, learners, joined_nodes: self.joined_nodes, renews: true }
     }
 }
 
@@ -149,8 +154,9 @@ impl Moves {
             }
             let begins = come.iter().find(|node| !has_begun(node) && next.voters == now.voters);
             let is_new = |node: &NodeId| !now.has(*node) || now.directory(*node) != next.directory(*node);
-            let newcomers = next.all().filter(is_new).filter_map(|node| newcomer_in(map, node)).collect();
-            let step = MemberChange { partition, now, next, newcomers };
+            let joined_nodes =
+                next.all().filter(is_new).filter_map(|node| joined_node_in(map, node)).collect();
+            let step = MemberChange { partition, now, next, joined_nodes };
             match begins.filter(|_| is_large) {
                 Some(node) => {
                     let repairs = matches!(order.reason, Reason::Missing | Reason::Replaced(_));

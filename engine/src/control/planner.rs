@@ -2,7 +2,7 @@
 //! next orders. `tidelog-metadata` has the rules of placement; this module supplies them with the nodes that are up.
 
 use super::stalls::Stalls;
-use super::view::newcomer_in;
+use super::view::joined_node_in;
 use super::{Actions, MemberChange, NEVER, Nodes, REPEAT_AFTER, ReplicaView};
 use crate::request::WaitStatus;
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,7 +149,7 @@ fn next_members(
     // An admitted data directory begins as a learner. A lost one must first give up its vote.
     let named = core.replica.configuration();
     let is_due = |node: &NodeId| {
-        newcomer_in(map, *node).is_some_and(|newcomer| named.newcomer(*node) != Some(newcomer))
+        joined_node_in(map, *node).is_some_and(|joined_node| named.joined_node(*node) != Some(joined_node))
             && !(map.is_lost(now, *node) && now.voters.contains(node))
     };
     let admitted = map.joining().find(|node| !now.has(*node)).or_else(|| now.all().find(is_due));
@@ -157,8 +157,13 @@ fn next_members(
     seated.learners.extend(admitted.filter(|node| !now.has(*node)));
     let Seats { voters, learners } =
         if admitted.is_some() { seated } else { seats(map, &seated, come, &seen)? };
-    let newcomers = Vec::from_iter(admitted.and_then(|node| newcomer_in(map, node)));
-    Some(MemberChange::new(PartitionId::CORE, now.clone(), Members::new(voters, learners, |_| 0), newcomers))
+    let joined_nodes = Vec::from_iter(admitted.and_then(|node| joined_node_in(map, node)));
+    Some(MemberChange::new(
+        PartitionId::CORE,
+        now.clone(),
+        Members::new(voters, learners, |_| 0),
+        joined_nodes,
+    ))
 }
 
 /// Returns the command that records the statements which this node has adopted from members that are connected now.

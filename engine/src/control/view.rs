@@ -4,7 +4,7 @@ use super::PeerDirectories;
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::Bootstrapped;
 use crate::model::view::NodeView;
-use tidelog_consensus::{Configuration, Newcomer};
+use tidelog_consensus::{Configuration, JoinedNode};
 use tidelog_metadata::{Map, Members, directory_tag};
 use tidelog_types::{Clock, Generation, Incarnation, NodeId, PartitionId, Position};
 
@@ -92,11 +92,11 @@ impl<'a> Nodes<'a> {
 
 /// Returns the tag of the data directory with which a node is a member, or `None` if it is not one.
 pub(super) fn tag_in(configuration: &Configuration, node: NodeId) -> Option<u32> {
-    let directory = configuration.newcomer(node).map(|newcomer| newcomer.incarnation);
+    let directory = configuration.joined_node(node).map(|joined_node| joined_node.incarnation);
     configuration.member(node).map(|_| directory_tag(directory))
 }
 
 /// Returns the entry by which configurations name a node that was admitted after the bootstrap.
-pub(super) fn newcomer_in(map: &Map, node: NodeId) -> Option<Newcomer> {
-    Some(Newcomer { node, incarnation: map.directory(node)? })
+pub(super) fn joined_node_in(map: &Map, node: NodeId) -> Option<JoinedNode> {
+    Some(JoinedNode { node, incarnation: map.directory(node)? })
 }

@@ -17,12 +17,12 @@ pub use tidelog_metadata::{Stated, Statement};
 use crate::model::bootstrap::Hello;
 use crate::model::router;
 use std::collections::BTreeMap;
-use tidelog_consensus::Newcomer;
+use tidelog_consensus::JoinedNode;
 use tidelog_metadata::{Map, Register};
 use tidelog_types::{Address, Incarnation, NodeId, PartitionId, ShardId};
 
 /// The maximum number of joined nodes, whose data directories entered the cluster after its bootstrap.
-pub const NEWCOMERS_MAX: usize = 64;
+pub const JOINED_NODES_MAX: usize = 64;
 /// The maximum number of nodes with a statement in the book, and of nodes that a hello names.
 pub const KNOWN_MAX: usize = 160;
 /// The maximum number of leads for one node. A new lead replaces the oldest.
@@ -175,7 +175,7 @@ impl AddressBook {
             && address.port() != 0
             && !self.candidates(node).contains(address)
             && self.register.get(node).is_none_or(|it| !it.left)
-            && (self.leads.len() < NEWCOMERS_MAX || self.leads.contains_key(&node))
+            && (self.leads.len() < JOINED_NODES_MAX || self.leads.contains_key(&node))
     }
 
     /// The adopted statement of a node, of whichever data directory.
@@ -263,14 +263,14 @@ impl AddressBook {
     }
 
     /// The admitted data directory of a node, if the cluster was not bootstrapped with it.
-    pub fn newcomer(&self, node: NodeId) -> Option<Newcomer> {
-        self.register.directory(node).map(|incarnation| Newcomer { node, incarnation })
+    pub fn joined_node(&self, node: NodeId) -> Option<JoinedNode> {
+        self.register.directory(node).map(|incarnation| JoinedNode { node, incarnation })
     }
 
     /// Whether the node may join: either the limit on joined nodes is not reached, or it has joined already.
     pub(crate) fn has_room_for(&self, node: NodeId) -> bool {
-        let newcomers = self.register.iter().filter(|(_, it)| it.joined && !it.left);
-        newcomers.count() < NEWCOMERS_MAX || self.newcomer(node).is_some()
+        let joined_nodes = self.register.iter().filter(|(_, it)| it.joined && !it.left);
+        joined_nodes.count() < JOINED_NODES_MAX || self.joined_node(node).is_some()
     }
 
     /// Whether the core has admitted this directory as that of a joined node.

@@ -299,7 +299,7 @@ impl Hello {
 ///
 /// # Errors
 /// The reason why the node cannot be admitted.
-pub fn judge_newcomer(own: &Hello, peer: &Hello) -> Result<Option<Incarnation>, HelloRefused> {
+pub fn judge_joined_node(own: &Hello, peer: &Hello) -> Result<Option<Incarnation>, HelloRefused> {
     if !peer.joined {
         // Only a node of a bootstrapped cluster sends the cluster name.
         return match peer.cluster_name.is_empty() {

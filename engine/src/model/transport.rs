@@ -3,7 +3,7 @@
 //! The network crate implements it. A node that is alone uses [`NoTransport`].
 
 use crate::config::Config;
-use crate::model::address_book::{AddressBook, NEWCOMERS_MAX, Stated, Statement};
+use crate::model::address_book::{AddressBook, JOINED_NODES_MAX, Stated, Statement};
 use crate::model::bootstrap::Hello;
 use crate::model::openings::PeerOpenings;
 pub use crate::model::router::{PeerShard, owner, share_partition};
@@ -27,7 +27,7 @@ const PEER_CONNECTIONS_MAX: usize = 6;
 /// peers', which have slots of their own.
 pub fn connections_max(config: &Config) -> usize {
     let limits = &config.limits;
-    let peers = (config.cluster.nodes.len().saturating_sub(1) + NEWCOMERS_MAX) * PEER_CONNECTIONS_MAX;
+    let peers = (config.cluster.nodes.len().saturating_sub(1) + JOINED_NODES_MAX) * PEER_CONNECTIONS_MAX;
     limits.client_connections + limits.unspoken_connections + REFUSED_CONNECTIONS_MAX + peers
 }
 

@@ -233,9 +233,9 @@ impl PartitionReplica {
         records: Vec<Bytes>,
     ) -> bool {
         // A partition's initial replicas are on the original directories of the initial members.
-        let newcomer = || self.replica.configuration().newcomer(to.node);
-        let newcomer = if to.added == Position::ZERO { None } else { newcomer() };
-        let directory = newcomer.map_or(Incarnation(0), |newcomer| newcomer.incarnation);
+        let joined_node = || self.replica.configuration().joined_node(to.node);
+        let joined_node = if to.added == Position::ZERO { None } else { joined_node() };
+        let directory = joined_node.map_or(Incarnation(0), |joined_node| joined_node.incarnation);
         let ends = Ends { from: self.replica.member().added, to: to.added, directory };
         let message = PeerMessage { partition: self.id, ends, message, records };
         cx.transport.send(to.node, message)

@@ -656,9 +656,13 @@ impl PartitionReplica {
     ) {
         let now = self.replica.configuration();
         let come = voters.iter().chain(&learners).filter(|node| now.member(**node).is_none());
-        let newcomers = come.filter_map(|node| cx.addresses.newcomer(*node)).collect();
+        let joined_nodes = come.filter_map(|node| cx.addresses.joined_node(*node)).collect();
         // A refusal has already been sent as the answer.
-        _ = self.change_members(cx, origin, &Change { expect, voters, learners, newcomers, renews: false });
+        _ = self.change_members(
+            cx,
+            origin,
+            &Change { expect, voters, learners, joined_nodes, renews: false },
+        );
     }
 
     /// Proposes a change of the members. The answer is sent when the new configuration is committed.

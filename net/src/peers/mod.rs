@@ -20,7 +20,7 @@ use searches::{AGAIN, AGAIN_CONNECTED, Search, Searches, not_found};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::bootstrap::{Hello, HelloRefused, Verdict, judge, judge_newcomer};
+use tidelog::internal::bootstrap::{Hello, HelloRefused, Verdict, judge, judge_joined_node};
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
     Event, Expelled, Introduced, Learned, NotFound, PeerMessage, PeerShard, Queue, ShardHeartbeat, owner,
@@ -1013,7 +1013,7 @@ impl PeerNetwork {
         hello: &Hello,
     ) {
         let Some(own) = &self.hello else { return };
-        let found = match (judge_newcomer(own, hello), hello.statement.clone()) {
+        let found = match (judge_joined_node(own, hello), hello.statement.clone()) {
             _ if node != hello.node => Err(format!("node {} answers there, not node {node}", hello.node)),
             (Err(refused), _) => Err(refused.to_string()),
             (Ok(waits), Some(statement)) if statement.address == *address && hello.shard == 0 => {

@@ -45,9 +45,9 @@ impl Members {
         let [voters, outgoing, learners] = [list(&mut numbers)?, list(&mut numbers)?, list(&mut numbers)?];
         let count = numbers.next()?;
         let added: Vec<u64> = numbers.by_ref().take(usize::try_from(3 * count.min(128)).ok()?).collect();
-        let newcomers = numbers.next()?;
+        let joined_nodes = numbers.next()?;
         let left = numbers.count() as u64;
-        if !rest.is_empty() || added.len() as u64 != 3 * count || left != 2 * newcomers || head[0] != 1 {
+        if !rest.is_empty() || added.len() as u64 != 3 * count || left != 2 * joined_nodes || head[0] != 1 {
             return None;
         }
         let named = |nodes: Vec<u64>| {

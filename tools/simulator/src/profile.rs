@@ -90,7 +90,7 @@ pub(crate) struct Profile {
     /// Whether the members of partitions change.
     pub(crate) moves: bool,
     /// A node that joins after the faults. It is not in `nodes` until then.
-    pub(crate) newcomer: Option<u64>,
+    pub(crate) joined_node: Option<u64>,
     /// Nodes that a scenario lets join. No other node's configuration names them.
     pub(crate) later_nodes: Vec<u64>,
     /// Whether the nodes of a scenario know each other by host names.
@@ -174,7 +174,7 @@ impl Profile {
             disk_bytes: None,
             shards: Vec::new(),
             moves: false,
-            newcomer: None,
+            joined_node: None,
             later_nodes: Vec::new(),
             host_names: false,
             hand_overs: false,
@@ -191,7 +191,7 @@ impl Profile {
         }
         profile.moves = !profile.liar && replication >= 2 && random.coin();
         profile.hand_overs = random.coin();
-        profile.newcomer = (profile.takes_new_nodes() && random.coin()).then_some(count + 1);
+        profile.joined_node = (profile.takes_new_nodes() && random.coin()).then_some(count + 1);
         // Use a separate random stream, so that the other draws do not depend on these.
         let mut random = Random::new(random.clone().bits() ^ 0x5AAD);
         if !profile.liar && random.below(4) == 0 {
@@ -285,7 +285,7 @@ impl Profile {
             leases: None,
             wild_clocks: None,
             moves: false,
-            newcomer: None,
+            joined_node: None,
             embedded: false,
             ..Profile::draw(random)
         }
@@ -384,7 +384,7 @@ impl Profile {
     /// All nodes that there will be.
     pub(crate) fn all_nodes(&self) -> impl Iterator<Item = u64> {
         let later = self.later_nodes.iter().copied().filter(|node| !self.nodes.contains(node));
-        self.nodes.iter().copied().chain(self.newcomer).chain(later)
+        self.nodes.iter().copied().chain(self.joined_node).chain(later)
     }
 
     /// Where each node of the cluster listens.
@@ -483,7 +483,7 @@ impl Profile {
     /// A node's settings.
     pub(crate) fn options(&self, node: u64, world: &World) -> Options {
         let mut nodes = self.addresses(world);
-        if self.newcomer == Some(node) || self.later_nodes.contains(&node) {
+        if self.joined_node == Some(node) || self.later_nodes.contains(&node) {
             nodes.push((NodeId(node), world.address(node, PORT)));
         }
         Options {

@@ -8,10 +8,10 @@ mod consistent_core;
 mod focus;
 mod hostile;
 mod identity;
+mod joined_node;
 mod lone_tail;
 mod lost_quorum;
 mod members;
-mod newcomer;
 mod replaced;
 #[cfg(test)]
 mod scenario;

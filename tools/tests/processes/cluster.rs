@@ -81,7 +81,7 @@ impl Cluster {
     }
 
     /// Writes the configuration of one more node, which is not an initial member.
-    pub(crate) fn prepare_newcomer(&mut self) -> u64 {
+    pub(crate) fn prepare_joined_node(&mut self) -> u64 {
         let id = self.places.len() as u64 + 1;
         let (address, first) = (free_address(), self.place(1));
         let place = Place {

@@ -39,7 +39,7 @@ fn partitions_follow_nodes_that_come_and_go() {
     assert_eq!(explained["partition"], partition.get(), "all programs agree");
     client.append(partition, "before").wait().expect("it is appended");
 
-    let fourth = cluster.prepare_newcomer();
+    let fourth = cluster.prepare_joined_node();
     cluster.begin_joining(fourth);
     let address = cluster.address(fourth).to_string();
     let forecast = |cluster: &Cluster, args: &[&str]| {

@@ -129,7 +129,7 @@ fn what_cannot_join_says_why() {
     add(&cluster, 4, &address).refused(1, &[&format!("node {follower} answers there, not node 4")]);
 
     // The id is that of a node that runs.
-    let fourth = cluster.prepare_newcomer();
+    let fourth = cluster.prepare_joined_node();
     let own = cluster.place(fourth).clone();
     let (as_4, taken) = (format!("id = {fourth}\n"), format!("id = {follower}\n"));
     let entry = |id: u64| format!("{{ id = {id}, address = \"{}\" }}", cluster.address(id));
@@ -144,7 +144,7 @@ fn what_cannot_join_says_why() {
     std::fs::remove_dir_all(&own.data).expect("it is removed");
 
     // Another cluster's name.
-    let fifth = cluster.prepare_newcomer();
+    let fifth = cluster.prepare_joined_node();
     cluster.place(fifth).edit("\"acceptance\"", "\"other\"");
     cluster.begin_joining(fifth);
     cluster.node(fifth).wait_waiting(&["belongs to the cluster", "correct [cluster] name"]);

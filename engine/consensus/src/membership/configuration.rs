@@ -20,7 +20,7 @@
 //! A learner whose data directory is lost is replaced by a new directory of its node in one step. The replica on the
 //! new directory is another member. A voter must become a learner first.
 
-use super::newcomer::{self, Newcomer};
+use super::joined_node::{self, JoinedNode};
 use crate::codec::{DecodeError, Input, put};
 use crate::quorum;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
@@ -61,7 +61,7 @@ pub struct Configuration {
     /// For each member that an entry added, that entry.
     added: Vec<(NodeId, Position)>,
     /// The added members that are on joined nodes, in ascending order.
-    newcomers: Vec<Newcomer>,
+    joined_nodes: Vec<JoinedNode>,
 }
 
 impl Configuration {
@@ -72,8 +72,8 @@ impl Configuration {
     pub fn new(voters: Vec<NodeId>) -> Configuration {
         assert!((1..=VOTERS_MAX).contains(&voters.len()), "1..={VOTERS_MAX} voters, not {}", voters.len());
         assert!(voters.is_sorted_by(|a, b| a < b), "voters are sorted and distinct");
-        let newcomers = Vec::new();
-        Configuration { voters, outgoing: Vec::new(), learners: Vec::new(), added: Vec::new(), newcomers }
+        let joined_nodes = Vec::new();
+        Configuration { voters, outgoing: Vec::new(), learners: Vec::new(), added: Vec::new(), joined_nodes }
     }
 
     /// Returns the configuration of the entry `at` that changes the members to `voters` and `learners`, each in
@@ -84,33 +84,33 @@ impl Configuration {
 
     /// Like `changed`, for members on joined nodes.
     ///
-    /// `newcomers` names the data directories of joined nodes. It is needed for nodes that are not members yet, and for
+    /// `joined_nodes` names the data directories of joined nodes. It is needed for nodes that are not members yet, and for
     /// learners whose data directory is replaced. A directory that is named for a voter has no effect.
     pub fn changed_with(
         &self,
         at: Position,
         voters: &[NodeId],
         learners: &[NodeId],
-        newcomers: &[Newcomer],
+        joined_nodes: &[JoinedNode],
     ) -> Configuration {
         let outgoing = if voters == self.voters { Vec::new() } else { self.voters.clone() };
         let (added, named) = (Vec::new(), Vec::new());
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
-        let mut next = Configuration { voters, outgoing, learners, added, newcomers: named };
+        let mut next = Configuration { voters, outgoing, learners, added, joined_nodes: named };
         for node in next.members() {
-            let (before, known) = (self.member(node), self.newcomer(node));
-            let told = newcomers.iter().find(|newcomer| newcomer.node == node).copied();
+            let (before, known) = (self.member(node), self.joined_node(node));
+            let told = joined_nodes.iter().find(|joined_node| joined_node.node == node).copied();
             let same =
                 told.is_none_or(|told| known.is_some_and(|known| known.incarnation == told.incarnation));
             let gives_way = !same && self.is_learner(node) && next.is_learner(node);
-            let (added, newcomer) = match before {
+            let (added, joined_node) = match before {
                 Some(member) if !gives_way => (member.added, known),
                 _ => (at, told),
             };
             if added != Position::ZERO {
                 next.added.push((node, added));
             }
-            next.newcomers.extend(newcomer);
+            next.joined_nodes.extend(joined_node);
         }
         next
     }
@@ -120,7 +120,7 @@ impl Configuration {
         let mut next = Configuration { outgoing: Vec::new(), ..self.clone() };
         let members = next.members();
         next.added.retain(|(node, _)| members.contains(node));
-        next.newcomers.retain(|newcomer| members.contains(&newcomer.node));
+        next.joined_nodes.retain(|joined_node| members.contains(&joined_node.node));
         next
     }
 
@@ -133,7 +133,7 @@ impl Configuration {
         for member in next.members() {
             let added = if member == node { Some(at) } else { self.member(member).map(|kept| kept.added) };
             next.added.extend(added.filter(|added| *added != Position::ZERO).map(|added| (member, added)));
-            next.newcomers.extend(self.newcomer(member));
+            next.joined_nodes.extend(self.joined_node(member));
         }
         next
     }
@@ -147,7 +147,8 @@ impl Configuration {
     /// Whether `next` may directly follow this configuration. If so, every majority of one intersects every majority of
     /// the other.
     pub fn leads_to(&self, next: &Configuration) -> bool {
-        let directory = |of: &Configuration, node| of.newcomer(node).map(|newcomer| newcomer.incarnation);
+        let directory =
+            |of: &Configuration, node| of.joined_node(node).map(|joined_node| joined_node.incarnation);
         let kept = |member: &Member| match self.member(member.node) {
             None => true,
             Some(before) if before.added == member.added => {
@@ -155,7 +156,7 @@ impl Configuration {
             }
             Some(before) => {
                 let learns = self.is_learner(member.node) && next.is_learner(member.node);
-                learns && before.added < member.added && next.newcomer(member.node).is_some()
+                learns && before.added < member.added && next.joined_node(member.node).is_some()
             }
         };
         let decides = if next.is_joint() {
@@ -197,13 +198,13 @@ impl Configuration {
     }
 
     /// The members on joined nodes, in ascending order.
-    pub fn newcomers(&self) -> &[Newcomer] {
-        &self.newcomers
+    pub fn joined_nodes(&self) -> &[JoinedNode] {
+        &self.joined_nodes
     }
 
     /// Returns the data directory of a member on a joined node.
-    pub fn newcomer(&self, node: NodeId) -> Option<Newcomer> {
-        self.newcomers.iter().find(|newcomer| newcomer.node == node).copied()
+    pub fn joined_node(&self, node: NodeId) -> Option<JoinedNode> {
+        self.joined_nodes.iter().find(|joined_node| joined_node.node == node).copied()
     }
 
     /// Returns the member on `node`, if there is one.
@@ -266,8 +267,8 @@ impl Configuration {
             put(out, added.index.0);
             put(out, added.generation.0);
         }
-        put(out, self.newcomers.len() as u64);
-        self.newcomers.iter().for_each(|newcomer| newcomer.encode(out));
+        put(out, self.joined_nodes.len() as u64);
+        self.joined_nodes.iter().for_each(|joined_node| joined_node.encode(out));
     }
 
     /// Decodes a configuration.
@@ -288,12 +289,12 @@ impl Configuration {
             let node = NodeId(input.number()?);
             added.push((node, Position::new(Index(input.number()?), Generation(input.number()?))));
         }
-        let count = input.count(8 * newcomer::NUMBERS)?;
-        let newcomers = (0..count).map(|_| Newcomer::decode(input)).collect::<Result<_, _>>()?;
-        let read = Configuration { voters, outgoing, learners, added, newcomers };
+        let count = input.count(8 * joined_node::NUMBERS)?;
+        let joined_nodes = (0..count).map(|_| JoinedNode::decode(input)).collect::<Result<_, _>>()?;
+        let read = Configuration { voters, outgoing, learners, added, joined_nodes };
         let came = |node: NodeId| read.added.iter().any(|(added, _)| *added == node);
-        let named = read.newcomers.is_sorted_by(|a, b| a.node < b.node)
-            && read.newcomers.iter().all(|newcomer| came(newcomer.node));
+        let named = read.joined_nodes.is_sorted_by(|a, b| a.node < b.node)
+            && read.joined_nodes.iter().all(|joined_node| came(joined_node.node));
         let numbers = read.added.is_sorted_by(|a, b| a.0 < b.0)
             && read
                 .added
@@ -342,7 +343,7 @@ mod tests {
         (some(1, VOTERS_MAX), some(1, VOTERS_MAX), some(0, 3), any::<bool>()).prop_map(
             |(voters, outgoing, learners, joint)| {
                 let outgoing = if joint { outgoing } else { Vec::new() };
-                Configuration { voters, outgoing, learners, added: Vec::new(), newcomers: Vec::new() }
+                Configuration { voters, outgoing, learners, added: Vec::new(), joined_nodes: Vec::new() }
             },
         )
     }
@@ -423,7 +424,7 @@ mod tests {
                 outgoing,
                 learners: Vec::new(),
                 added: Vec::new(),
-                newcomers: Vec::new(),
+                joined_nodes: Vec::new(),
             };
             let sets = || 0..1u64 << n.max(k + m);
             let within = |set: u64| move |node: NodeId| set >> node.0 & 1 == 1;
@@ -441,10 +442,10 @@ mod tests {
     /// 4 and 5, which never had it, deny it. Under the configuration at the entry their denials do not count.
     #[test]
     fn newcomers_do_not_deny_what_was_committed_before_they_came() {
-        let newcomers = |node: NodeId| node.0 >= 4;
-        assert!(!Configuration::new(nodes(1..=3)).is_denied(newcomers));
+        let joined_nodes = |node: NodeId| node.0 >= 4;
+        assert!(!Configuration::new(nodes(1..=3)).is_denied(joined_nodes));
         let joint = Configuration::new(nodes(1..=3)).changed(at(9), &nodes(3..=5), &[]);
-        assert!(joint.is_denied(newcomers), "an entry of the joint configuration needed one of them");
+        assert!(joint.is_denied(joined_nodes), "an entry of the joint configuration needed one of them");
         assert!(!joint.is_denied(|node| node.0 <= 2), "and the outgoing voters alone deny nothing");
     }
 
@@ -473,28 +474,28 @@ mod tests {
         assert!(!all.leads_to(&again), "the earlier replica has to leave first");
     }
 
-    fn newcomer(node: u64, incarnation: u64) -> Newcomer {
-        Newcomer { node: NodeId(node), incarnation: Incarnation(incarnation) }
+    fn joined_node(node: u64, incarnation: u64) -> JoinedNode {
+        JoinedNode { node: NodeId(node), incarnation: Incarnation(incarnation) }
     }
 
     #[test]
     fn a_lost_directory_gives_way_once_it_has_no_vote() {
         let (all, two, three) = (nodes(1..=3), nodes(1..=2), nodes([3]));
         let start = Configuration::new(all.clone());
-        let other = [newcomer(3, 77)];
+        let other = [joined_node(3, 77)];
         assert_eq!(start.changed_with(at(5), &all, &[], &other), start, "a voter keeps its directory");
         let demoted = start.changed(at(5), &two, &three).left();
         assert!(demoted.names(Member::initial(NodeId(3))));
         let replaced = demoted.changed_with(at(7), &two, &three, &other);
         assert!(demoted.leads_to(&replaced) && !replaced.names(Member::initial(NodeId(3))));
         assert_eq!(replaced.member(NodeId(3)), Some(Member { node: NodeId(3), added: at(7) }));
-        assert_eq!(replaced.newcomers(), other);
+        assert_eq!(replaced.joined_nodes(), other);
         // The node keeps its directory when it becomes a voter again. The directory is dropped when it leaves.
         let voting = replaced.changed(at(9), &all, &[]).left();
-        assert_eq!((voting.newcomers(), voting.voters()), (&other[..], &all[..]));
-        assert_eq!(voting.changed(at(12), &two, &[]).left().newcomers(), []);
+        assert_eq!((voting.joined_nodes(), voting.voters()), (&other[..], &all[..]));
+        assert_eq!(voting.changed(at(12), &two, &[]).left().joined_nodes(), []);
         // Neither another directory under the same replica number nor a replaced voter is a valid successor.
-        let same_number = Configuration { newcomers: vec![newcomer(3, 78)], ..replaced.clone() };
+        let same_number = Configuration { joined_nodes: vec![joined_node(3, 78)], ..replaced.clone() };
         assert!(!replaced.leads_to(&same_number));
         let voter = Configuration { added: vec![(NodeId(3), at(12))], ..voting.clone() };
         assert!(!voting.leads_to(&voter));
@@ -505,10 +506,10 @@ mod tests {
         fn newcomers_come_back_from_their_bytes(
             ids in proptest::collection::btree_set(10u64..40, 1..20),
         ) {
-            let named: Vec<_> = ids.iter().map(|id| newcomer(*id, id + 1)).collect();
+            let named: Vec<_> = ids.iter().map(|id| joined_node(*id, id + 1)).collect();
             let voters = nodes(1..=3);
             let of = Configuration::new(voters.clone()).changed_with(at(4), &voters, &nodes(ids), &named);
-            prop_assert_eq!(of.newcomers(), &named);
+            prop_assert_eq!(of.joined_nodes(), &named);
             let mut bytes = Vec::new();
             of.encode(&mut bytes);
             prop_assert_eq!(Configuration::decode(&mut Input::new(&bytes)), Ok(of));

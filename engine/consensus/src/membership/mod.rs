@@ -7,12 +7,12 @@
 //! logs, generations or time.
 
 mod configuration;
-mod newcomer;
+mod joined_node;
 mod per_node;
 mod reconfiguration;
 
 pub use configuration::{Configuration, Member};
-pub use newcomer::Newcomer;
+pub use joined_node::JoinedNode;
 pub(crate) use per_node::PerNode;
 pub use reconfiguration::{Change, ChangeRefused, Reconfiguration};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! `docs/formats/record.md` has the table.
 
-use super::{Configuration, Newcomer};
+use super::{Configuration, JoinedNode};
 use crate::codec::{DecodeError, Input, put};
 use tidelog_types::{Generation, Index, NodeId, Position};
 
@@ -70,7 +70,7 @@ pub struct Change {
     /// The desired learners.
     pub learners: Vec<NodeId>,
     /// The members on joined nodes, as [`Configuration::changed`] needs them.
-    pub newcomers: Vec<Newcomer>,
+    pub joined_nodes: Vec<JoinedNode>,
     /// Whether to create a new configuration even if the members stay the same, so that no other change can follow the
     /// old one.
     pub renews: bool,
@@ -168,11 +168,11 @@ mod tests {
 
     #[test]
     fn newcomers_come_back_and_unknown_numbers_are_refused() {
-        let newcomer = Newcomer { node: NodeId(6), incarnation: tidelog_types::Incarnation(66) };
+        let joined_node = JoinedNode { node: NodeId(6), incarnation: tidelog_types::Incarnation(66) };
         let at = Position::new(Index(12), Generation(2));
         let Reconfiguration { configuration, .. } = sample();
         let (voters, learners) = (configuration.voters().to_vec(), [NodeId(1), NodeId(5), NodeId(6)]);
-        let configuration = configuration.left().changed_with(at, &voters, &learners, &[newcomer]);
+        let configuration = configuration.left().changed_with(at, &voters, &learners, &[joined_node]);
         let with = Reconfiguration { configuration, ..sample() };
         let mut bytes = with.encode();
         assert_eq!(Reconfiguration::decode(&bytes), Ok(with));

@@ -94,7 +94,7 @@ impl Replica {
         change: &Change,
         effects: &mut Effects,
     ) -> Result<Position, ChangeRefused> {
-        let Change { expect, ref voters, ref learners, ref newcomers, renews } = *change;
+        let Change { expect, ref voters, ref learners, ref joined_nodes, renews } = *change;
         let State::Leader(leader) = &self.state else {
             return Err(ChangeRefused::NotLeader { hint: self.contact.leader() });
         };
@@ -107,10 +107,10 @@ impl Replica {
             return Err(ChangeRefused::Underway { index: at.index });
         }
         let next = Position::new(self.log.last().index.next(), self.generation);
-        let next = now.changed_with(next, voters, learners, newcomers);
-        if newcomers
+        let next = now.changed_with(next, voters, learners, joined_nodes);
+        if joined_nodes
             .iter()
-            .any(|told| next.member(told.node).is_some() && next.newcomer(told.node) != Some(*told))
+            .any(|told| next.member(told.node).is_some() && next.joined_node(told.node) != Some(*told))
         {
             return Err(ChangeRefused::Invalid(VOTES));
         }

@@ -284,7 +284,7 @@ fn play(events: Vec<Event>) -> Replica {
                 let learners = if learner { vec![NodeId(4)] } else { Vec::new() };
                 let voters = vec![NodeId(1), NodeId(2), NodeId(if learner { 3 } else { 4 })];
                 let expect = replica.log().configured_at().index;
-                let change = Change { expect, voters, learners, newcomers: Vec::new(), renews: false };
+                let change = Change { expect, voters, learners, joined_nodes: Vec::new(), renews: false };
                 let _ = replica.change(clock, &change, &mut effects);
             }
             Event::Read => {

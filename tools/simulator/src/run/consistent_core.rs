@@ -165,8 +165,9 @@ mod tests {
     #[test]
     fn partitions_follow_the_nodes() {
         for seed in 61..64 {
-            let shape =
-                |profile: &mut crate::profile::Profile| (profile.partitions, profile.newcomer) = (6, Some(4));
+            let shape = |profile: &mut crate::profile::Profile| {
+                (profile.partitions, profile.joined_node) = (6, Some(4))
+            };
             let mut run = Run::calmed(seed, shape);
             run.cluster.joined.insert(4);
             run.profile.nodes.push(4);
@@ -192,7 +193,7 @@ mod tests {
     /// Three nodes with every partition, and node 4 with none.
     fn with_an_empty_node(seed: u64, partitions: u64) -> Run {
         let shape = |profile: &mut crate::profile::Profile| {
-            (profile.partitions, profile.newcomer) = (partitions, Some(4));
+            (profile.partitions, profile.joined_node) = (partitions, Some(4));
         };
         let mut run = Run::calmed(seed, shape);
         run.workload.command_core(&Command::Freeze(true));

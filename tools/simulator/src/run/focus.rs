@@ -62,7 +62,7 @@ impl Focus {
         match self {
             Focus::None => true,
             Focus::Members => profile.moves && profile.nodes.len() >= 4,
-            Focus::LostMajority => profile.can_lose_a_majority() && profile.newcomer.is_none(),
+            Focus::LostMajority => profile.can_lose_a_majority() && profile.joined_node.is_none(),
             Focus::Damage => profile.replication >= 3,
             Focus::LoneTail => {
                 let one_shard = profile.nodes.iter().all(|node| profile.shards_of(*node) == 1);

@@ -25,7 +25,7 @@ impl World {
             expect,
             voters: nodes(voters),
             learners: nodes(learners),
-            newcomers: Vec::new(),
+            joined_nodes: Vec::new(),
             renews: false,
         };
         self.input(id, &[], |replica, clock, effects| replica.change(clock, &change, effects))

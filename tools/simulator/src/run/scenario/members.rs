@@ -486,7 +486,7 @@ fn a_leader_copies_only_two_large_partitions_to_a_node_at_a_time() {
             s.until(PATIENCE, "all partitions are copied", || {
                 let run = s.run.borrow();
                 let led = || all().filter_map(|partition| run.cluster.replica(1, partition));
-                let begun = || led().filter(|it| it.configuration().newcomer(NodeId(3)).is_some());
+                let begun = || led().filter(|it| it.configuration().joined_node(NodeId(3)).is_some());
                 let lags = |peer: tidelog_consensus::Peer| peer.node.0 == 3 && peer.matched < Index(10);
                 most = most.max(begun().filter(|it| it.followers().any(lags)).count());
                 begun().filter(|it| it.voters().len() == 3).count() == 4

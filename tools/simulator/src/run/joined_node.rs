@@ -7,7 +7,7 @@ use crate::checkers::Verdict;
 
 impl Run {
     pub(super) fn add_a_node(&mut self) -> Verdict {
-        let Some(id) = self.profile.newcomer else { return Ok(()) };
+        let Some(id) = self.profile.joined_node else { return Ok(()) };
         self.cluster.joined.insert(id);
         self.profile.nodes.push(id);
         self.boot(id)?;
@@ -24,7 +24,8 @@ mod tests {
     #[test]
     fn a_node_that_was_no_founder_gets_its_share() {
         for seed in 51..55 {
-            let mut run = Run::calmed(seed, |profile| (profile.partitions, profile.newcomer) = (2, Some(4)));
+            let mut run =
+                Run::calmed(seed, |profile| (profile.partitions, profile.joined_node) = (2, Some(4)));
             run.add_a_node().unwrap();
             run.converge().unwrap();
             run.stop_all().unwrap();
