@@ -222,7 +222,7 @@ impl Transport for NetTransport {
         self.peers.note_durable(epoch, batch);
     }
 
-    fn barred(&mut self, io: &mut dyn Io) {
+    fn excluded(&mut self, io: &mut dyn Io) {
         self.peers.exclude_self(io, &mut self.connections);
     }
 

@@ -46,7 +46,7 @@ impl Transport for Desk {
     fn remember(&mut self, _: PeerOpenings) {}
     fn introduce(&mut self, _: &mut dyn Io, _: Hello) {}
     fn note_durable(&mut self, _: u64, _: u64) {}
-    fn barred(&mut self, _: &mut dyn tidelog_io::Io) {}
+    fn excluded(&mut self, _: &mut dyn tidelog_io::Io) {}
     fn accuse(&mut self, _: &mut dyn tidelog_io::Io, _: NodeId, _: PartitionId, _: &str) {}
     fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
     fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::Address) {}

@@ -120,7 +120,7 @@ pub enum Trouble {
         end: Index,
     },
     /// This replica has lost entries that it had confirmed. The node must exclude itself, durably.
-    Barred {
+    Excluded {
         /// The entry that it had confirmed.
         confirmed: Position,
     },

@@ -326,8 +326,8 @@ pub struct PartitionStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_recovery: bool,
     /// The replica is excluded: it neither votes nor confirms, because its node has lost entries that it had confirmed.
-    #[serde(default)]
-    pub barred: bool,
+    #[serde(default, rename = "barred")]
+    pub excluded: bool,
     /// Refused messages: those that no correct peer sends, and those of generations that no election
     /// explains.
     #[serde(default)]

@@ -75,7 +75,7 @@ pub struct Hello {
     /// Heartbeat interval in milliseconds.
     pub heartbeat_ms: u32,
     /// Whether the node is excluded, because its directory lacks what it once confirmed.
-    pub barred: bool,
+    pub excluded: bool,
     /// Whether the directory was created to join an existing cluster. See
     /// [`crate::internal::identity::Identity::joined`].
     pub joined: bool,
@@ -156,7 +156,7 @@ pub enum HelloRefused {
     #[error(
         "node {node} takes no part in the cluster: its data directory was replaced, or lacks an entry that it had confirmed, for example because it is an older copy. The node's own log and `tidelog status` say which"
     )]
-    Barred {
+    Excluded {
         /// The excluded node.
         node: NodeId,
     },
@@ -259,9 +259,9 @@ fn agree(own: &Hello, peer: &Hello) -> Result<(), HelloRefused> {
     {
         return Err(HelloRefused::ClusterId { node });
     }
-    for (node, barred) in [(own.node, own.barred), (node, peer.barred)] {
-        if barred {
-            return Err(HelloRefused::Barred { node });
+    for (node, excluded) in [(own.node, own.excluded), (node, peer.excluded)] {
+        if excluded {
+            return Err(HelloRefused::Excluded { node });
         }
     }
     Ok(())

@@ -18,9 +18,9 @@ use tidelog_types::{
 const MAGIC: &[u8; 8] = b"TIDELOGI";
 /// The version of the whole data directory: it rises when any format in the directory changes.
 const VERSION: u32 = 4;
-const BARRED_LACKS: u32 = 1;
-const BARRED_REPLACED: u32 = 2;
-const BARRED_OLDER: u32 = 3;
+const EXCLUDED_LACKS: u32 = 1;
+const EXCLUDED_REPLACED: u32 = 2;
+const EXCLUDED_OLDER: u32 = 3;
 const MEMBERS_AT: usize = 512;
 const MEMBER_BYTES: usize = 16;
 const MEMBERS_MAX: usize = (PAGE_BYTES - MEMBERS_AT) / MEMBER_BYTES;
@@ -58,7 +58,7 @@ pub struct Identity {
     /// The place where the file was written; a copy has another place. `None` until the file is stored.
     pub place: Option<Place>,
     /// Set when the directory is excluded, because it turned out to lack what it once confirmed.
-    pub barred: Option<Barred>,
+    pub excluded: Option<Excluded>,
     /// Whether the directory was created to join an existing cluster. It then takes no part in a bootstrap, and holds
     /// none of a partition's initial replicas, whatever its node's id is.
     pub joined: bool,
@@ -71,7 +71,7 @@ pub struct Identity {
 
 /// The reason why a directory is excluded from the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Barred {
+pub enum Excluded {
     /// The directory lacks an entry that it had confirmed.
     Lacks {
         /// The partition.
@@ -88,30 +88,30 @@ pub enum Barred {
     },
 }
 
-impl Barred {
+impl Excluded {
     /// Returns advice for the operator.
     pub(crate) fn advice(&self) -> &'static str {
         match self {
-            Barred::Lacks { .. } | Barred::Older { .. } => {
+            Excluded::Lacks { .. } | Excluded::Older { .. } => {
                 "Restore the directory, or move it away, start the node with `tidelog serve --join`, and run `tidelog member replace`"
             }
-            Barred::Replaced => "Stop it and remove the directory",
+            Excluded::Replaced => "Stop it and remove the directory",
         }
     }
 }
 
-impl std::fmt::Display for Barred {
+impl std::fmt::Display for Excluded {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Barred::Lacks { partition, confirmed: Position { index, generation } } => write!(
+            Excluded::Lacks { partition, confirmed: Position { index, generation } } => write!(
                 f,
                 "this data directory lacks entry {index} of generation {generation} of partition {partition}, which the node had confirmed: the directory was restored to an older state, or the disk lost writes that it had reported as durable"
             ),
-            Barred::Replaced => write!(
+            Excluded::Replaced => write!(
                 f,
                 "this data directory was replaced: another one has taken its place in the cluster (`tidelog member replace`)"
             ),
-            Barred::Older { by } => write!(
+            Excluded::Older { by } => write!(
                 f,
                 "this data directory is an older state of itself, as node {by} remembers it: the directory or its disk was restored, or the disk lost writes that it had reported as durable"
             ),
@@ -194,16 +194,16 @@ impl Identity {
         let marks = u8::from(self.joined) | (self.skip_eras & 7) << 1;
         put(100, &[marks, u8::try_from(self.feature_level).unwrap_or(u8::MAX)]);
         put(102, &(openings.len() as u16).to_le_bytes());
-        match self.barred {
-            Some(Barred::Lacks { partition, confirmed }) => {
-                put(96, &BARRED_LACKS.to_le_bytes());
+        match self.excluded {
+            Some(Excluded::Lacks { partition, confirmed }) => {
+                put(96, &EXCLUDED_LACKS.to_le_bytes());
                 put(104, &partition.get().to_le_bytes());
                 put(112, &confirmed.index.get().to_le_bytes());
                 put(120, &confirmed.generation.get().to_le_bytes());
             }
-            Some(Barred::Replaced) => put(96, &BARRED_REPLACED.to_le_bytes()),
-            Some(Barred::Older { by }) => {
-                put(96, &BARRED_OLDER.to_le_bytes());
+            Some(Excluded::Replaced) => put(96, &EXCLUDED_REPLACED.to_le_bytes()),
+            Some(Excluded::Older { by }) => {
+                put(96, &EXCLUDED_OLDER.to_le_bytes());
                 put(104, &by.get().to_le_bytes());
             }
             None => {}
@@ -278,7 +278,7 @@ impl Identity {
             (epoch, true) => epoch,
             _ => return Err(IdentityError::Field("log epoch")),
         };
-        let (place, barred) = (place(page)?, barred(page)?);
+        let (place, excluded) = (place(page)?, excluded(page)?);
         let openings = openings(page, MEMBERS_AT + member_count * MEMBER_BYTES)?;
         let identity = Identity {
             cluster_name: name.to_owned(),
@@ -292,7 +292,7 @@ impl Identity {
             wal_epoch,
             openings,
             place,
-            barred,
+            excluded,
             joined: page[100] & 1 != 0,
             skip_eras: page[100] >> 1 & 7,
             feature_level: u32::from(page[101]),
@@ -324,15 +324,15 @@ fn openings(page: &[u8; PAGE_BYTES], at: usize) -> Result<Vec<Opening>, Identity
     listed.chunks_exact(OPENING_BYTES).map(opening).collect()
 }
 
-fn barred(page: &[u8; PAGE_BYTES]) -> Result<Option<Barred>, IdentityError> {
+fn excluded(page: &[u8; PAGE_BYTES]) -> Result<Option<Excluded>, IdentityError> {
     match u32_at(page, 96) {
         0 => Ok(None),
-        BARRED_LACKS => Ok(Some(Barred::Lacks {
+        EXCLUDED_LACKS => Ok(Some(Excluded::Lacks {
             partition: PartitionId(u64_at(page, 104)),
             confirmed: Position::new(Index(u64_at(page, 112)), Generation(u64_at(page, 120))),
         })),
-        BARRED_REPLACED => Ok(Some(Barred::Replaced)),
-        BARRED_OLDER => Ok(Some(Barred::Older { by: NodeId(u64_at(page, 104)) })),
+        EXCLUDED_REPLACED => Ok(Some(Excluded::Replaced)),
+        EXCLUDED_OLDER => Ok(Some(Excluded::Older { by: NodeId(u64_at(page, 104)) })),
         _ => Err(IdentityError::Field("bar")),
     }
 }
@@ -359,7 +359,7 @@ pub(super) mod tests {
             wal_epoch: 3,
             openings: vec![Opening { epoch: 2, name: 5, taken: 7 }, Opening { epoch: 3, name: 6, taken: 0 }],
             place: Some(Place { inode: 9, born_ns: Some(10) }),
-            barred: None,
+            excluded: None,
             joined: false,
             skip_eras: 0,
             feature_level: 2,
@@ -374,10 +374,11 @@ pub(super) mod tests {
         let by_inode = Identity { place: Some(Place { inode: 9, born_ns: None }), ..sample() };
         assert_eq!(Identity::decode(&by_inode.encode()), Ok(by_inode));
         let confirmed = Position::new(Index(7), Generation(3));
-        let older = Barred::Older { by: NodeId(9) };
-        for barred in [Barred::Lacks { partition: PartitionId(4), confirmed }, Barred::Replaced, older] {
-            let barred = Identity { barred: Some(barred), ..sample() };
-            assert_eq!(Identity::decode(&barred.encode()), Ok(barred));
+        let older = Excluded::Older { by: NodeId(9) };
+        for excluded in [Excluded::Lacks { partition: PartitionId(4), confirmed }, Excluded::Replaced, older]
+        {
+            let excluded = Identity { excluded: Some(excluded), ..sample() };
+            assert_eq!(Identity::decode(&excluded.encode()), Ok(excluded));
         }
         let joined = Identity { joined: true, ..sample() };
         assert_eq!(Identity::decode(&joined.encode()), Ok(joined));

@@ -281,7 +281,7 @@ pub trait Transport {
     /// messages carry both to the peers.
     fn note_durable(&mut self, epoch: u64, batch: u64);
     /// Closes every channel to a peer and allows no new one, because this node is excluded.
-    fn barred(&mut self, io: &mut dyn Io);
+    fn excluded(&mut self, io: &mut dyn Io);
     /// Closes the channel to a peer that violated the protocol for a partition, and tells it why.
     fn accuse(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str);
     /// Applies a new address book. Connections of directories that were replaced are closed.
@@ -322,7 +322,7 @@ impl Transport for NoTransport {
     fn remember(&mut self, _: PeerOpenings) {}
     fn introduce(&mut self, _: &mut dyn Io, _: Hello) {}
     fn note_durable(&mut self, _: u64, _: u64) {}
-    fn barred(&mut self, _: &mut dyn Io) {}
+    fn excluded(&mut self, _: &mut dyn Io) {}
     fn accuse(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
     fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
     fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}

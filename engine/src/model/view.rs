@@ -2,7 +2,7 @@
 
 use super::address_book::AddressBook;
 use super::bootstrap::{Bootstrapped, Hello};
-use super::identity::{Barred, Identity};
+use super::identity::{Excluded, Identity};
 use super::transport::Learned;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ pub(crate) enum News {
     /// A peer refuses this node, or this node refuses the peer, for the given reason.
     Refused(NodeId, String),
     /// This node must be excluded, because it lacks what it had confirmed.
-    Barred(Barred),
+    Excluded(Excluded),
     /// An operator raises the feature level, and every member that the shard knows supports it.
     Raise(u32),
     /// A shard other than 0 listens at this address.

@@ -73,7 +73,7 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Ado
             log.skip_eras = log.skip_eras.max(eras);
             log.store_of(&mut fg, dir, shard, true)?;
         }
-        identity.barred = identity.barred.filter(|_| !lift);
+        identity.excluded = identity.excluded.filter(|_| !lift);
         if lift {
             // Accept any existing WAL, because the operator declares it the newest.
             identity.wal_epoch = identity.wal_epoch.min(1);

@@ -407,7 +407,7 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
         wal_epoch: 0,
         openings: Vec::new(),
         place: None,
-        barred: None,
+        excluded: None,
         joined: options.joins,
         skip_eras: 0,
         feature_level: FIRST,

@@ -162,16 +162,16 @@ impl Node {
             News::Up(node) => _ = self.refusals.remove(&node),
             News::Down(node) => _ = self.hellos.remove(&node),
             News::Refused(node, why) => _ = self.refusals.insert(node, (io.clock().now, why)),
-            News::Barred(barred) if self.record.identity.barred.is_none() => {
+            News::Excluded(excluded) if self.record.identity.excluded.is_none() => {
                 tracing::error!(
-                    "{barred}. The node no longer votes or confirms records, also after a restart. {}",
-                    barred.advice()
+                    "{excluded}. The node no longer votes or confirms records, also after a restart. {}",
+                    excluded.advice()
                 );
-                self.record.identity.barred = Some(barred);
+                self.record.identity.excluded = Some(excluded);
                 self.store(io)?;
                 self.publish(|_| {});
             }
-            News::Barred(_) => {}
+            News::Excluded(_) => {}
             News::Raise(level) if level > self.record.identity.feature_level => {
                 let before = std::mem::replace(&mut self.record.identity.feature_level, level);
                 if let Err(error) = self.store(io) {
@@ -276,9 +276,9 @@ impl Node {
                     self.siblings.iter_mut().for_each(|siblings| siblings.note(shard, trouble.clone()));
                 }
                 News::Full(full) => self.note_full(shard, full),
-                News::Barred(barred) => {
-                    self.shard.bar(barred);
-                    self.heed(io, News::Barred(barred))?;
+                News::Excluded(excluded) => {
+                    self.shard.exclude(excluded);
+                    self.heed(io, News::Excluded(excluded))?;
                 }
                 news => self.heed(io, news)?,
             }
@@ -381,10 +381,10 @@ impl Node {
 
     /// Why the node does not serve its log, or takes no part in its cluster.
     pub fn waiting(&self) -> Option<String> {
-        if let Some(barred) = &self.record.identity.barred {
+        if let Some(excluded) = &self.record.identity.excluded {
             return Some(format!(
-                "{barred}. The node no longer votes or confirms records. {}",
-                barred.advice()
+                "{excluded}. The node no longer votes or confirms records. {}",
+                excluded.advice()
             ));
         }
         let refused = || {

@@ -137,6 +137,6 @@ impl ShardIdentity {
             }
             Err(error) => return Err(error),
         }
-        shard.start_replicas(io, opened, self.identity.barred.is_some())
+        shard.start_replicas(io, opened, self.identity.excluded.is_some())
     }
 }

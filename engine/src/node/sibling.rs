@@ -91,11 +91,11 @@ impl Sibling {
             self.news.push(News::Listens(address));
             return Ok(());
         };
-        let before = (record.identity.bootstrapped.is_some(), record.identity.barred);
+        let before = (record.identity.bootstrapped.is_some(), record.identity.excluded);
         record.follow(identity);
-        let (bootstrapped, barred) = (identity.bootstrapped.is_some(), identity.barred);
-        if let Some(barred) = barred.filter(|_| before.1.is_none()) {
-            self.shard.bar(barred);
+        let (bootstrapped, excluded) = (identity.bootstrapped.is_some(), identity.excluded);
+        if let Some(excluded) = excluded.filter(|_| before.1.is_none()) {
+            self.shard.exclude(excluded);
         }
         if bootstrapped && !before.0 {
             record.open_wal(io, &mut self.shard)?;

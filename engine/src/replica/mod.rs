@@ -57,7 +57,7 @@ pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
 use crate::mailbox::machine::{Detached, MachineError, MachineRefusal};
 use crate::mailbox::marks::{Leadership, Marks, SharedMarks};
 use crate::mailbox::origin::Origin;
-use crate::model::identity::Barred;
+use crate::model::identity::Excluded;
 use crate::model::keep::{HeldBy, Keep};
 use crate::model::transport::PeerBody;
 use crate::request::{DamageStatus, RequestError, TransferReason, UnavailableReason};
@@ -175,8 +175,8 @@ impl PartitionReplica {
     }
 
     /// Excludes the replica, because its node is excluded.
-    pub(crate) fn bar(&mut self) {
-        self.replica.bar();
+    pub(crate) fn exclude(&mut self) {
+        self.replica.exclude();
     }
 
     /// Returns the state machine, for reuse when the shard reopens its WAL.
@@ -397,8 +397,8 @@ impl PartitionReplica {
                 %partition, %node, confirmed = %confirmed.index, generation = %confirmed.generation, %end,
                 "a follower lacks an entry that it had confirmed: its directory was restored to an older state, or its disk lost writes. It no longer counts for majorities"
             ),
-            Trouble::Barred { confirmed } => {
-                outbox.exclude(Barred::Lacks { partition, confirmed });
+            Trouble::Excluded { confirmed } => {
+                outbox.exclude(Excluded::Lacks { partition, confirmed });
             }
             Trouble::Removed { by } => {
                 tracing::info!(%partition, by = %by.index, "the partition has no replica on this node any more");

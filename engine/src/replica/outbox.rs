@@ -5,7 +5,7 @@
 
 use super::Heard;
 use crate::model::error::Error;
-use crate::model::identity::Barred;
+use crate::model::identity::Excluded;
 use std::collections::BTreeSet;
 use std::mem::take;
 use tidelog_types::{NodeId, PartitionId, Position};
@@ -17,7 +17,7 @@ pub(crate) struct Outbox {
     damaged: BTreeSet<PartitionId>,
     parked: BTreeSet<PartitionId>,
     accusations: Vec<(NodeId, PartitionId, &'static str)>,
-    exclusion: Option<Barred>,
+    exclusion: Option<Excluded>,
     removed: Vec<PartitionId>,
     added: Vec<(PartitionId, Position)>,
     snapshot_messages: Vec<Heard>,
@@ -72,11 +72,11 @@ impl Outbox {
     }
 
     /// Reports that this node must be excluded. The first reason is kept.
-    pub(crate) fn exclude(&mut self, why: Barred) {
+    pub(crate) fn exclude(&mut self, why: Excluded) {
         self.exclusion.get_or_insert(why);
     }
 
-    pub(crate) fn take_exclusion(&mut self) -> Option<Barred> {
+    pub(crate) fn take_exclusion(&mut self) -> Option<Excluded> {
         self.exclusion.take()
     }
 

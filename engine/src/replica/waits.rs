@@ -33,7 +33,7 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
         return Some(wait("commit", now.since(since), waits_for, PLAN.into()));
     }
     let (kind, waits_for, command) = match &status.damage {
-        _ if status.barred => (
+        _ if status.excluded => (
             "replacement",
             "a new data directory of this node".into(),
             format!("tidelog member replace {node}"),

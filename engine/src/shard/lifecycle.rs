@@ -162,7 +162,7 @@ impl Shard {
         &mut self,
         io: &mut dyn Io,
         opened: OpenedWal,
-        barred: bool,
+        excluded: bool,
     ) -> Result<(), Error> {
         let OpenedWal { mut wal, mut recovering, initial_placement, cluster, directory, .. } = opened;
         let mut others = Vec::new();
@@ -213,8 +213,8 @@ impl Shard {
                 .as_ref()
                 .map_or(String::new(), |report| crate::shard::recovery::place(report, id));
             partition.damage_at_opening(clock, &place);
-            if barred {
-                partition.bar();
+            if excluded {
+                partition.exclude();
             }
             replicas.partitions.insert(id, partition);
         }

@@ -69,7 +69,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
-use crate::model::identity::{Barred, Identity};
+use crate::model::identity::{Excluded, Identity};
 use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
 use crate::model::space::Need;
@@ -275,7 +275,7 @@ impl Shard {
             feature_level: options.feature_level,
             feature_level_used: identity.feature_level,
             heartbeat_ms: u32::try_from(options.heartbeat.as_millis()).unwrap_or(u32::MAX),
-            barred: identity.barred.is_some(),
+            excluded: identity.excluded.is_some(),
             joined: identity.joined,
             openings: identity.openings.clone(),
             bootstrapped: identity.bootstrapped.clone(),
@@ -320,7 +320,7 @@ impl Shard {
     }
 
     /// Marks the node as excluded. The next turn closes the shard's channels.
-    pub(crate) fn bar(&mut self, why: Barred) {
+    pub(crate) fn exclude(&mut self, why: Excluded) {
         if let Some(open) = self.state.open_mut() {
             open.outbox.exclude(why);
         }
@@ -739,7 +739,7 @@ impl Shard {
             }
             Expelled::Older => self.wal().and_then(|wal| self.directories.judge_older(by, wal.epoch())),
         };
-        exclusion.into_iter().for_each(|why| self.bar(why));
+        exclusion.into_iter().for_each(|why| self.exclude(why));
     }
 
     /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
@@ -747,17 +747,17 @@ impl Shard {
         news.extend(self.level_raise.take_accepted().map(News::Raise));
         let Some(open) = self.state.open_mut() else { return };
         let accused = open.outbox.take_accusations();
-        let barred = open.outbox.take_exclusion();
+        let excluded = open.outbox.take_exclusion();
         for (peer, partition, why) in accused {
             self.transport.accuse(io, peer, partition, why);
         }
-        let (Some(barred), Some(open)) = (barred, self.state.open_mut()) else { return };
+        let (Some(excluded), Some(open)) = (excluded, self.state.open_mut()) else { return };
         // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
         // exclusion durable.
-        self.transport.barred(io);
-        open.replicas.partitions.iter_mut().for_each(PartitionReplica::bar);
+        self.transport.excluded(io);
+        open.replicas.partitions.iter_mut().for_each(PartitionReplica::exclude);
         open.replicas.touch_all();
-        news.push(News::Barred(barred));
+        news.push(News::Excluded(excluded));
     }
 
     /// Wakes the callers whose answers are stored.

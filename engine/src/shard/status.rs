@@ -84,7 +84,7 @@ impl Shard {
                         lost: lost.map(|peer| peer.node.get()).collect(),
                         contradicted: status.contradicted,
                         awaits_recovery: status.awaits_recovery,
-                        barred: status.excluded,
+                        excluded: status.excluded,
                         refused_messages: status.malformed_messages + status.generation_jumps,
                     })
                 })

@@ -25,7 +25,7 @@ fn identity() {
         wal_epoch: 0,
         openings: Vec::new(),
         place: Some(tidelog_io::Place { inode: 0x2a, born_ns: Some(0x1234) }),
-        barred: None,
+        excluded: None,
         joined: false,
         skip_eras: 0,
         feature_level: 1,

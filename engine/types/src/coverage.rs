@@ -61,7 +61,7 @@ branches! {
     SnapshotInstalled: "catching up: a log begins behind a snapshot",
     LogKeptBehindBase: "catching up: a log keeps its entries behind a base or snapshot",
     PeerLostEntries: "identity: a leader finds that a peer lost entries",
-    ReplicaBarred: "identity: a leader bars a replica",
+    ReplicaExcluded: "identity: a leader bars a replica",
     GenerationJump: "identity: a jump of the generation is refused",
     MajorityRecovered: "recovery: a replica goes on without its majority",
     VersionsRise: "recovery: versions of keys rise above the lost ones",

@@ -282,8 +282,8 @@ impl PeerNetwork {
     /// Ends every connection and allows no new one, because this node is excluded.
     pub(crate) fn exclude_self(&mut self, io: &mut dyn Io, connections: &mut Connections) {
         let Some(own) = &mut self.hello else { return };
-        own.barred = true;
-        let reason = HelloRefused::Barred { node: own.node }.to_string();
+        own.excluded = true;
+        let reason = HelloRefused::Excluded { node: own.node }.to_string();
         let cx = &mut Context { io, connections, events: &mut Vec::new() };
         for key in self.channels.keys() {
             self.end_with(cx, key, RefusalCode::Identity, &reason);
@@ -420,7 +420,7 @@ impl PeerNetwork {
 
     /// Connects to the missing peers whose back-off has ended.
     fn dial(&mut self, io: &mut dyn Io, now: Monotonic) {
-        if self.hello.as_ref().is_some_and(|own| own.barred) {
+        if self.hello.as_ref().is_some_and(|own| own.excluded) {
             return;
         }
         let patience = self.options.channel_timeout.max(CONNECT_PATIENCE_MIN);
@@ -434,7 +434,7 @@ impl PeerNetwork {
 
     /// Connects to a peer whose channel broke. If its host refuses the connection, the peer's process has ended.
     fn check_process(&mut self, io: &mut dyn Io, at: At) {
-        if self.is_connected(at) || self.hello.as_ref().is_none_or(|own| own.barred) {
+        if self.is_connected(at) || self.hello.as_ref().is_none_or(|own| own.excluded) {
             return;
         }
         let Some(peer) = self.peers.get_mut(&at) else { return };
@@ -878,7 +878,8 @@ impl PeerNetwork {
 
     /// Asks the seeds for the other nodes, as long as any peer is not connected.
     fn ask_seeds(&mut self, io: &mut dyn Io) {
-        if self.options.seeds.is_empty() || self.hello.as_ref().is_none_or(|own| own.shard != 0 || own.barred)
+        if self.options.seeds.is_empty()
+            || self.hello.as_ref().is_none_or(|own| own.shard != 0 || own.excluded)
         {
             return;
         }

@@ -101,7 +101,7 @@ impl PeerHello {
         put_frame(
             out,
             FrameKind::Hello,
-            [self.attempt, u64::from(self.to_shard), self.to_process, u64::from(h.barred), marks],
+            [self.attempt, u64::from(self.to_shard), self.to_process, u64::from(h.excluded), marks],
             &meta,
         );
     }
@@ -111,7 +111,7 @@ impl PeerHello {
     /// # Errors
     /// If the frame is not a valid hello.
     pub fn decode(header: &FrameHeader, meta: &[u8]) -> Result<PeerHello, WireError> {
-        let [attempt, to_shard, to_process, barred @ (0 | 1), marks @ 0..=15] = header.fields else {
+        let [attempt, to_shard, to_process, excluded @ (0 | 1), marks @ 0..=15] = header.fields else {
             return Err(WireError::Field("unused fields of a hello"));
         };
         let to_shard = u32::try_from(to_shard).map_err(|_| WireError::Field("shard spoken to"))?;
@@ -196,7 +196,7 @@ impl PeerHello {
             feature_level: levels & LEVEL_MAX,
             feature_level_used: levels >> LEVEL_SHIFT,
             heartbeat_ms,
-            barred: barred == 1,
+            excluded: excluded == 1,
             joined,
             openings,
             bootstrapped,

@@ -188,7 +188,7 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
                 feature_level: h[5] & 0xffff,
                 feature_level_used: h[5] >> 16,
                 heartbeat_ms: h[6],
-                barred: h[6] % 2 == 1,
+                excluded: h[6] % 2 == 1,
                 joined: h[5] % 2 == 1,
                 openings: Vec::new(),
                 statement: (h[4] % 2 == 1).then(|| tidelog::internal::address_book::Statement {

@@ -259,8 +259,8 @@ impl Transport for TapTransport {
     fn note_durable(&mut self, epoch: u64, batch: u64) {
         self.inner.note_durable(epoch, batch);
     }
-    fn barred(&mut self, io: &mut dyn Io) {
-        self.inner.barred(io);
+    fn excluded(&mut self, io: &mut dyn Io) {
+        self.inner.excluded(io);
     }
     fn accuse(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str) {
         self.inner.accuse(io, peer, partition, why);

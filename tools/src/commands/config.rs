@@ -138,9 +138,9 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
         })?;
     }
     match inspect(&mut *io, &options) {
-        Ok(Some(Identity { barred: Some(barred), .. })) => {
+        Ok(Some(Identity { excluded: Some(excluded), .. })) => {
             let warning =
-                complain(format!("the node would start, but not vote or confirm records: {barred}"));
+                complain(format!("the node would start, but not vote or confirm records: {excluded}"));
             config.warnings.push(warning);
         }
         Ok(None) if !config.node.create => {

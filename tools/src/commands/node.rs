@@ -131,7 +131,8 @@ struct Line {
     found_at: String,
     /// The reason why the node is excluded, if it is.
     #[serde(skip_serializing_if = "Option::is_none")]
-    barred: Option<String>,
+    #[serde(rename = "barred")]
+    excluded: Option<String>,
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
@@ -253,7 +254,7 @@ fn line_of(directory: String, adoption: &Adoption) -> Line {
         lifted: *lifted,
         written_at: written.map(describe_place),
         found_at: describe_place(*found),
-        barred: identity.barred.map(|barred| barred.to_string()),
+        excluded: identity.excluded.map(|excluded| excluded.to_string()),
     }
 }
 
@@ -275,11 +276,11 @@ fn describe(line: &Line) -> String {
             )
         }
     };
-    match &line.barred {
+    match &line.excluded {
         _ if line.lifted => format!(
             "{what}. The node starts with the log that is there, and votes and confirms records again: what this log lacks may be lost"
         ),
-        Some(barred) => format!("{what}. The node still does not vote or confirm records: {barred}"),
+        Some(excluded) => format!("{what}. The node still does not vote or confirm records: {excluded}"),
         None => what,
     }
 }

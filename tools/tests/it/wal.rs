@@ -463,7 +463,7 @@ fn with_identity(data_dir: &Path, replication: u64) {
         wal_epoch: 1,
         openings: Vec::new(),
         place: None,
-        barred: None,
+        excluded: None,
         joined: false,
         skip_eras: 0,
         feature_level: 2,

@@ -9,7 +9,7 @@ use super::read_index::Reader;
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::proposal::{Admitted, Proposal, Refused};
-use crate::state::sessions::{Barred, Full, Standing};
+use crate::state::sessions::{FenceRefusal, Full, Standing};
 use tidelog_types::{Clock, Generation, Index, Position, RecordKind, ReplicatedMs, SessionId};
 
 impl Replica {
@@ -52,12 +52,12 @@ impl Replica {
         // Retries were answered above. Their own first attempt could make the two checks below fail.
         match fence.map_or(Ok(()), |fence| self.log.sessions().admits(fence)) {
             Ok(()) => {}
-            Err(Barred::Newer(newest)) => return Err(Refused::TokenTooOld { newest }),
+            Err(FenceRefusal::Newer(newest)) => return Err(Refused::TokenTooOld { newest }),
             // Tokens of the consistent core can be evicted as soon as they are committed.
-            Err(Barred::Full) if fence.is_some_and(|fence| fence.resource.is_named()) => {
+            Err(FenceRefusal::Full) if fence.is_some_and(|fence| fence.resource.is_named()) => {
                 return Err(Refused::Busy);
             }
-            Err(Barred::Full) => return Err(Refused::FencesFull),
+            Err(FenceRefusal::Full) => return Err(Refused::FencesFull),
         }
         let end = self.log.last();
         if expect.is_some_and(|expect| !expect.is(end)) {

@@ -88,7 +88,7 @@ impl Replica {
         }
         let start = base.start;
         let has = start.index <= self.log.base().index || self.log.contains(start);
-        if !has && generation >= self.generation && !self.barred {
+        if !has && generation >= self.generation && !self.excluded {
             if self.environment.has_state_machine {
                 return self.on_snapshot_needed(clock, from, generation, effects);
             }
@@ -114,7 +114,8 @@ impl Replica {
         generation: Generation,
         effects: &mut Effects,
     ) {
-        if !self.barred && generation >= self.generation && self.heed(clock, from.node, generation, effects) {
+        if !self.excluded && generation >= self.generation && self.heed(clock, from.node, generation, effects)
+        {
             self.incidents.needs_snapshot = Some(from);
         }
     }
@@ -135,7 +136,7 @@ impl Replica {
     ) -> bool {
         let covered = meta.position();
         let of_use = covered.index > self.log.snapshot().index.max(self.log.base().index);
-        if !of_use || self.is_leader() || self.barred || self.is_raising() || self.is_marking() {
+        if !of_use || self.is_leader() || self.excluded || self.is_raising() || self.is_marking() {
             return false;
         }
         let base = Base::of_snapshot(meta);
@@ -187,7 +188,7 @@ impl Replica {
     pub fn base_wanted(&self) -> Option<Index> {
         let removed = self.log.base().index;
         let wanted = self.log.has_forgotten() || self.log.is_damaged();
-        (wanted && !self.environment.has_state_machine && !self.barred).then_some(removed)
+        (wanted && !self.environment.has_state_machine && !self.excluded).then_some(removed)
     }
 
     /// Handles a requested base from a peer. Returns true if it is accepted: it is at an entry of this log, and it

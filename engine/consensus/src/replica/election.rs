@@ -80,7 +80,7 @@ impl Replica {
         if self.generation.0 >= NUMBER_MAX {
             return self.await_leader(clock);
         }
-        if self.barred {
+        if self.excluded {
             return self.await_leader(clock);
         }
         if !self.may_stand() {
@@ -153,7 +153,7 @@ impl Replica {
 
     /// Whether this replica must withhold its vote, because a leader known now or before the restart may be alive.
     fn abstains(&self, clock: Clock) -> bool {
-        self.barred
+        self.excluded
             || self.is_leader()
             || self.contact.withholds_vote(clock.now, self.config.election_timeout)
     }

@@ -37,7 +37,7 @@ impl Replica {
             self.incidents.note_malformed("an append whose entries do not fit together");
             return;
         }
-        if self.barred {
+        if self.excluded {
             return;
         }
         if generation < self.generation {
@@ -104,7 +104,7 @@ impl Replica {
         round: u64,
         effects: &mut Effects,
     ) {
-        if self.barred {
+        if self.excluded {
             return;
         }
         let (wall, disk) = (clock.wall, self.environment.disk);
@@ -226,17 +226,17 @@ impl Replica {
     ) {
         // Believe only the current leader, and only if the entry is really missing here.
         let leads = generation == self.generation && self.contact.leader() == Some(from);
-        if !leads || self.barred || confirmed.generation > generation || !self.log.denies(confirmed) {
+        if !leads || self.excluded || confirmed.generation > generation || !self.log.denies(confirmed) {
             return;
         }
-        self.bar();
-        effects.trouble.push(Trouble::Barred { confirmed });
-        tidelog_types::Branch::ReplicaBarred.mark();
+        self.exclude();
+        effects.trouble.push(Trouble::Excluded { confirmed });
+        tidelog_types::Branch::ReplicaExcluded.mark();
     }
 
     /// Excludes this replica: it no longer votes, campaigns or confirms entries.
-    pub fn bar(&mut self) {
-        self.barred = true;
+    pub fn exclude(&mut self) {
+        self.excluded = true;
     }
 
     /// Starts a linearizable read at a non-leader. The answer appears in [`Effects::reads`] under the caller's number,
@@ -258,7 +258,7 @@ impl Replica {
     /// Returns the leader to ask, if reads are waiting and the leader is known.
     fn answerer(&self) -> Option<Member> {
         let asks = self.follower_reads.wants_index() && matches!(self.state, State::Follower);
-        self.contact.leader().filter(|_| asks && !self.barred).and_then(|leader| self.member_of(leader))
+        self.contact.leader().filter(|_| asks && !self.excluded).and_then(|leader| self.member_of(leader))
     }
 
     /// Returns the time at which the next request is due.
@@ -292,7 +292,7 @@ impl Replica {
         }
         // The leader has committed everything up to `index`, so the verified entries up to it are committed.
         let follows = matches!(self.state, State::Follower) && self.contact.leader() == Some(from.node);
-        if follows && generation == self.generation && !self.barred {
+        if follows && generation == self.generation && !self.excluded {
             self.commit(index.min(self.verified), effects);
         }
         self.serve_follower_reads(effects);

@@ -67,7 +67,7 @@ pub enum NoRecovery {
     Unprepared(Generation),
     /// The replica was removed or excluded.
     #[error("this replica takes no part any more: it was removed, or it is an older state of itself")]
-    Barred,
+    Excluded,
 }
 
 impl Replica {
@@ -84,7 +84,7 @@ impl Replica {
     fn may_recover(&self, clock: Clock, generation: Generation) -> Result<(), NoRecovery> {
         match self.contact.leader().filter(|_| self.is_leader() || self.is_led(clock)) {
             Some(leader) => Err(NoRecovery::Led(leader)),
-            None if self.removed || self.barred || generation.0 > NUMBER_MAX => Err(NoRecovery::Barred),
+            None if self.removed || self.excluded || generation.0 > NUMBER_MAX => Err(NoRecovery::Excluded),
             None if !self.is_long_leaderless(clock.now) => {
                 Err(NoRecovery::Early(self.leaderless_for(clock.now)))
             }

@@ -149,7 +149,7 @@ pub struct Replica {
     /// Whether this replica was removed from the partition.
     removed: bool,
     /// Whether this node lost entries that it had confirmed: see [`leader`].
-    barred: bool,
+    excluded: bool,
     /// The last committed entry that each peer had confirmed to earlier leaderships of this process.
     confirmed: Option<Box<PerNode<Index>>>,
 
@@ -194,7 +194,7 @@ impl Replica {
             membership: Arc::new(membership),
             notices: Rare::NONE,
             removed,
-            barred: false,
+            excluded: false,
             confirmed: None,
             follower_reads: Rare::NONE,
             life: SplitMix64::seed_from_u64(seed.rotate_left(17)).next_u64(),
@@ -453,7 +453,7 @@ impl Replica {
             self.log.damaged_from(self.log.high_water().next()).is_none_or(|lost| matched < lost)
         };
         message.generation() == self.generation
-            && !self.barred
+            && !self.excluded
             && !self.removed
             && match *message {
                 Asserting::Vote { .. } => matches!(self.state, State::Candidate { .. }),

@@ -312,7 +312,7 @@ impl Replica {
     /// The request is a pre-vote addressed to the node's initial replica. A later replica answers it too
     /// ([`Self::turn_away`]). A pre-vote that such a node grants does not count.
     pub fn ask_strangers(&self, nodes: impl Iterator<Item = NodeId>, effects: &mut Effects) {
-        if self.barred || self.generation.0 >= crate::codec::NUMBER_MAX {
+        if self.excluded || self.generation.0 >= crate::codec::NUMBER_MAX {
             return;
         }
         let message = Free::PreVote { generation: self.generation.next(), last: self.log.last() };

@@ -108,7 +108,7 @@ impl Replica {
     /// Handles a high-water mark that the leader attached to a shard heartbeat.
     pub fn learn_mark(&mut self, leader: NodeId, generation: Generation, mark: Index, effects: &mut Effects) {
         let follows = matches!(self.state, State::Follower) && self.contact.leader() == Some(leader);
-        if follows && generation == self.generation && !self.barred {
+        if follows && generation == self.generation && !self.excluded {
             self.commit(mark.min(self.verified), effects);
             self.tell_former_members(effects);
         }

@@ -49,7 +49,7 @@ impl Replica {
         Status {
             vote: self.vote,
             quiesced: self.contact.is_quiesced(),
-            excluded: self.barred,
+            excluded: self.excluded,
             removed: self.removed,
             contradicted: self.incidents.contradicted.is_some_and(|generation| generation >= self.generation),
             awaits_recovery: self.awaits_recovery(),

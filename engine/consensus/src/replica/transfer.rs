@@ -356,7 +356,7 @@ impl Replica {
             && !self.log.is_damaged()
             && self.environment.disk.health != Health::Stalled
             && self.may_stand()
-            && !self.barred
+            && !self.excluded
             && generation.0 < NUMBER_MAX;
         if follows && able {
             self.stand(clock, true, effects);

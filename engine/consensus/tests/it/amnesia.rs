@@ -240,7 +240,7 @@ fn a_bar_is_believed_only_where_it_is_so() {
         assert!(!replica.status().excluded);
     }
     let confirmed = position(7, 3);
-    assert_eq!(lost(&mut replica, 2, 3, confirmed), [Trouble::Barred { confirmed }]);
+    assert_eq!(lost(&mut replica, 2, 3, confirmed), [Trouble::Excluded { confirmed }]);
     assert!(replica.status().excluded);
     let effects = append(&mut replica, 2, 3, position(4, 3), 1, 0);
     assert!(effects.is_empty(), "it takes nothing and says nothing");

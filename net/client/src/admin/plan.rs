@@ -96,7 +96,7 @@ pub struct PartitionPlan {
 
 /// The replicas of a partition that take part in it, by node.
 pub(super) fn replicas_of(partition: u64, nodes: &[NodeStatus]) -> Vec<(u64, &PartitionStatus)> {
-    let is_it = |p: &&PartitionStatus| p.partition == partition && !p.barred;
+    let is_it = |p: &&PartitionStatus| p.partition == partition && !p.excluded;
     nodes.iter().filter_map(|node| Some((node.node, node.partitions.iter().find(is_it)?))).collect()
 }
 
@@ -353,7 +353,7 @@ impl RecoveryPlan {
     pub fn accept(&self, consent: &Consent) -> Result<Recovery, RecoveryError> {
         let (Consent { lost, plan }, nodes) = (consent, &self.survey.answered);
         let is_there =
-            |node: &&NodeStatus| lost.contains(&node.node) && node.partitions.iter().any(|p| !p.barred);
+            |node: &&NodeStatus| lost.contains(&node.node) && node.partitions.iter().any(|p| !p.excluded);
         if let Some(node) = nodes.iter().find(is_there) {
             let why = format!("node {} answers, and has its replicas: it is not lost", node.node);
             return Err(RecoveryError::new(why, "name only nodes that never come back"));

@@ -48,7 +48,7 @@ impl Survey {
     /// replicas.
     pub(super) fn unheard(&self, nodes: &Nodes) -> Nodes {
         let serves = |node: &&NodeStatus| {
-            node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.barred)
+            node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.excluded)
         };
         nodes - &self.answered.iter().filter(serves).map(|node| node.node).collect()
     }

@@ -71,7 +71,7 @@ fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
 fn a_barred_replica_is_no_voter_that_is_left() {
     let mut nodes = [1, 2, 3].map(|id| node(id, "follower", (2, 90 + id), 90, 0));
     assert_eq!(found_among(&nodes).outcome, Prospect::Waits);
-    nodes[2].partitions[0].barred = true;
+    nodes[2].partitions[0].excluded = true;
     let found = found_among(&nodes);
     assert_eq!(
         (found.outcome, found.node, found.missing),

@@ -53,7 +53,7 @@ fn main() {
         bootstrapped: Some(Bootstrapped { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
         wal_epoch: 1,
         place: None,
-        barred: None,
+        excluded: None,
         joined: false,
         adopted: false,
         feature_level: 2,

@@ -207,7 +207,7 @@ pub(super) fn spoil_hello(random: &mut Random, said: &mut PeerHello, to: Option<
     match random.below(14) {
         0 => hello.incarnation = Incarnation(random.bits()),
         1 => hello.bootstrapped = None,
-        2 => hello.barred = true,
+        2 => hello.excluded = true,
         3 => hello.partitions = random.below(6),
         4 => hello.shard = random.below(3) as u32,
         5 => said.to_shard = random.below(3) as u32,

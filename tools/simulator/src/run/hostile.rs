@@ -38,7 +38,7 @@ pub(super) struct Outlived {
     /// Partitions whose replicas were made to contradict each other, or to lack entries that another one has removed.
     split: u64,
     /// Nodes that were made to believe that they lost acknowledged entries.
-    barred: u64,
+    excluded: u64,
     /// Nodes restarted meanwhile.
     restarts: u64,
     /// 1 if a node with an empty disk replaced the hostile member.
@@ -53,7 +53,7 @@ impl Outlived {
             ("liar: channels", self.told.channels),
             ("liar: partitions that went on", self.again),
             ("liar: partitions that it divided", self.split),
-            ("liar: nodes that it barred", self.barred),
+            ("liar: nodes that it barred", self.excluded),
             ("liar: nodes restarted", self.restarts),
             ("liar: replaced by an empty disk", self.empty),
             ("liar: committed entries compared", self.compared),
@@ -119,11 +119,12 @@ impl Run {
         // Wait until the restarted nodes are back.
         self.until(self.world.now() + DOWN_NS.1 + 1, |_| false)?;
         for id in self.profile.nodes.clone() {
-            let is_barred = identity::identity(self, id).is_some_and(|identity| identity.barred.is_some());
-            if id == liar || !is_barred {
+            let is_excluded =
+                identity::identity(self, id).is_some_and(|identity| identity.excluded.is_some());
+            if id == liar || !is_excluded {
                 continue;
             }
-            self.outlived.barred += 1;
+            self.outlived.excluded += 1;
             self.world.kill(id);
             self.cluster.bury(id);
             self.checkers.read_disk(id)?;

@@ -333,11 +333,11 @@ impl Run {
         })?;
         let patience = self.profile.election_timeout * 10 + Duration::from_secs(5);
         let limit = self.world.now() + u64::try_from(patience.as_nanos()).unwrap_or(SECOND);
-        let barred = move |run: &mut Run| {
+        let excluded = move |run: &mut Run| {
             let process = run.cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
-            process.is_some_and(|process| process.node.identity().barred.is_some())
+            process.is_some_and(|process| process.node.identity().excluded.is_some())
         };
-        let found_out = self.until(limit, barred)?;
+        let found_out = self.until(limit, excluded)?;
         self.put_own_disk_back(id);
         if !found_out {
             return broken(20, format!("node {id} runs on an older disk, and the others do not notice"));

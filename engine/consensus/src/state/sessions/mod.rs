@@ -141,7 +141,7 @@ pub(crate) enum Full {
 
 /// Why an entry with a fence is not admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Barred {
+pub(crate) enum FenceRefusal {
     /// The log has this higher token of the resource.
     Newer(u64),
     /// The limit of fenced resources is reached.
@@ -195,10 +195,10 @@ impl Sessions {
     }
 
     /// Whether an entry with this fence may be appended.
-    pub(crate) fn admits(&self, fence: Fence) -> Result<(), Barred> {
+    pub(crate) fn admits(&self, fence: Fence) -> Result<(), FenceRefusal> {
         match self.fences.newest(fence.resource) {
-            0 if self.fences.is_full(fence.resource) => Err(Barred::Full),
-            newest if fence.token < newest => Err(Barred::Newer(newest)),
+            0 if self.fences.is_full(fence.resource) => Err(FenceRefusal::Full),
+            newest if fence.token < newest => Err(FenceRefusal::Newer(newest)),
             _ => Ok(()),
         }
     }
