@@ -79,14 +79,14 @@ pub enum Free {
     },
     /// Transfers leadership to the receiver, which campaigns at once. The sender remains leader until it receives the
     /// vote request that refers to this transfer.
-    HandOver {
+    TransferLeadership {
         /// The leader's generation (durable since its election).
         generation: Generation,
         /// The number of the planned transfer in that generation, or 0 if the cause is a stall of the leader's disk.
         transfer: u64,
     },
     /// Refuses a planned leadership transfer: the sender does not campaign.
-    HandOverRefused {
+    TransferRefused {
         /// The generation of the request.
         generation: Generation,
         /// The number in the request.
@@ -105,7 +105,7 @@ pub enum Asserting {
         last: Position,
         /// Whether the previous generation's leader transferred leadership to the candidate. If so, no voter withholds
         /// its vote because of that leader.
-        handed_over: bool,
+        by_transfer: bool,
     },
     /// Answer to a vote request.
     VoteReply {
@@ -266,9 +266,9 @@ impl Message {
                 | Free::Lost { generation, .. }
                 | Free::Heartbeat { generation, .. }
                 | Free::Base { generation, .. }
-                | Free::HandOver { generation, .. }
+                | Free::TransferLeadership { generation, .. }
                 | Free::ReadIndexReply { generation, .. }
-                | Free::HandOverRefused { generation, .. } => *generation,
+                | Free::TransferRefused { generation, .. } => *generation,
                 Free::Removed { by } => by.generation,
                 Free::ReadIndex { .. } => Generation::ZERO,
                 Free::Append(a) => a.generation,

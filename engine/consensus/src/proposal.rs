@@ -47,7 +47,7 @@ pub enum Refused {
     Busy,
     /// A leadership transfer is in progress. The new leader will accept appends shortly.
     #[error("busy: the leadership is being handed over")]
-    HandingOver,
+    Transferring,
     /// The session is not known to this log, or has expired: open another. Definite once
     /// [`crate::Replica::confirm`] says so.
     #[error("the session is not known, or expired")]

@@ -7,7 +7,7 @@ pub enum BusyReason {
     /// The limit of requests in flight is reached.
     Load,
     /// A leadership transfer is in progress. The new leader will accept appends shortly.
-    HandingOver,
+    Transferring,
     /// There is no space for another segment. Until there is, the node writes only votes and hard state.
     DiskFull,
     /// The consistent core has not granted the token of the append, as far as this node knows.
@@ -18,7 +18,7 @@ impl core::fmt::Display for BusyReason {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.write_str(match self {
             BusyReason::Load => "too much is in flight",
-            BusyReason::HandingOver => "the leadership is being handed over",
+            BusyReason::Transferring => "the leadership is being handed over",
             BusyReason::DiskFull => "the disk is full",
             BusyReason::NotGranted => {
                 "the consistent core has not granted the token, as far as this node knows"

@@ -459,7 +459,7 @@ impl Partition {
     }
 
     /// Transfers the leadership of this partition to `to`, or to the best-placed voter if `to` is `None`. Returns the
-    /// new leader. Writers are told to try again meanwhile ([`crate::BusyReason::HandingOver`]), for at most an
+    /// new leader. Writers are told to try again meanwhile ([`crate::BusyReason::Transferring`]), for at most an
     /// election time-out.
     ///
     /// Fails with [`RequestError::NotLeader`] if another node leads; ask that node instead. Fails with

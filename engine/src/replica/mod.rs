@@ -280,16 +280,16 @@ impl PartitionReplica {
         self.replica.environment_mut().disk = cx.disk;
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
         self.note_machine();
-        let before = self.replica.handing_over_to();
+        let before = self.replica.stall_transfer_target();
         self.replica.tick(cx.clock, &mut cx.scratch.effects);
-        if let Some(to) = self.replica.handing_over_to()
+        if let Some(to) = self.replica.stall_transfer_target()
             && before != Some(to)
         {
             tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is handed over to that node");
         }
         self.settle(cx, Source::None);
         self.look_after_transfer(cx);
-        self.hand_over_if_stalled(cx);
+        self.transfer_if_stalled(cx);
         self.end_reads(cx);
         self.seek_repair(cx);
         self.seek_base(cx);

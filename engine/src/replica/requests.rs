@@ -40,8 +40,8 @@ const GRANTED_AFTER: Duration = Duration::from_millis(5);
 
 /// The answer to writers during a leadership transfer. The retry delay is the usual duration of the last part of a
 /// planned transfer.
-const HANDING_OVER: RequestError =
-    RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::HandingOver };
+const TRANSFERRING: RequestError =
+    RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
 
 /// Returns a read of the whole log, for the caller to narrow down.
 fn wanted(cx: &Context<'_>, origin: Origin, level: Level, patience: Patience) -> PendingRead {
@@ -247,7 +247,7 @@ impl PartitionReplica {
                 self.refused_for_damage().unwrap_or_else(|| cx.not_leader(self.id, hint))
             }
             Refused::Busy => RequestError::busy(RETRY_AFTER),
-            Refused::HandingOver => HANDING_OVER,
+            Refused::Transferring => TRANSFERRING,
             Refused::SessionsFull { until_ms } => RequestError::SessionsFull {
                 scope: SessionScope::Partition,
                 limit: SESSIONS_MAX as u64,
@@ -283,7 +283,7 @@ impl PartitionReplica {
                 let error = cx.not_leader(self.id, hint);
                 cx.respond(origin, Err(error));
             }
-            Err(Refused::HandingOver) => cx.respond(origin, Err(HANDING_OVER)),
+            Err(Refused::Transferring) => cx.respond(origin, Err(TRANSFERRING)),
             Err(_) => cx.respond(origin, Err(RequestError::busy(RETRY_AFTER))),
         }
         // The effects may include the proof of an expiry.
@@ -436,7 +436,7 @@ impl PartitionReplica {
                 let error = cx.not_leader(self.id, hint);
                 cx.respond_reader(wanted, Err(error));
             }
-            Err(Refused::HandingOver) => cx.respond_reader(wanted, Err(HANDING_OVER)),
+            Err(Refused::Transferring) => cx.respond_reader(wanted, Err(TRANSFERRING)),
             Err(_) => {
                 let busy = RequestError::busy(RETRY_AFTER);
                 cx.respond_reader(wanted, Err(busy));
@@ -818,7 +818,7 @@ impl PartitionReplica {
     }
 
     /// Transfers a stalled leader's leadership to the next voter in the order of ids, so that each voter gets a turn.
-    pub(super) fn hand_over_if_stalled(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn transfer_if_stalled(&mut self, cx: &mut Context<'_>) {
         if self.replica.is_leader() && self.applier.wants_transfer(cx.clock.now) {
             let own = self.replica.member().node;
             let steady = |voter| self.replica.heir(cx.clock, &|node| node == voter);

@@ -44,7 +44,7 @@ branches! {
     ElectedWithoutVote: "election: won by a replica that is losing its vote",
     CampaignAwaitsLeasePromise: "election: put off by a pledge",
     QuorumUnheard: "leader: steps down without a quorum",
-    StalledHandOver: "leader: hands over from a stalled disk",
+    StalledTransfer: "leader: hands over from a stalled disk",
     TransferAborted: "transfer: aborted",
     TransferRefused: "transfer: refused by its target",
     JointInherited: "members: a later leader ends a joint configuration",

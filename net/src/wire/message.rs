@@ -22,11 +22,11 @@ const HEARTBEAT_REPLY: u8 = 9;
 const FETCH: u8 = 10;
 const FETCHED: u8 = 11;
 const MISSING: u8 = 12;
-const HAND_OVER: u8 = 13;
+const TRANSFER_LEADERSHIP: u8 = 13;
 const LOST: u8 = 14;
 const REMOVED: u8 = 15;
 const ENDS: u8 = 16;
-const HAND_OVER_REFUSED: u8 = 17;
+const TRANSFER_REFUSED: u8 = 17;
 const BASE: u8 = 18;
 const FETCH_BASE: u8 = 19;
 const GIVEN_BASE: u8 = 20;
@@ -62,11 +62,11 @@ fn raft_fields(message: &Message) -> Fields {
         }
         Message::Free(Free::Base { generation, round }) => (BASE, false, *generation, [*round, 0, 0, 0, 0]),
         Message::Free(Free::Removed { by }) => (REMOVED, false, by.generation, [by.index.0, 0, 0, 0, 0]),
-        Message::Free(Free::HandOver { generation, transfer }) => {
-            (HAND_OVER, false, *generation, [*transfer, 0, 0, 0, 0])
+        Message::Free(Free::TransferLeadership { generation, transfer }) => {
+            (TRANSFER_LEADERSHIP, false, *generation, [*transfer, 0, 0, 0, 0])
         }
-        Message::Free(Free::HandOverRefused { generation, transfer }) => {
-            (HAND_OVER_REFUSED, false, *generation, [*transfer, 0, 0, 0, 0])
+        Message::Free(Free::TransferRefused { generation, transfer }) => {
+            (TRANSFER_REFUSED, false, *generation, [*transfer, 0, 0, 0, 0])
         }
         Message::Free(Free::ReadIndex { life, number }) => {
             (READ_INDEX, false, Generation::ZERO, [*life, *number, 0, 0, 0])
@@ -74,8 +74,8 @@ fn raft_fields(message: &Message) -> Fields {
         Message::Free(Free::ReadIndexReply { generation, life, number, index }) => {
             (READ_INDEX_REPLY, false, *generation, [*life, *number, index.0, 0, 0])
         }
-        Message::Asserting(Asserting::Vote { generation, last, handed_over }) => {
-            (VOTE, false, *generation, [last.index.0, last.generation.0, u64::from(*handed_over), 0, 0])
+        Message::Asserting(Asserting::Vote { generation, last, by_transfer }) => {
+            (VOTE, false, *generation, [last.index.0, last.generation.0, u64::from(*by_transfer), 0, 0])
         }
         Message::Asserting(Asserting::VoteReply { generation, granted, wall }) => {
             (VOTE_REPLY, *granted, *generation, [wall.0, 0, 0, 0, 0])
@@ -263,12 +263,12 @@ fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, 
         }
         VOTE => {
             let last = Position::new(Index(a), Generation(b));
-            let handed_over = match c {
+            let by_transfer = match c {
                 0 => false,
                 1 => true,
                 _ => return Err(WireError::Field("hand-over of a vote request")),
             };
-            (Message::Asserting(Asserting::Vote { generation, last, handed_over }), d | e)
+            (Message::Asserting(Asserting::Vote { generation, last, by_transfer }), d | e)
         }
         VOTE_REPLY => {
             (Message::Asserting(Asserting::VoteReply { generation, granted, wall: WallMs(a) }), b | c | d | e)
@@ -294,10 +294,10 @@ fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, 
             (Message::Free(Free::Lost { generation, confirmed }), c | d | e)
         }
         REMOVED => (Message::Free(Free::Removed { by: Position::new(Index(a), generation) }), b | c | d | e),
-        HAND_OVER => (Message::Free(Free::HandOver { generation, transfer: a }), b | c | d | e),
-        HAND_OVER_REFUSED => {
-            (Message::Free(Free::HandOverRefused { generation, transfer: a }), b | c | d | e)
+        TRANSFER_LEADERSHIP => {
+            (Message::Free(Free::TransferLeadership { generation, transfer: a }), b | c | d | e)
         }
+        TRANSFER_REFUSED => (Message::Free(Free::TransferRefused { generation, transfer: a }), b | c | d | e),
         READ_INDEX => (Message::Free(Free::ReadIndex { life: a, number: b }), generation.0 | c | d | e),
         READ_INDEX_REPLY => {
             let reply = Free::ReadIndexReply { generation, life: a, number: b, index: Index(c) };

@@ -54,7 +54,7 @@ fn the_documented_vote() {
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
     header.check_meta(&bytes[64..]).unwrap();
     let last = Position::new(Index(40), Generation(8));
-    let vote = Asserting::Vote { generation: Generation(9), last, handed_over: false };
+    let vote = Asserting::Vote { generation: Generation(9), last, by_transfer: false };
     let decoded: Vec<_> = wire::decode_messages(&bytes[64..]).collect::<Result<_, _>>().unwrap();
     assert_eq!(
         wire::encode_message(PartitionId(2), &PeerBody::Raft(Message::Asserting(vote.clone()))),
@@ -99,7 +99,7 @@ fn message() -> impl Strategy<Value = PeerBody> {
                     round,
                 })),
                 3 => Message::Free(Free::Heartbeat { generation, high_water: Index(a), round }),
-                4 => Message::Asserting(Asserting::Vote { generation, last, handed_over: granted }),
+                4 => Message::Asserting(Asserting::Vote { generation, last, by_transfer: granted }),
                 5 => Message::Asserting(Asserting::VoteReply { generation, granted, wall: WallMs(c) }),
                 6 => Message::Asserting(Asserting::AppendReply { generation, matched: Index(a), round }),
                 7 => Message::Asserting(Asserting::AppendRefused {
@@ -112,8 +112,8 @@ fn message() -> impl Strategy<Value = PeerBody> {
                 8 => return PeerBody::Repair(Repair::Fetch { generation, first: Index(a), last: Index(b) }),
                 9 => return PeerBody::Repair(Repair::Fetched { generation, first: Index(a), count: b }),
                 12 => Message::Free(Free::Removed { by: Position::new(Index(a), generation) }),
-                11 => Message::Free(Free::HandOver { generation, transfer: a }),
-                13 => Message::Free(Free::HandOverRefused { generation, transfer: a }),
+                11 => Message::Free(Free::TransferLeadership { generation, transfer: a }),
+                13 => Message::Free(Free::TransferRefused { generation, transfer: a }),
                 10 => {
                     return PeerBody::Repair(Repair::Missing {
                         generation,

@@ -63,7 +63,7 @@ pub(crate) struct Client {
     /// The minimum payload length.
     pub(crate) payload_min: usize,
     /// Whether the client requests leadership transfers.
-    pub(crate) hand_overs: bool,
+    pub(crate) transfers: bool,
     /// Whether the client sends operator commands about nodes and moves to the consistent core.
     pub(crate) tells_core: bool,
     /// The lease that the client holds.
@@ -97,7 +97,7 @@ impl Client {
             in_flight_max: 0,
             only_appends: false,
             payload_min: 0,
-            hand_overs: false,
+            transfers: false,
             tells_core: false,
             holding: None,
             revoked: 0,
@@ -292,7 +292,7 @@ impl Client {
     ) {
         let partition = self.random.below(partitions);
         if self.random.below(400) == 0
-            && self.hand_overs
+            && self.transfers
             && let Some(node) = self.random.pick(nodes).copied()
         {
             let drained = self.random.coin();
@@ -310,7 +310,7 @@ impl Client {
         if self.random.below(60) == 0 && self.tells_core {
             return self.draw_core_command(partition, nodes);
         }
-        if quiet != Some(partition) && self.random.below(100) == 0 && self.hand_overs {
+        if quiet != Some(partition) && self.random.below(100) == 0 && self.transfers {
             let to = self.random.pick(nodes).copied().filter(|_| self.random.coin()).map(NodeId);
             self.submit(ClientRequest::transfer_leadership(PartitionId(partition), to), Asked::Transfer(to));
             return;

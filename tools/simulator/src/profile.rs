@@ -96,7 +96,7 @@ pub(crate) struct Profile {
     /// Whether the nodes of a scenario know each other by host names.
     pub(crate) host_names: bool,
     /// Whether leaderships move without a fault: when clients ask for it, and to spread them over the nodes.
-    pub(crate) hand_overs: bool,
+    pub(crate) transfers: bool,
     /// Whether one of three or more nodes becomes a member that lies, in the end.
     pub(crate) liar: bool,
     /// Whether each node is embedded in a program that appends and reads through the engine's handles.
@@ -177,7 +177,7 @@ impl Profile {
             joined_node: None,
             later_nodes: Vec::new(),
             host_names: false,
-            hand_overs: false,
+            transfers: false,
             leases: None,
             wild_clocks: None,
             liar: replication >= 3 && random.below(5) == 0,
@@ -190,7 +190,7 @@ impl Profile {
                 Some(profile.needed_bytes() + random.between((0, 8)) * profile.segment_bytes());
         }
         profile.moves = !profile.liar && replication >= 2 && random.coin();
-        profile.hand_overs = random.coin();
+        profile.transfers = random.coin();
         profile.joined_node = (profile.takes_new_nodes() && random.coin()).then_some(count + 1);
         // Use a separate random stream, so that the other draws do not depend on these.
         let mut random = Random::new(random.clone().bits() ^ 0x5AAD);
@@ -281,7 +281,7 @@ impl Profile {
             disk_bytes: None,
             shards: Vec::new(),
             liar: false,
-            hand_overs: false,
+            transfers: false,
             leases: None,
             wild_clocks: None,
             moves: false,
@@ -516,7 +516,7 @@ impl Profile {
             election_timeout: self.election_timeout_of(node),
             stall_timeout: self.election_timeout_of(node) * 2,
             // Short enough to trigger within the brief periods without faults.
-            balance_after: if self.hand_overs { self.election_timeout * 2 } else { Duration::ZERO },
+            balance_after: if self.transfers { self.election_timeout * 2 } else { Duration::ZERO },
             lease_drift_ppm: self.leases,
             time_step_max: TIME_STEP_MAX,
             in_flight_messages_max: 16,

@@ -43,8 +43,8 @@ impl Workload {
         for id in CLIENTS_FROM..CLIENTS_FROM + profile.clients {
             let mut client = Client::draw(id, world, &addresses, random);
             client.payload_min = profile.payload_min;
-            (client.hand_overs, client.leases) = (profile.hand_overs, profile.leases.is_some());
-            client.tells_core = profile.hand_overs;
+            (client.transfers, client.leases) = (profile.transfers, profile.leases.is_some());
+            client.tells_core = profile.transfers;
             clients.insert(id, client);
         }
         let (all, nodes) = (profile.programs, profile.addresses(world));

@@ -39,7 +39,7 @@ enum Event {
     Crashes(u64),
     Starts(u64),
     /// The leader transfers leadership to this node.
-    HandsOver(u64),
+    Transfers(u64),
     /// A leader removes a voter.
     Removes(u64),
 }
@@ -194,13 +194,13 @@ impl Both {
                     self.connect();
                 }
             }
-            Event::HandsOver(to) => {
+            Event::Transfers(to) => {
                 self.wait();
                 let Some(leader) = self.leader().filter(|leader| leader != to) else { return };
                 // Tidelog refuses at once a transfer that raft-rs would abort later.
                 if self.ours.transfer(leader, Some(*to)).is_some_and(|asked| asked.is_ok()) {
                     self.theirs.transfer(leader, *to);
-                    self.seen.handed_over += 1;
+                    self.seen.by_transfer += 1;
                 }
             }
             Event::Removes(node) => {
@@ -271,7 +271,7 @@ fn event() -> impl Strategy<Value = Event> {
         8 => (node.clone(), any::<bool>()).prop_map(|(node, appends)| Event::Stands { node, appends }),
         2 => node.clone().prop_map(Event::Crashes),
         2 => node.clone().prop_map(Event::Starts),
-        2 => node.clone().prop_map(Event::HandsOver),
+        2 => node.clone().prop_map(Event::Transfers),
         1 => node.prop_map(Event::Removes),
     ]
 }
@@ -283,7 +283,7 @@ struct Seen {
     disputed: u32,
     /// A new leader truncated entries of an earlier one.
     truncated: u32,
-    handed_over: u32,
+    by_transfer: u32,
     removed: u32,
     /// A node campaigned and was not elected.
     refused: u32,
@@ -304,7 +304,7 @@ fn the_same_events_lead_to_the_same_logs() {
         for (all, this) in [
             (&mut all.disputed, this.disputed),
             (&mut all.truncated, this.truncated),
-            (&mut all.handed_over, this.handed_over),
+            (&mut all.by_transfer, this.by_transfer),
             (&mut all.removed, this.removed),
             (&mut all.refused, this.refused),
         ] {
@@ -317,9 +317,9 @@ fn the_same_events_lead_to_the_same_logs() {
     }
     let seen = seen.into_inner();
     println!("{cases} runs; those with each kind of event: {seen:?}");
-    let Seen { disputed, truncated, handed_over, removed, refused } = seen;
+    let Seen { disputed, truncated, by_transfer, removed, refused } = seen;
     assert!(
-        [disputed, truncated, handed_over, removed, refused].iter().all(|runs| *runs > cases / 100),
+        [disputed, truncated, by_transfer, removed, refused].iter().all(|runs| *runs > cases / 100),
         "{seen:?}"
     );
 }

@@ -96,7 +96,7 @@ pub enum ChangeRefused {
     },
     /// A leadership transfer is in progress. Ask again.
     #[error("the leadership is being handed over: ask again")]
-    HandingOver,
+    Transferring,
     /// The current configuration is not the one that the request expects.
     #[error("the configuration is {current}, not {expected}: look at it, and name it")]
     Other {
@@ -130,7 +130,7 @@ impl ChangeRefused {
         match self {
             ChangeRefused::TooEarly
             | ChangeRefused::Underway { .. }
-            | ChangeRefused::HandingOver
+            | ChangeRefused::Transferring
             | ChangeRefused::NoMajority
             | ChangeRefused::Damaged => true,
             ChangeRefused::Behind { learns, .. } => *learns,

@@ -70,8 +70,8 @@ impl Replica {
             }
             self.room_for_session(at)?;
         }
-        if self.hands_over() {
-            return Err(Refused::HandingOver);
+        if self.is_in_final_transfer_stage() {
+            return Err(Refused::Transferring);
         }
         if self.is_full(record_bytes) {
             return Err(Refused::Busy);
@@ -102,8 +102,8 @@ impl Replica {
         tidelog_types::Branch::SessionExpired.mark();
         if self.log.sessions().expires_unproven(session, at) {
             let proof = Entry::of(RecordKind::Noop);
-            if self.hands_over() {
-                return Refused::HandingOver;
+            if self.is_in_final_transfer_stage() {
+                return Refused::Transferring;
             }
             if self.is_full(proof.record_bytes) {
                 return Refused::Busy;
@@ -156,7 +156,9 @@ impl Replica {
     /// are redirected to the target, which tells them to wait.
     pub fn not_leading(&self) -> Refused {
         match self.contact.successor() {
-            Some(node) if node == self.config.node && self.contact.leader().is_none() => Refused::HandingOver,
+            Some(node) if node == self.config.node && self.contact.leader().is_none() => {
+                Refused::Transferring
+            }
             successor => Refused::NotLeader { hint: self.contact.leader().or(successor) },
         }
     }
@@ -175,7 +177,7 @@ impl Replica {
     /// Whether this leader would admit `entries` more entries of `bytes` in total, if nothing else is proposed.
     pub fn has_room(&self, entries: u64, bytes: u64) -> bool {
         let State::Leader(leader) = &self.state else { return false };
-        if self.hands_over() {
+        if self.is_in_final_transfer_stage() {
             return false;
         }
         let waiting = u64::try_from(leader.uncommitted.len()).unwrap_or(u64::MAX);

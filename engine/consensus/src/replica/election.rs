@@ -134,10 +134,10 @@ impl Replica {
     }
 
     /// Persists the next generation and asks for votes, after a won pre-vote or a leadership transfer.
-    pub(super) fn stand(&mut self, clock: Clock, handed_over: bool, effects: &mut Effects) {
+    pub(super) fn stand(&mut self, clock: Clock, by_transfer: bool, effects: &mut Effects) {
         self.save_hard_state(clock, self.generation.next(), Some(self.config.node), effects);
         let ticket = self.hard_state_ticket;
-        self.contact.set_successor(handed_over.then_some(self.config.node));
+        self.contact.set_successor(by_transfer.then_some(self.config.node));
         self.state = State::Candidate { votes: Votes::default(), ticket, deciding: None };
         effects.role_changed = true;
         if self.is_alone() {
@@ -145,7 +145,7 @@ impl Replica {
         } else {
             self.await_leader(clock);
         }
-        let message = Asserting::Vote { generation: self.generation, last: self.log.last(), handed_over };
+        let message = Asserting::Vote { generation: self.generation, last: self.log.last(), by_transfer };
         for to in self.membership.electors().collect::<Vec<_>>() {
             self.assert_to(to, ticket, message.clone(), effects);
         }
@@ -206,7 +206,7 @@ impl Replica {
         from: Member,
         generation: Generation,
         last: Position,
-        handed_over: bool,
+        by_transfer: bool,
         effects: &mut Effects,
     ) {
         if let Some(by) = self.removal_of(from) {
@@ -215,10 +215,10 @@ impl Replica {
         self.note_candidate(clock, from.node, generation);
         // Every leader that this node has heard, even before a restart, led the generation before the requested one or
         // an earlier one. The newest of them has transferred its leadership.
-        let handed_over = handed_over && generation > self.generation;
+        let by_transfer = by_transfer && generation > self.generation;
         let granted = if generation < self.generation {
             false
-        } else if self.abstains(clock) && !handed_over {
+        } else if self.abstains(clock) && !by_transfer {
             return; // the generation is not adopted either, so the live leader is not disturbed
         } else {
             let free = generation > self.generation || self.vote.is_none() || self.vote == Some(from.node);
@@ -226,14 +226,14 @@ impl Replica {
             if generation > self.generation || (granted && self.vote.is_none()) {
                 self.save_hard_state(clock, generation, granted.then_some(from.node), effects);
             }
-            if handed_over {
+            if by_transfer {
                 self.contact.leadership_transferred();
             }
             if granted {
                 self.timer.end_haste(); // the candidate gets a full election wait
                 self.step_down(clock, effects);
                 self.await_leader(clock);
-                if handed_over {
+                if by_transfer {
                     self.contact.set_successor(Some(from.node));
                 }
             }

@@ -24,7 +24,7 @@ use super::election::Votes;
 use super::progress::{Bounds, Progress, Turn};
 use super::read_index::{Reader, Reads};
 use super::replicated_time::{Timestamps, Witness};
-use super::transfer::{HandOver, Transfers};
+use super::transfer::{StallTransfer, Transfers};
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
 use crate::membership::{Member, Membership, PerNode};
@@ -98,7 +98,7 @@ pub(super) struct Leader {
     /// The end of the last pause that was not held against the peers.
     excused: Option<Monotonic>,
     /// The attempts to transfer leadership because the own disk has stalled.
-    pub(super) hand_over: HandOver,
+    pub(super) stall_transfer: StallTransfer,
     /// The index of the committed configuration for which no follow-up work is left.
     pub(super) settled: Option<Index>,
     /// The planned leadership transfers.
@@ -147,7 +147,7 @@ impl Replica {
             grace: clock.now,
             paused: None,
             excused: None,
-            hand_over: HandOver::default(),
+            stall_transfer: StallTransfer::default(),
             settled: None,
             transfers: Transfers::default(),
             hands_on: false,

@@ -255,8 +255,8 @@ impl Replica {
             Message::Free(Free::PreVoteReply { generation, granted }) => {
                 self.on_pre_vote_reply(clock, from.node, generation, granted, effects);
             }
-            Message::Asserting(Asserting::Vote { generation, last, handed_over }) => {
-                self.on_vote(clock, from, generation, last, handed_over, effects);
+            Message::Asserting(Asserting::Vote { generation, last, by_transfer }) => {
+                self.on_vote(clock, from, generation, last, by_transfer, effects);
             }
             Message::Asserting(Asserting::VoteReply { generation, granted, wall }) => {
                 self.on_vote_reply(clock, from.node, generation, granted, wall, effects);
@@ -268,11 +268,11 @@ impl Replica {
             Message::Free(Free::Heartbeat { generation, high_water, round }) => {
                 self.on_heartbeat(clock, from, generation, high_water, round, effects);
             }
-            Message::Free(Free::HandOver { generation, transfer }) => {
-                self.on_hand_over(clock, from, generation, transfer, effects);
+            Message::Free(Free::TransferLeadership { generation, transfer }) => {
+                self.on_transfer_leadership(clock, from, generation, transfer, effects);
             }
-            Message::Free(Free::HandOverRefused { generation, transfer }) => {
-                self.on_hand_over_refused(from.node, generation, transfer, effects);
+            Message::Free(Free::TransferRefused { generation, transfer }) => {
+                self.on_transfer_refused(from.node, generation, transfer, effects);
             }
             Message::Free(Free::Lost { generation, confirmed }) => {
                 self.on_lost(from.node, generation, confirmed, effects);
@@ -365,9 +365,9 @@ impl Replica {
                 Message::Free(
                     Free::PreVote { .. }
                         | Free::PreVoteReply { granted: true, .. }
-                        | Free::HandOver { .. }
+                        | Free::TransferLeadership { .. }
                         | Free::Removed { .. }
-                        | Free::HandOverRefused { .. }
+                        | Free::TransferRefused { .. }
                         | Free::ReadIndex { .. }
                         | Free::ReadIndexReply { .. }
                 )

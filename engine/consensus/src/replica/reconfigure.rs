@@ -118,7 +118,7 @@ impl Replica {
             return Ok(at);
         }
         if leader.transfers.is_under_way() {
-            return Err(ChangeRefused::HandingOver); // the target could not be elected without the new entry
+            return Err(ChangeRefused::Transferring); // the target could not be elected without the new entry
         }
         if self.log.is_damaged() {
             return Err(ChangeRefused::Damaged);
@@ -254,7 +254,7 @@ impl Replica {
         let State::Leader(leader) = &self.state else { return };
         let voters = leader.progress.iter().filter(|(peer, _)| self.configuration().is_voter(peer.node));
         if let Some((to, _)) = voters.max_by_key(|(peer, progress)| (progress.counted(), Reverse(*peer))) {
-            let message = Free::HandOver { generation: self.generation, transfer: 0 };
+            let message = Free::TransferLeadership { generation: self.generation, transfer: 0 };
             effects.send_now.push(Outgoing { to, message });
         }
         self.step_down(clock, effects);

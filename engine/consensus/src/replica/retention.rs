@@ -117,7 +117,7 @@ impl Replica {
     /// proposes, one log start at a time, only over committed entries, and only if the log has clients' entries.
     pub fn retain(&mut self, clock: Clock, retention: Retention, effects: &mut Effects) -> Option<EntryMeta> {
         let now = self.agreed_time(clock)?;
-        if self.log.starts().is_pending() || self.is_full(0) || self.hands_over() {
+        if self.log.starts().is_pending() || self.is_full(0) || self.is_in_final_transfer_stage() {
             return None;
         }
         let by_bytes = retention.bytes.map(|bytes| self.log.first_within_bytes(bytes));

@@ -3,7 +3,7 @@
 //! | Stage | Appends | Ends when |
 //! |---|---|---|
 //! | catching up | are admitted | the target has confirmed, within [`ROUND_PART`] of an election time-out, everything that the log held when that time began |
-//! | final stage | are refused as busy | everything is committed and durable at the target, which is then asked to campaign ([`Free::HandOver`]); its vote request ends the leadership |
+//! | final stage | are refused as busy | everything is committed and durable at the target, which is then asked to campaign ([`Free::TransferLeadership`]); its vote request ends the leadership |
 //!
 //! Each stage takes at most an election time-out. A transfer is aborted if it takes longer, or if its target refuses,
 //! loses its channel or stops answering. The leader then admits appends again. In the final stage a leader creates no
@@ -86,14 +86,14 @@ impl Transfers {
 
 /// A leader's attempt to transfer leadership because its disk has stalled.
 #[derive(Clone, Debug, Default)]
-pub(super) struct HandOver {
+pub(super) struct StallTransfer {
     /// The follower that is asked to campaign, and since when.
     to: Option<(NodeId, Monotonic)>,
     /// Followers that were asked earlier and did not campaign.
     in_vain: Vec<NodeId>,
 }
 
-impl HandOver {
+impl StallTransfer {
     pub(super) fn target(&self) -> Option<NodeId> {
         self.to.map(|(node, _)| node)
     }
@@ -203,7 +203,7 @@ impl Replica {
     }
 
     /// Whether a transfer is in its final stage, in which the leader creates no entries.
-    pub(super) fn hands_over(&self) -> bool {
+    pub(super) fn is_in_final_transfer_stage(&self) -> bool {
         let State::Leader(leader) = &self.state else { return false };
         let last_part = |transfer: &Transfer| matches!(transfer.stage, Stage::Last { .. });
         leader.transfers.under_way.as_ref().is_some_and(last_part)
@@ -263,7 +263,7 @@ impl Replica {
             && let Some(to) = self.membership.configuration().member(to)
         {
             *asked = true;
-            let message = Free::HandOver { generation, transfer: transfer.number };
+            let message = Free::TransferLeadership { generation, transfer: transfer.number };
             effects.send_now.push(Outgoing { to, message });
         }
     }
@@ -278,7 +278,7 @@ impl Replica {
     }
 
     /// Handles the target's refusal to campaign.
-    pub(super) fn on_hand_over_refused(
+    pub(super) fn on_transfer_refused(
         &mut self,
         from: NodeId,
         generation: Generation,
@@ -316,10 +316,10 @@ impl Replica {
         steady.sort_unstable();
         let is_steady = |node: NodeId| steady.iter().any(|(_, _, peer)| *peer == node);
         if !self.membership.configuration().is_won(is_steady) {
-            leader.hand_over = HandOver::default();
+            leader.stall_transfer = StallTransfer::default();
             return;
         }
-        let HandOver { to, mut in_vain } = core::mem::take(&mut leader.hand_over);
+        let StallTransfer { to, mut in_vain } = core::mem::take(&mut leader.stall_transfer);
         let waits =
             |(node, since): &(NodeId, Monotonic)| clock.now.since(*since) < timeout && is_steady(*node);
         let to = to.filter(waits).or_else(|| {
@@ -332,16 +332,16 @@ impl Replica {
         });
         if let Some(to) = to.and_then(|(to, _)| self.membership.configuration().member(to)) {
             leader.hands_on = true;
-            let message = Free::HandOver { generation: self.generation, transfer: 0 };
+            let message = Free::TransferLeadership { generation: self.generation, transfer: 0 };
             effects.send_now.push(Outgoing { to, message });
-            tidelog_types::Branch::StalledHandOver.mark();
+            tidelog_types::Branch::StalledTransfer.mark();
         }
-        leader.hand_over = HandOver { to, in_vain };
+        leader.stall_transfer = StallTransfer { to, in_vain };
     }
 
     /// Handles the leader's request to campaign. `transfer` is the number of a planned transfer, or 0 if the leader's
     /// disk has stalled. A late or duplicate request has an outdated generation.
-    pub(super) fn on_hand_over(
+    pub(super) fn on_transfer_leadership(
         &mut self,
         clock: Clock,
         from: Member,
@@ -362,7 +362,7 @@ impl Replica {
             self.stand(clock, true, effects);
         } else if follows && transfer > 0 {
             // Tell the leader at once, because it accepts no appends meanwhile.
-            let message = Free::HandOverRefused { generation, transfer };
+            let message = Free::TransferRefused { generation, transfer };
             effects.send_now.push(Outgoing { to: from, message });
         }
     }
@@ -376,9 +376,9 @@ impl Replica {
     }
 
     /// Returns the follower that this leader asks to campaign because its disk has stalled.
-    pub fn handing_over_to(&self) -> Option<NodeId> {
+    pub fn stall_transfer_target(&self) -> Option<NodeId> {
         match &self.state {
-            State::Leader(leader) => leader.hand_over.target(),
+            State::Leader(leader) => leader.stall_transfer.target(),
             _ => None,
         }
     }

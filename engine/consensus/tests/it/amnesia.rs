@@ -120,7 +120,7 @@ fn one_message_does_not_use_up_the_generations() {
         }),
         Message::Asserting(Asserting::AppendReply { generation: huge, matched: Index(0), round: 1 }),
         Message::Asserting(Asserting::VoteReply { generation: huge, granted: false, wall }),
-        Message::Asserting(Asserting::Vote { generation: huge, last: position(9, 9), handed_over: false }),
+        Message::Asserting(Asserting::Vote { generation: huge, last: position(9, 9), by_transfer: false }),
         Message::Free(Free::PreVoteReply { generation: huge, granted: false }),
         Message::Free(Free::Heartbeat { generation: huge, high_water: Index(0), round: 1 }),
     ];

@@ -113,11 +113,11 @@ fn message() -> impl Strategy<Value = (Message, Vec<EntryMeta>)> {
         1 => (g(), any::<bool>()).prop_map(move |(generation, granted)| free(Free::PreVoteReply { generation, granted })),
         1 => (g(), number(), number()).prop_map(move |(generation, round, mark)| free(Free::Heartbeat { generation, high_water: Index(mark), round })),
         1 => position().prop_map(move |by| free(Free::Removed { by: Position::new(Index(by.index.0 % 2), by.generation) })),
-        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(Free::HandOver { generation, transfer })),
-        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(Free::HandOverRefused { generation, transfer })),
+        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(Free::TransferLeadership { generation, transfer })),
+        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(Free::TransferRefused { generation, transfer })),
         1 => (0..3u64, 0..4u64).prop_map(move |(life, number)| free(Free::ReadIndex { life, number })),
         1 => (g(), 0..3u64, 0..4u64, i()).prop_map(move |(generation, life, number, index)| free(Free::ReadIndexReply { generation, life, number, index })),
-        1 => (g(), position(), any::<bool>()).prop_map(move |(generation, last, handed_over)| asserting(Asserting::Vote { generation, last, handed_over })),
+        1 => (g(), position(), any::<bool>()).prop_map(move |(generation, last, by_transfer)| asserting(Asserting::Vote { generation, last, by_transfer })),
         1 => (g(), any::<bool>(), number()).prop_map(move |(generation, granted, wall)| asserting(Asserting::VoteReply {
             generation, granted, wall: WallMs(wall)
         })),

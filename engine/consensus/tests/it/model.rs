@@ -61,7 +61,7 @@ enum Event {
     Starts(u64),
     /// Node 3 leaves.
     Leaves(u64),
-    HandsOver(u64),
+    Transfers(u64),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -165,7 +165,7 @@ fn happen(world: &mut World, left: &mut Bounds, event: &Event) -> Option<u64> {
             let asked = world.change(leader, None, &[1, 2], &[]);
             (leader, asked.is_some_and(|asked| asked.is_ok()) && take(&mut left.changes))
         }
-        Event::HandsOver(leader) => {
+        Event::Transfers(leader) => {
             let asked = world.transfer(leader, None);
             (leader, asked.is_some_and(|asked| asked.is_ok()) && take(&mut left.transfers))
         }
@@ -253,7 +253,7 @@ impl Model for Small {
             events.extend((left.heartbeats > 0).then_some(Event::Heartbeats(node)));
             events.extend((left.appends > 0).then_some(Event::Appends(node)));
             events.extend((left.changes > 0).then_some(Event::Leaves(node)));
-            events.extend((left.transfers > 0).then_some(Event::HandsOver(node)));
+            events.extend((left.transfers > 0).then_some(Event::Transfers(node)));
         }
     }
 

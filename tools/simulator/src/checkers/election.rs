@@ -248,7 +248,8 @@ impl Elections {
         message: &PeerMessage,
         replica: &Replica,
     ) -> Verdict {
-        let PeerBody::Raft(Message::Free(Free::HandOver { generation, transfer: 1.. })) = &message.message
+        let PeerBody::Raft(Message::Free(Free::TransferLeadership { generation, transfer: 1.. })) =
+            &message.message
         else {
             return Ok(());
         };
@@ -308,7 +309,7 @@ impl Elections {
                 Free::PreVote { .. }
                 | Free::PreVoteReply { granted: true, .. }
                 | Free::Removed { .. }
-                | Free::HandOverRefused { .. }
+                | Free::TransferRefused { .. }
                 | Free::ReadIndex { .. }
                 | Free::ReadIndexReply { index: Index::ZERO, .. },
             ) => Ok(()),
@@ -320,7 +321,7 @@ impl Elections {
                 | Free::Lost { generation, .. }
                 | Free::Heartbeat { generation, .. }
                 | Free::Base { generation, .. }
-                | Free::HandOver { generation, .. }
+                | Free::TransferLeadership { generation, .. }
                 | Free::ReadIndexReply { generation, .. },
             ) => {
                 promised(*generation, "a leader's message")?;

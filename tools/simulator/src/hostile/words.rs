@@ -426,8 +426,8 @@ impl Words<'_> {
             }
             4 => Message::Free(Free::Heartbeat { generation, high_water: self.index(), round: self.round() }),
             5 => {
-                let (last, handed_over) = (self.claimed(), self.random.coin());
-                Message::Asserting(Asserting::Vote { generation, last, handed_over })
+                let (last, by_transfer) = (self.claimed(), self.random.coin());
+                Message::Asserting(Asserting::Vote { generation, last, by_transfer })
             }
             6 => {
                 let (granted, wall) = (self.random.coin(), self.wall());
@@ -458,8 +458,8 @@ impl Words<'_> {
                 let (generation, first) = (at.generation, at.index);
                 return PeerBody::Repair(Repair::Missing { generation, first, damaged, promised });
             }
-            13 => Message::Free(Free::HandOver { generation, transfer: self.random.below(3) }),
-            14 => Message::Free(Free::HandOverRefused { generation, transfer: self.random.below(3) }),
+            13 => Message::Free(Free::TransferLeadership { generation, transfer: self.random.below(3) }),
+            14 => Message::Free(Free::TransferRefused { generation, transfer: self.random.below(3) }),
             FETCH_BASE => return PeerBody::Repair(Repair::FetchBase { removed: self.index() }),
             FETCH_SNAPSHOT => {
                 let (covered, at, above) = (self.covered(), self.place(), self.index());

@@ -211,7 +211,7 @@ mod tests {
     fn a_replica_that_moves_away_gets_no_leadership() {
         let mut run = with_an_empty_node(65, 6);
         // Leaderships spread from now on, and node 3 comes back last. The moves wait for node 4.
-        run.cluster.profile.hand_overs = true;
+        run.cluster.profile.transfers = true;
         run.end(4, false);
         for id in 1..=3 {
             run.end(id, false);

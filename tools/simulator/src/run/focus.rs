@@ -66,9 +66,9 @@ impl Focus {
             Focus::Damage => profile.replication >= 3,
             Focus::LoneTail => {
                 let one_shard = profile.nodes.iter().all(|node| profile.shards_of(*node) == 1);
-                profile.replication >= 3 && one_shard && !profile.moves && !profile.hand_overs
+                profile.replication >= 3 && one_shard && !profile.moves && !profile.transfers
             }
-            Focus::Transfers => profile.hand_overs && profile.replication >= 3,
+            Focus::Transfers => profile.transfers && profile.replication >= 3,
             Focus::LeftBehind => profile.leaves_behind() && profile.keeps_little() && !profile.machines,
             // Without state machines the core takes no snapshots, each of which would copy the whole history.
             Focus::Flood => profile.replication > 1 && !profile.machines && profile.disk_bytes.is_none(),

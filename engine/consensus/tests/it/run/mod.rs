@@ -89,7 +89,7 @@ pub struct Totals {
     pub decided: u64,
     pub suspects: u64,
     pub hangs: u64,
-    pub handed_over: u64,
+    pub by_transfer: u64,
     pub transfers: u64,
     pub aborted: u64,
     pub busy: u64,
@@ -571,7 +571,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
     totals.elections += world.checker.elections;
     totals.truncations += world.checker.truncations;
     totals.decided += world.decided;
-    totals.handed_over += world.handed_over;
+    totals.by_transfer += world.by_transfer;
     totals.left += world.left;
     totals.joined += world.joined;
     totals.joint += world.checker.joint;

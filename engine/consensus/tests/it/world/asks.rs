@@ -146,7 +146,7 @@ impl World {
                 self.outcomes.insert(name.into(), outcome);
             }
             Err(refused) => {
-                if refused == Refused::HandingOver && replica.is_leader() {
+                if refused == Refused::Transferring && replica.is_leader() {
                     let now = clock.now;
                     let (generation, since) = *self.blocked.entry(id).or_insert((replica.generation(), now));
                     assert!(

@@ -431,7 +431,7 @@ impl Checker {
             Body::Repair(_) => return,
         };
         match message {
-            Message::Free(Free::PreVote { .. } | Free::HandOverRefused { .. } | Free::ReadIndex { .. }) => {}
+            Message::Free(Free::PreVote { .. } | Free::TransferRefused { .. } | Free::ReadIndex { .. }) => {}
             Message::Free(Free::ReadIndexReply { generation, index, .. }) => {
                 if *index > Index::ZERO {
                     speaks_as_leader(*generation);
@@ -455,7 +455,7 @@ impl Checker {
             }
             Message::Free(
                 Free::Heartbeat { generation, .. }
-                | Free::HandOver { generation, .. }
+                | Free::TransferLeadership { generation, .. }
                 | Free::Lost { generation, .. },
             ) => {
                 speaks_as_leader(*generation);

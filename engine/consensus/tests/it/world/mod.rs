@@ -113,7 +113,7 @@ pub struct World {
     /// The number of truncations caused by denials.
     pub decided: u64,
     /// The number of vote requests after a leadership transfer.
-    pub handed_over: u64,
+    pub by_transfer: u64,
     /// The number of replicas that left the partition. `joined` counts those created on a node without one.
     pub left: u64,
     pub joined: u64,
@@ -174,7 +174,7 @@ impl World {
             fit_max: u64::MAX,
             inquires: false,
             decided: 0,
-            handed_over: 0,
+            by_transfer: 0,
             left: 0,
             joined: 0,
             begun: 0,
@@ -399,7 +399,7 @@ impl World {
         let own = node.replica().member().added;
         let mut asked_to_stand = Vec::new();
         for Outgoing { to, message } in effects.send_now {
-            if matches!(message, Free::HandOver { transfer: 1.., .. }) {
+            if matches!(message, Free::TransferLeadership { transfer: 1.., .. }) {
                 asked_to_stand.push(to.node.0);
             }
             let message = Message::Free(message).into();
@@ -565,8 +565,8 @@ impl World {
             if ticket > reported {
                 left.push((ticket, outgoing));
             } else if replica.release(&outgoing.message) {
-                self.handed_over +=
-                    u64::from(matches!(outgoing.message, Asserting::Vote { handed_over: true, .. }));
+                self.by_transfer +=
+                    u64::from(matches!(outgoing.message, Asserting::Vote { by_transfer: true, .. }));
                 let message = Message::Asserting(outgoing.message).into();
                 let packet = packet(id, own, outgoing.to, message, Vec::new());
                 self.checker.sent(&packet, &node.disk, &self.event);

@@ -63,9 +63,11 @@ pub fn show(packet: &Packet) -> String {
             Free::ReadIndexReply { number, generation, index, .. } => {
                 format!("read-index-reply {number} g{generation} at {index}")
             }
-            Free::HandOver { generation, transfer: 0 } => format!("hand-over g{generation}"),
-            Free::HandOver { generation, transfer } => format!("hand-over g{generation} transfer {transfer}"),
-            Free::HandOverRefused { generation, transfer } => {
+            Free::TransferLeadership { generation, transfer: 0 } => format!("hand-over g{generation}"),
+            Free::TransferLeadership { generation, transfer } => {
+                format!("hand-over g{generation} transfer {transfer}")
+            }
+            Free::TransferRefused { generation, transfer } => {
                 format!("hand-over-refused g{generation} transfer {transfer}")
             }
         },
@@ -85,8 +87,8 @@ pub fn show(packet: &Packet) -> String {
             }
         },
         Body::Raft(Message::Asserting(m)) => match m {
-            Asserting::Vote { generation, last, handed_over } => {
-                let named = if *handed_over { " handed-over" } else { "" };
+            Asserting::Vote { generation, last, by_transfer } => {
+                let named = if *by_transfer { " handed-over" } else { "" };
                 format!("vote g{generation} last {}{named}", position(*last))
             }
             Asserting::VoteReply { generation, granted, .. } => {

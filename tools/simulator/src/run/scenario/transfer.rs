@@ -90,7 +90,7 @@ fn a_node_that_stops_hands_over_first() {
 
 /// Leaderships spread when none has changed for two election time-outs.
 fn balanced(partitions: u64) -> impl Fn(&mut Profile) {
-    move |profile| (profile.partitions, profile.hand_overs) = (partitions, true)
+    move |profile| (profile.partitions, profile.transfers) = (partitions, true)
 }
 
 /// The number of partitions that each node leads, without the core.
