@@ -10,7 +10,7 @@ use crate::on_cluster::OnCluster;
 use crate::usage::{Meter, ratio};
 use core::time::Duration;
 use serde::Serialize;
-use tidelog_net::client::{Level, Patience, Read, Reply, Request, Until};
+use tidelog_net::client::{Level, Read, Reply, Request, Until, WaitPolicy};
 use tidelog_net::{Client, ClientOptions, ClientRequest};
 use tidelog_types::Index;
 
@@ -64,9 +64,9 @@ pub fn tails(options: &TailOptions) -> Result<TailReport, BenchError> {
     let first = client.append(partition, vec![0; PAYLOAD_BYTES]).wait();
     let first = first.map_err(|e| failed("the first record", e.to_string()))?.position.index.next();
     let next_of = |from: Index| {
-        let patience = Patience { time: WAIT, until: Until::FirstRecord };
+        let wait_policy = WaitPolicy { time: WAIT, until: Until::FirstRecord };
         let (to, bytes_max, level) = (None, ANSWER_BYTES, Level::Local);
-        let read = Request::Read { partition, from, to, bytes_max, level, patience };
+        let read = Request::Read { partition, from, to, bytes_max, level, wait_policy };
         ClientRequest::new(read).at(options.on.target.clone()).within(2 * WAIT)
     };
     let mut queue = client.request_queue();

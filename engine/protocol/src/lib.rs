@@ -30,7 +30,7 @@ mod token;
 pub use error::{Outcome, RequestError, SessionScope};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, Read, Record, Records, Reply, Response};
-pub use request::{Conditions, Level, Patience, Request, Until, index_bounds};
+pub use request::{Conditions, Level, Request, Until, WaitPolicy, index_bounds};
 pub use routes::{Host, Routes, Way};
 pub use status::{
     BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ScrubStatus, SnapshotProgress,

@@ -130,7 +130,7 @@ pub struct Records {
     /// First index that can be read from the answering node.
     pub first_readable: Index,
     /// The answer reflects everything that was acknowledged longer ago than this. It is `None` if the node does not
-    /// know, or was not asked to wait ([`crate::Patience`]).
+    /// know, or was not asked to wait ([`crate::WaitPolicy`]).
     pub staleness: Option<Duration>,
     /// The encoded records back to back, in one or more pieces of whole records.
     pub records: Vec<Bytes>,

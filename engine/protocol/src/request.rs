@@ -14,7 +14,7 @@ use tidelog_types::{
 #[non_exhaustive]
 pub enum Level {
     /// The read reflects everything that was acknowledged before it began. Before it is served, a majority confirms the
-    /// leader. Any replica serves it if the read may wait ([`Patience`]); otherwise only the leader does.
+    /// leader. Any replica serves it if the read may wait ([`WaitPolicy`]); otherwise only the leader does.
     #[default]
     Linearizable,
     /// A linearizable read that a leader with a lease answers at once, without asking its peers. This relies on clocks:
@@ -40,7 +40,7 @@ impl Level {
 ///
 /// The default is not to wait: then only a leader serves a linearizable read, and others name the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Patience {
+pub struct WaitPolicy {
     /// The time after which the node must answer in any case. Nodes wait for at most a minute.
     pub time: Duration,
     /// The event that the read waits for.
@@ -65,13 +65,13 @@ pub enum Until {
     Answered,
 }
 
-impl Patience {
+impl WaitPolicy {
     /// Does not wait.
-    pub const NONE: Patience = Patience { time: Duration::ZERO, until: Until::Fresh };
+    pub const NONE: WaitPolicy = WaitPolicy { time: Duration::ZERO, until: Until::Fresh };
 
     /// Waits for this time until the log is as fresh as the level says.
-    pub const fn of(time: Duration) -> Patience {
-        Patience { time, until: Until::Fresh }
+    pub const fn of(time: Duration) -> WaitPolicy {
+        WaitPolicy { time, until: Until::Fresh }
     }
 }
 
@@ -101,7 +101,7 @@ pub struct Conditions {
 ///     to: None,
 ///     bytes_max: 1 << 20,
 ///     level: Level::Linearizable,
-///     patience: Default::default(),
+///     wait_policy: Default::default(),
 /// };
 /// assert_eq!(append.partition(), read.partition());
 /// ```
@@ -147,7 +147,7 @@ pub enum Request {
         /// How fresh the read must be.
         level: Level,
         /// How long the node may keep the read waiting for that.
-        patience: Patience,
+        wait_policy: WaitPolicy,
     },
     /// Take a snapshot of a partition's state machine on the node that is asked.
     Snapshot {
@@ -230,7 +230,7 @@ pub enum Request {
         /// How fresh the queried state must be.
         level: Level,
         /// How long the node may keep the query waiting for that.
-        patience: Patience,
+        wait_policy: WaitPolicy,
         /// The query, in the state machine's own encoding, of at most
         /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes.
         query: Bytes,

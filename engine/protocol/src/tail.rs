@@ -4,7 +4,7 @@
 //! state for a tail, and it can continue at any replica. A tail that has nothing to read asks for its next record and
 //! lets the node wait for it. Embedded handles and clients each supply their own way to send requests.
 
-use crate::{Level, Patience, Read, Record, Records, Reply, Request, RequestError, Until};
+use crate::{Level, Read, Record, Records, Reply, Request, RequestError, Until, WaitPolicy};
 use core::future::Future;
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -197,8 +197,9 @@ impl Cursor {
         };
         let waits = self.waits && self.search.is_none() && !self.confirms();
         let time = if self.catching == Catching::Postponed { WAIT_UNCONFIRMED } else { WAIT };
-        let patience = if waits { Patience { time, until: Until::FirstRecord } } else { Patience::NONE };
-        Request::Read { partition: self.partition, from, to: None, bytes_max, level, patience }
+        let wait_policy =
+            if waits { WaitPolicy { time, until: Until::FirstRecord } } else { WaitPolicy::NONE };
+        Request::Read { partition: self.partition, from, to: None, bytes_max, level, wait_policy }
     }
 
     /// Handles the result of the request for the log's end. Returns false if the log ends before entries that were
@@ -435,19 +436,19 @@ mod tests {
         type Error = RequestError;
         type Answer = Ready<Result<Reply, RequestError>>;
         fn ask(&mut self, request: Request) -> Self::Answer {
-            let Request::Read { from, patience, level, .. } = request else { panic!("{request:?}") };
-            self.asked.push((from.0, patience.until == Until::FirstRecord));
+            let Request::Read { from, wait_policy, level, .. } = request else { panic!("{request:?}") };
+            self.asked.push((from.0, wait_policy.until == Until::FirstRecord));
             if level == Level::Linearizable && self.leaderless > 0 {
                 self.leaderless -= 1;
                 return ready(Err(RequestError::NotLeader { hint: None, address: None }));
             }
-            if patience.until == Until::FirstRecord {
+            if wait_policy.until == Until::FirstRecord {
                 self.lacks = 0;
             }
             let high_water = Index(self.last - if level == Level::Linearizable { 0 } else { self.lacks });
             ready(if from < Index(self.first) {
                 Err(RequestError::Truncated { first: Index(self.first) })
-            } else if from > high_water.next() && patience.until == Until::Fresh {
+            } else if from > high_water.next() && wait_policy.until == Until::Fresh {
                 Err(RequestError::Ahead { asked: from, high_water })
             } else {
                 let next = from.max(high_water.next());

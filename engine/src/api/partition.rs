@@ -11,7 +11,7 @@ use crate::mailbox::pin::{Pin, PinFor};
 use crate::mailbox::reserve::Reserving;
 use crate::request::tail::From;
 use crate::request::{
-    Appended, Level, Patience, Read, Reply, Request, RequestError, Response, Token, Until, index_bounds,
+    Appended, Level, Read, Reply, Request, RequestError, Response, Token, Until, WaitPolicy, index_bounds,
 };
 use bytes::Bytes;
 use std::ops::RangeBounds;
@@ -83,8 +83,8 @@ impl Partition {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn query(&self, query: impl Into<Bytes>, level: Level) -> Pending<Bytes> {
-        let patience = Patience { time: READ_TIME, until: Until::Applied };
-        let request = Request::Query { partition: self.id, level, patience, query: query.into() };
+        let wait_policy = WaitPolicy { time: READ_TIME, until: Until::Applied };
+        let request = Request::Query { partition: self.id, level, wait_policy, query: query.into() };
         let answer = |response: Response| match response? {
             Reply::Answer { answer } => Ok(answer),
             _ => Err(mismatched()),
@@ -214,8 +214,8 @@ impl Partition {
         let (from, to) = index_bounds(&range);
         let from = from.unwrap_or_else(|| self.marks().first_readable);
         let bytes_max = APPEND_BYTES_MAX as u32;
-        let patience = Patience::of(READ_TIME);
-        let request = Request::Read { partition: self.id, from, to, bytes_max, level, patience };
+        let wait_policy = WaitPolicy::of(READ_TIME);
+        let request = Request::Read { partition: self.id, from, to, bytes_max, level, wait_policy };
         Pending::new(self.inbox().request(request), |response: Response| match response? {
             Reply::Records(records) => Read::try_from(&records),
             _ => Err(mismatched()),
@@ -244,9 +244,9 @@ impl Partition {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn read_barrier(&self, level: Level) -> Pending<Index> {
-        let patience = Patience { time: READ_TIME, until: Until::Applied };
+        let wait_policy = WaitPolicy { time: READ_TIME, until: Until::Applied };
         let (from, to, bytes_max) = (Index(1), None, 1);
-        let request = Request::Read { partition: self.id, from, to, bytes_max, level, patience };
+        let request = Request::Read { partition: self.id, from, to, bytes_max, level, wait_policy };
         Pending::new(self.inbox().request(request), |response: Response| match response? {
             Reply::Records(records) => Ok(records.next.prev()),
             _ => Err(mismatched()),

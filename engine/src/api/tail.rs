@@ -3,7 +3,7 @@
 use crate::api::partition::{Partition, READ_TIME};
 use crate::mailbox::pending::Pending;
 use crate::request::tail::{self, Ask, From, TailError, Tailed};
-use crate::request::{Patience, Reply, Request, RequestError};
+use crate::request::{Reply, Request, RequestError, WaitPolicy};
 use std::future::poll_fn;
 use std::task::{Context, Poll};
 use tidelog_types::Index;
@@ -19,10 +19,10 @@ impl Ask for Partition {
     type Answer = Pending<Reply>;
 
     fn ask(&mut self, mut request: Request) -> Pending<Reply> {
-        if let Request::Read { patience, .. } = &mut request
-            && *patience == Patience::NONE
+        if let Request::Read { wait_policy, .. } = &mut request
+            && *wait_policy == WaitPolicy::NONE
         {
-            *patience = Patience::of(READ_TIME);
+            *wait_policy = WaitPolicy::of(READ_TIME);
         }
         self.request(request, |response| response).without_effect()
     }

@@ -15,8 +15,8 @@ use super::{Asked, Context, PartitionReplica, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::Origin;
 use crate::request::{
-    BusyReason, Conditions, InvalidReason, Level, Patience, Records, Reply, Request, RequestError, Response,
-    SessionScope, TransferReason, UnavailableReason, Until,
+    BusyReason, Conditions, InvalidReason, Level, Records, Reply, Request, RequestError, Response,
+    SessionScope, TransferReason, UnavailableReason, Until, WaitPolicy,
 };
 use crate::services::PendingRead;
 use bytes::Bytes;
@@ -44,7 +44,7 @@ const TRANSFERRING: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
 
 /// Returns a read of the whole log, for the caller to narrow down.
-fn wanted(cx: &Context<'_>, origin: Origin, level: Level, patience: Patience) -> PendingRead {
+fn wanted(cx: &Context<'_>, origin: Origin, level: Level, wait_policy: WaitPolicy) -> PendingRead {
     let now = cx.clock.now;
     PendingRead {
         origin,
@@ -53,9 +53,9 @@ fn wanted(cx: &Context<'_>, origin: Origin, level: Level, patience: Patience) ->
         to: None,
         bytes_max: 1,
         level,
-        awaits: patience.until,
+        awaits: wait_policy.until,
         query: None,
-        until: (!patience.time.is_zero()).then(|| now.after(patience.time.min(PATIENCE_MAX))),
+        until: (!wait_policy.time.is_zero()).then(|| now.after(wait_policy.time.min(PATIENCE_MAX))),
         came: now,
         fresh: None,
     }
@@ -131,9 +131,9 @@ impl PartitionReplica {
                 }
                 self.propose(cx, origin, (None, Some(key), Conditions::default()), &Bytes::new(), 0);
             }
-            Request::Read { from, to, bytes_max, level, patience, .. } => {
+            Request::Read { from, to, bytes_max, level, wait_policy, .. } => {
                 let wanted =
-                    PendingRead { from: from.max(Index(1)), to, ..wanted(cx, origin, level, patience) };
+                    PendingRead { from: from.max(Index(1)), to, ..wanted(cx, origin, level, wait_policy) };
                 self.read(cx, PendingRead { bytes_max: bytes_max as usize, ..wanted });
             }
             Request::Query { level, .. }
@@ -142,11 +142,12 @@ impl PartitionReplica {
             {
                 cx.respond(origin, Err(stall.refusal()));
             }
-            Request::Query { level, patience, query, .. } => {
-                let awaits = if patience.until == Until::Answered { Until::Answered } else { Until::Applied };
+            Request::Query { level, wait_policy, query, .. } => {
+                let awaits =
+                    if wait_policy.until == Until::Answered { Until::Answered } else { Until::Applied };
                 self.read(
                     cx,
-                    PendingRead { awaits, query: Some(query), ..wanted(cx, origin, level, patience) },
+                    PendingRead { awaits, query: Some(query), ..wanted(cx, origin, level, wait_policy) },
                 );
             }
             Request::Reconfigure { expect, voters, learners, .. } => {

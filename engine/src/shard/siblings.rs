@@ -179,7 +179,7 @@ impl Siblings {
         }
         let appends =
             matches!(request, Request::Append { .. } | Request::OpenSession { .. } | Request::Command { .. });
-        let is_patient = matches!(&request, Request::Read { patience, .. } | Request::Query { patience, .. } if !patience.time.is_zero());
+        let is_patient = matches!(&request, Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } if !wait_policy.time.is_zero());
         if let (Origin::Client(client), Some(address), Some(partition)) =
             (&origin, address(to), request.partition())
             && (appends && self.tells(now, client.connection, partition)

@@ -30,7 +30,7 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
         to: None,
         bytes_max: 4 * MIB as u32,
         level: Level::Local,
-        patience: Default::default(),
+        wait_policy: Default::default(),
     };
     let mut reads: Vec<_> = (0..60).map(|_| life.inbox.request(read())).collect();
     let payload = Bytes::from_static(b"between the reads");

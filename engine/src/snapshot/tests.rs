@@ -201,7 +201,7 @@ impl Life {
             to: None,
             bytes_max: 1 << 20,
             level: Level::Local,
-            patience: Default::default(),
+            wait_policy: Default::default(),
         })
     }
 

@@ -80,8 +80,8 @@ pub use tidelog_metadata::{
 pub use tidelog_protocol::tail::{From, TailError, Tailed};
 pub use tidelog_protocol::{
     Appended, BusyReason, DamageStatus, InvalidReason, Level, NoToken, NodeStatus, Outcome, PartitionStatus,
-    Patience, Read, Record, Records, Reply, Request, RequestError, Token, TransferReason, UnavailableReason,
-    Until, WaitStatus,
+    Read, Record, Records, Reply, Request, RequestError, Token, TransferReason, UnavailableReason, Until,
+    WaitPolicy, WaitStatus,
 };
 pub use tidelog_types::{
     Address, AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs,

@@ -5,7 +5,7 @@ use core::ops::RangeBounds;
 use core::time::Duration;
 use tidelog_metadata::Command;
 use tidelog_protocol::frame::STATUS_PARTITIONS_MAX;
-use tidelog_protocol::{Level, Patience, Request, Until, index_bounds};
+use tidelog_protocol::{Level, Request, Until, WaitPolicy, index_bounds};
 use tidelog_types::{
     Address, AppendOptions, Generation, Index, NodeId, PartitionId, Position, SessionKey, SessionRef,
 };
@@ -58,8 +58,8 @@ pub struct ClientRequest {
 /// See [`ClientRequest::awaits_news`].
 pub(crate) fn awaits_news(request: &Request) -> bool {
     match request {
-        Request::Read { patience, .. } | Request::Query { patience, .. } => {
-            matches!(patience.until, Until::FirstRecord | Until::Answered)
+        Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } => {
+            matches!(wait_policy.until, Until::FirstRecord | Until::Answered)
         }
         _ => false,
     }
@@ -111,8 +111,8 @@ impl ClientRequest {
     pub fn read(partition: PartitionId, range: impl RangeBounds<Index>, level: Level) -> ClientRequest {
         let (from, to) = index_bounds(&range);
         let (from, bytes_max) = (from.unwrap_or(Index(1)), READ_BYTES_MAX);
-        let patience = Patience::default();
-        ClientRequest::new(Request::Read { partition, from, to, bytes_max, level, patience })
+        let wait_policy = WaitPolicy::default();
+        ClientRequest::new(Request::Read { partition, from, to, bytes_max, level, wait_policy })
     }
 
     /// Limits the answer of a read to `bytes` of records, or one larger record. The default is 1 MiB.
@@ -142,15 +142,15 @@ impl ClientRequest {
     /// Sends a query of at most 32 KiB to the state machine of a partition, in that machine's own format. Any replica
     /// can answer, from a state that is as fresh as `level` requires.
     pub fn query(partition: PartitionId, query: impl Into<Bytes>, level: Level) -> ClientRequest {
-        let patience = Patience { until: Until::Applied, ..Patience::default() };
-        ClientRequest::new(Request::Query { partition, level, patience, query: query.into() })
+        let wait_policy = WaitPolicy { until: Until::Applied, ..WaitPolicy::default() };
+        ClientRequest::new(Request::Query { partition, level, wait_policy, query: query.into() })
     }
 
     /// Makes a query wait up to `time` for a non-empty answer.
     #[must_use]
     pub fn wait_for_answer(mut self, time: Duration) -> ClientRequest {
-        if let Request::Query { patience, .. } = &mut self.request {
-            *patience = Patience { time, until: Until::Answered };
+        if let Request::Query { wait_policy, .. } = &mut self.request {
+            *wait_policy = WaitPolicy { time, until: Until::Answered };
             self.timeout = Some(time + ANSWERED_WITHIN);
         }
         self

@@ -48,11 +48,11 @@ impl Ask for Asking {
 
     fn ask(&mut self, mut request: Request) -> Pending<Reply> {
         let waits = match &mut request {
-            Request::Read { patience, level, .. } if patience.until != Until::Fresh => {
+            Request::Read { wait_policy, level, .. } if wait_policy.until != Until::Fresh => {
                 if self.target == Target::Leader {
-                    (*level, patience.time) = (Level::Stale(STALENESS), patience.time.min(STALENESS));
+                    (*level, wait_policy.time) = (Level::Stale(STALENESS), wait_policy.time.min(STALENESS));
                 }
-                Some(patience.time.saturating_add(self.time.unwrap_or(TIME)))
+                Some(wait_policy.time.saturating_add(self.time.unwrap_or(TIME)))
             }
             _ => self.time,
         };

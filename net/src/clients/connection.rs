@@ -154,9 +154,11 @@ impl ClientConnection {
                 | Request::AcceptTime
                 | Request::Drain { .. } => 0,
                 // A waiting read may wait long, and holds no memory meanwhile.
-                Request::Read { patience, .. } if patience.until != Until::Fresh => 0,
+                Request::Read { wait_policy, .. } if wait_policy.until != Until::Fresh => 0,
                 Request::Read { bytes_max, .. } => (*bytes_max as usize).clamp(1, APPEND_BYTES_MAX),
-                Request::Query { patience, query, .. } if patience.until == Until::Answered => query.len(),
+                Request::Query { wait_policy, query, .. } if wait_policy.until == Until::Answered => {
+                    query.len()
+                }
                 Request::Query { query, .. } => query.len() + RESULT_BYTES_MAX,
                 Request::Status { .. } => STATUS_CHARGE,
                 Request::Routes { .. } => RESULT_BYTES_MAX,
@@ -424,7 +426,7 @@ mod tests {
                 to: None,
                 bytes_max,
                 level: Level::Local,
-                patience: Default::default(),
+                wait_policy: Default::default(),
             };
             asked.push(connection.ask(&ClientCall { number, request }, Monotonic(0)));
         }

@@ -487,7 +487,7 @@ fn every_request_ends_exactly_once_whatever_breaks() {
                         to: None,
                         bytes_max: 3000,
                         level: Level::Linearizable,
-                        patience: Default::default(),
+                        wait_policy: Default::default(),
                     }),
                     _ => ClientRequest::append(P, payload(next)),
                 };

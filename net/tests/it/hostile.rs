@@ -359,7 +359,7 @@ fn clients_that_do_not_read_hold_up_the_others_for_seconds_at_most() {
         to: None,
         bytes_max: 1 << 20,
         level: Default::default(),
-        patience: Default::default(),
+        wait_policy: Default::default(),
     };
     let reads: Vec<u8> = (0..100).flat_map(|number| wire::encode_request(number, &read).0.encode()).collect();
     for n in 1..=12 {
@@ -369,8 +369,8 @@ fn clients_that_do_not_read_hold_up_the_others_for_seconds_at_most() {
     works(&mut cluster);
     assert!(cluster.nodes[&1].net.client_bytes() <= limits.client_bytes_max);
     // A client that reads its answers gets its turn.
-    let patience = Duration::from_secs(30);
-    let wanted = ClientRequest::read(partition, from.., Default::default()).within(patience);
+    let wait_policy = Duration::from_secs(30);
+    let wanted = ClientRequest::read(partition, from.., Default::default()).within(wait_policy);
     let before = cluster.done(CLIENT).len();
     cluster.ask(CLIENT, 7, wanted);
     let rounds = 5 * limits.pressed_send_timeout.as_nanos() as u64;
@@ -465,7 +465,7 @@ fn a_client_that_asks_and_does_not_read_costs_flat_memory() {
             to: None,
             bytes_max: 1 << 20,
             level: Default::default(),
-            patience: Default::default(),
+            wait_policy: Default::default(),
         };
         requests.extend_from_slice(&wire::encode_request(number, &request).0.encode());
     }

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::Level as Own;
 use tidelog_client::{
-    ClientError, ClientRequest, From, InvalidReason, Level, Patience, Request, RequestError, Tailed, Target,
-    Token, Until,
+    ClientError, ClientRequest, From, InvalidReason, Level, Request, RequestError, Tailed, Target, Token,
+    Until, WaitPolicy,
 };
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
@@ -88,8 +88,8 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
     let token = client.token(P, ahead).unwrap();
     read(Level::Session(client.token(P, at.position).unwrap()), 2).wait().unwrap();
     let mut request = ClientRequest::read(P, .., Level::Session(token)).at(Target::Node(NodeId(2)));
-    let Request::Read { patience, .. } = &mut request.request else { panic!("a read") };
-    patience.time = Duration::from_millis(300);
+    let Request::Read { wait_policy, .. } = &mut request.request else { panic!("a read") };
+    wait_policy.time = Duration::from_millis(300);
     let late = client.request(request).wait().unwrap_err();
     assert!(
         matches!(late, ClientError::Refused(RequestError::Ahead { asked, high_water }) if asked == ahead.index && high_water >= at.index),
@@ -200,7 +200,7 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
         to: None,
         bytes_max: 1,
         level: Level::Local,
-        patience: Patience { time: Duration::from_secs(20), until: Until::FirstRecord },
+        wait_policy: WaitPolicy { time: Duration::from_secs(20), until: Until::FirstRecord },
     };
     let next = ClientRequest::new(next).at(Target::Node(NodeId(leader))).within(Duration::from_secs(20));
     let waits = client.request(next);

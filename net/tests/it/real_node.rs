@@ -10,7 +10,7 @@ use tidelog::{Engine, MachineFactory};
 use tidelog_client::{
     Client, ClientError, ClientOptions, ClientRequest, Level, Outcome, RequestError, Target,
 };
-use tidelog_protocol::{Patience, Request, Until};
+use tidelog_protocol::{Request, Until, WaitPolicy};
 use tidelog_types::{Index, PartitionId, Sequence, SessionKey, SessionRef};
 
 const P: PartitionId = PartitionId(0);
@@ -73,8 +73,8 @@ fn a_client_that_is_dropped_waits_for_appends_and_not_for_news() {
     let data = tempfile::tempdir().unwrap();
     let (node, client) = served(data.path(), 1, Box::new(|_| None));
     let mut read = ClientRequest::read(P, Index(1000).., Level::Local).within(Duration::from_secs(60));
-    let Request::Read { patience, .. } = &mut read.request else { panic!("a read") };
-    *patience = Patience { time: Duration::from_secs(30), until: Until::FirstRecord };
+    let Request::Read { wait_policy, .. } = &mut read.request else { panic!("a read") };
+    *wait_policy = WaitPolicy { time: Duration::from_secs(30), until: Until::FirstRecord };
     let (news, append) = (client.request(read), client.append(P, "last"));
     drop(client);
     append.wait().unwrap();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
 use tidelog::{Engine, NodeStatus, PartitionId};
 use tidelog_client::{Client, ClientOptions, ClientRequest, Level, Reply, Target};
-use tidelog_protocol::{Patience, Request, Until};
+use tidelog_protocol::{Request, Until, WaitPolicy};
 use tidelog_types::{Index, NodeId};
 
 const PARTITIONS: u64 = 12;
@@ -151,8 +151,8 @@ fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
     let connect =
         || Client::connect(ClientOptions::new(vec![address]).timeout(LONG).in_flight_max(READS)).unwrap();
     let from = connect().append(partition, "before").wait().unwrap().index.next();
-    let patience = Patience { time: LONG, until: Until::FirstRecord };
-    let read = Request::Read { partition, from, to: None, bytes_max: 1, level: Level::Local, patience };
+    let wait_policy = WaitPolicy { time: LONG, until: Until::FirstRecord };
+    let read = Request::Read { partition, from, to: None, bytes_max: 1, level: Level::Local, wait_policy };
     let readers = [Target::Leader, Target::Node(NodeId(1))].map(|target| (connect(), target));
     let ask = |(client, target): &(Client, Target)| {
         client.request(ClientRequest::new(read.clone()).at(target.clone()))

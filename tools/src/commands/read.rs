@@ -9,7 +9,7 @@ use base64::Engine as _;
 use serde::Serialize;
 use std::io::Write;
 use std::time::Duration;
-use tidelog::internal::request::{Level as EngineLevel, Patience, Record, Reply, RequestError, Token};
+use tidelog::internal::request::{Level as EngineLevel, Record, Reply, RequestError, Token, WaitPolicy};
 use tidelog_net::{Client, ClientError, ClientRequest, Target};
 use tidelog_types::{Index, NodeId, PartitionId};
 
@@ -124,7 +124,7 @@ pub(crate) fn read_all(
             to: reading.to.into_iter().chain(mark).min(),
             bytes_max: PIECE_BYTES,
             level: reading.level,
-            patience: Patience::NONE,
+            wait_policy: WaitPolicy::NONE,
         });
         let answer = client.request(request.at(reading.target.clone()).within(reading.timeout)).wait();
         let records = match answer {

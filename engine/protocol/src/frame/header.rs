@@ -1,7 +1,7 @@
 //! The frame header: `docs/formats/wire.md`.
 
 use super::WireError;
-use super::request::PATIENCE_BYTES;
+use super::request::WAIT_POLICY_BYTES;
 use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX};
 use tidelog_types::{u32_at, u64_at};
 
@@ -150,11 +150,11 @@ impl FrameKind {
             | K::Routes
             | K::Raise
             | K::PrepareRecovery => (0, 0),
-            K::PatientRead => (0, PATIENCE_BYTES as u32),
+            K::PatientRead => (0, WAIT_POLICY_BYTES as u32),
             K::AppendRequest | K::Command => (0, PAYLOAD_BYTES_MAX as u32),
             K::AppendIf => (0, (CONDITIONS_BYTES + PAYLOAD_BYTES_MAX) as u32),
             K::Reconfigure | K::Admit | K::Recover => (0, TEXT_BYTES_MAX),
-            K::Query => (0, (PATIENCE_BYTES + RESULT_BYTES_MAX) as u32),
+            K::Query => (0, (WAIT_POLICY_BYTES + RESULT_BYTES_MAX) as u32),
             K::Records => (0, APPEND_BYTES_MAX as u32),
             K::StatusAnswer => (STATUS_BYTES_MAX, 0),
         }

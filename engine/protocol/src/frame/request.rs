@@ -3,7 +3,7 @@
 use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX};
 use super::reader::Reader;
 use super::{FrameHeader, FrameKind, WireError};
-use crate::{Conditions, Level, Patience, Request, Token, Until};
+use crate::{Conditions, Level, Request, Token, Until, WaitPolicy};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
@@ -38,11 +38,11 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         Request::Command { command } => {
             (FrameKind::Command, [number, 0, 0, 0, u64::from(tidelog_types::checksum(command))])
         }
-        Request::Read { partition, from, to, bytes_max, level, patience } => {
+        Request::Read { partition, from, to, bytes_max, level, wait_policy } => {
             let kind = if is_patient(request) { FrameKind::PatientRead } else { FrameKind::Read };
             let level = level_code(*level);
             let last = to.map_or(0, |to| to.0);
-            let until = until_code(patience.until);
+            let until = until_code(wait_policy.until);
             (kind, [number, partition.0, from.0, last, u64::from(*bytes_max) | level << 32 | until << 40])
         }
         Request::Status { first, partitions_max } => {
@@ -59,9 +59,9 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             (FrameKind::Recover, [number, partition.0, end.index.0, end.generation.0, u64::from(crc)])
         }
         Request::Raise => (FrameKind::Raise, [number, 0, 0, 0, 0]),
-        Request::Query { partition, level, query, patience } => {
+        Request::Query { partition, level, query, wait_policy } => {
             let crc = tidelog_types::checksum(query);
-            let codes = level_code(*level) | until_code(patience.until) << 8;
+            let codes = level_code(*level) | until_code(wait_policy.until) << 8;
             (FrameKind::Query, [number, partition.0, codes, 0, u64::from(crc)])
         }
         Request::AcceptTime => (FrameKind::AcceptTime, [number, 0, 0, 0, 0]),
@@ -93,12 +93,12 @@ pub fn request_payload(request: &Request) -> Bytes {
             [members(voters, learners), u64::from(*force).to_le_bytes().to_vec()].concat().into()
         }
         Request::Recover { prepared, kept, .. } => recovery(*prepared, kept).into(),
-        Request::Query { level, patience, query, .. } => {
-            [&patience_bytes(*level, *patience)[..], query].concat().into()
+        Request::Query { level, wait_policy, query, .. } => {
+            [&wait_policy_bytes(*level, *wait_policy)[..], query].concat().into()
         }
         Request::Admit { address, .. } => address.to_string().into(),
-        Request::Read { level, patience, .. } if is_patient(request) => {
-            patience_bytes(*level, *patience).into()
+        Request::Read { level, wait_policy, .. } if is_patient(request) => {
+            wait_policy_bytes(*level, *wait_policy).into()
         }
         _ => Bytes::new(),
     }
@@ -145,15 +145,15 @@ fn decode_conditions(bytes: &[u8], crc: u64) -> Result<Conditions, WireError> {
 /// Whether a read needs a *PatientRead* frame.
 pub fn is_patient(request: &Request) -> bool {
     match request {
-        Request::Read { level, patience, .. } => {
-            *patience != Patience::default() || matches!(level, Level::Stale(_) | Level::Session(_))
+        Request::Read { level, wait_policy, .. } => {
+            *wait_policy != WaitPolicy::default() || matches!(level, Level::Stale(_) | Level::Session(_))
         }
         _ => false,
     }
 }
 
 /// Length of the payload of a *PatientRead* frame.
-pub(super) const PATIENCE_BYTES: usize = 56;
+pub(super) const WAIT_POLICY_BYTES: usize = 56;
 
 /// The level of a read, as a number.
 const fn level_code(level: Level) -> u64 {
@@ -181,7 +181,7 @@ pub fn waits_long(header: &FrameHeader) -> bool {
     header.kind == FrameKind::PatientRead && header.fields[4] >> 40 != 0
 }
 
-fn patience_bytes(level: Level, patience: Patience) -> Vec<u8> {
+fn wait_policy_bytes(level: Level, wait_policy: WaitPolicy) -> Vec<u8> {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let staleness = if let Level::Stale(staleness) = level { micros(staleness) } else { 0 };
     let token = if let Level::Session(token) = level { Some(token) } else { None };
@@ -189,19 +189,19 @@ fn patience_bytes(level: Level, patience: Patience) -> Vec<u8> {
         let Position { index, generation } = token.position;
         [u64::from(token.cluster), token.partition.0, generation.0, index.0]
     });
-    let words = [micros(patience.time), staleness, cluster, partition, generation, index];
+    let words = [micros(wait_policy.time), staleness, cluster, partition, generation, index];
     let mut bytes = words.map(u64::to_le_bytes).as_flattened().to_vec();
     let crc = u64::from(tidelog_types::checksum(&bytes));
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes
 }
 
-fn decode_patience(codes: u64, payload: &[u8]) -> Result<(Level, Patience), WireError> {
+fn decode_wait_policy(codes: u64, payload: &[u8]) -> Result<(Level, WaitPolicy), WireError> {
     let mut r = Reader::new(payload);
     let (level, until) = (codes & 0xff, codes >> 8);
     let [time, staleness] = [r.u64()?, r.u64()?];
     let [cluster, partition, generation, index] = [r.u64()?, r.u64()?, r.u64()?, r.u64()?];
-    let crc = payload.get(..PATIENCE_BYTES - 8).map(tidelog_types::checksum).map(u64::from);
+    let crc = payload.get(..WAIT_POLICY_BYTES - 8).map(tidelog_types::checksum).map(u64::from);
     if Some(r.u64()?) != crc || !r.is_empty() {
         return Err(WireError::Field("checksum of a patient read"));
     }
@@ -225,7 +225,7 @@ fn decode_patience(codes: u64, payload: &[u8]) -> Result<(Level, Patience), Wire
         }
         _ => return Err(WireError::Field("level of a read")),
     };
-    Ok((level, Patience { time: Duration::from_micros(time), until }))
+    Ok((level, WaitPolicy { time: Duration::from_micros(time), until }))
 }
 
 fn members(voters: &[NodeId], learners: &[NodeId]) -> Vec<u8> {
@@ -301,14 +301,14 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
             let bytes_max =
                 u32::try_from(c & u64::from(u32::MAX)).map_err(|_| WireError::Field("size of a read"))?;
             let (from, to) = (Index(a), (b != 0).then_some(Index(b)));
-            Request::Read { partition, from, to, bytes_max, level, patience: Patience::default() }
+            Request::Read { partition, from, to, bytes_max, level, wait_policy: WaitPolicy::default() }
         }
         FrameKind::PatientRead => {
-            let (level, patience) = decode_patience(c >> 32, &payload)?;
+            let (level, wait_policy) = decode_wait_policy(c >> 32, &payload)?;
             let bytes_max =
                 u32::try_from(c & u64::from(u32::MAX)).map_err(|_| WireError::Field("size of a read"))?;
             let (from, to) = (Index(a), (b != 0).then_some(Index(b)));
-            Request::Read { partition, from, to, bytes_max, level, patience }
+            Request::Read { partition, from, to, bytes_max, level, wait_policy }
         }
         FrameKind::Status if [b, c] == [0; 2] => {
             let most = u64::from(STATUS_PARTITIONS_MAX);
@@ -322,13 +322,13 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
         FrameKind::Raise if [partition.0, a, b, c] == [0; 4] => Request::Raise,
         FrameKind::Query if b == 0 => {
             let wrong = WireError::Field("question");
-            let head = payload.get(..PATIENCE_BYTES).ok_or(wrong)?;
-            let (level, patience) = decode_patience(a, head)?;
-            let query = payload.slice(PATIENCE_BYTES..);
+            let head = payload.get(..WAIT_POLICY_BYTES).ok_or(wrong)?;
+            let (level, wait_policy) = decode_wait_policy(a, head)?;
+            let query = payload.slice(WAIT_POLICY_BYTES..);
             if u64::from(tidelog_types::checksum(&query)) != c {
                 return Err(WireError::Field("question"));
             }
-            Request::Query { partition, level, patience, query }
+            Request::Query { partition, level, wait_policy, query }
         }
         FrameKind::PrepareRecovery if c == 0 => {
             Request::PrepareRecovery { partition, generation: Generation(a), chosen: NodeId(b) }

@@ -8,8 +8,8 @@ use tidelog_protocol::frame::{
     self as wire, FrameHeader, FrameKind, Refusal, RefusalCode, ServerHello, WireError,
 };
 use tidelog_protocol::{
-    BusyReason, Conditions, InvalidReason, Level, Patience, Reply, Request, RequestError, Response,
-    SessionScope, Token, TransferReason, UnavailableReason, Until,
+    BusyReason, Conditions, InvalidReason, Level, Reply, Request, RequestError, Response, SessionScope,
+    Token, TransferReason, UnavailableReason, Until, WaitPolicy,
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
@@ -191,7 +191,7 @@ fn level() -> impl Strategy<Value = Level> {
     ]
 }
 
-fn patience() -> impl Strategy<Value = Patience> {
+fn wait_policy() -> impl Strategy<Value = WaitPolicy> {
     let until = prop_oneof![
         Just(Until::Fresh),
         Just(Until::FirstRecord),
@@ -199,9 +199,9 @@ fn patience() -> impl Strategy<Value = Patience> {
         Just(Until::Answered)
     ];
     prop_oneof![
-        Just(Patience::NONE),
+        Just(WaitPolicy::NONE),
         (any::<u32>(), until)
-            .prop_map(|(ms, until)| Patience { time: Duration::from_millis(ms.into()), until })
+            .prop_map(|(ms, until)| WaitPolicy { time: Duration::from_millis(ms.into()), until })
     ]
 }
 
@@ -227,20 +227,20 @@ fn request() -> impl Strategy<Value = Request> {
         ),
         (partition.clone(), any::<u128>())
             .prop_map(|(partition, key)| Request::OpenSession { partition, key: SessionKey(key) }),
-        ((partition.clone(), any::<u64>()), prop::option::of(1u64..), any::<u32>(), level(), patience())
-            .prop_map(|((partition, from), to, bytes_max, level, patience)| Request::Read {
+        ((partition.clone(), any::<u64>()), prop::option::of(1u64..), any::<u32>(), level(), wait_policy())
+            .prop_map(|((partition, from), to, bytes_max, level, wait_policy)| Request::Read {
                 partition,
                 from: Index(from),
                 to: to.map(Index),
                 bytes_max,
                 level,
-                patience,
+                wait_policy,
             }),
-        (partition.clone(), level(), patience(), prop::collection::vec(any::<u8>(), 0..60)).prop_map(
-            |(partition, level, patience, query)| Request::Query {
+        (partition.clone(), level(), wait_policy(), prop::collection::vec(any::<u8>(), 0..60)).prop_map(
+            |(partition, level, wait_policy, query)| Request::Query {
                 partition,
                 level,
-                patience,
+                wait_policy,
                 query: query.into()
             }
         ),

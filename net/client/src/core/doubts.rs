@@ -14,7 +14,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_connection::Key;
 use tidelog_io::Io;
-use tidelog_protocol::{Level, Patience, Request};
+use tidelog_protocol::{Level, Request, WaitPolicy};
 use tidelog_types::{Index, Monotonic};
 
 /// Lower and upper bound of the time to wait for a node's hello.
@@ -179,11 +179,11 @@ impl ClientCore {
             let RouteKey::Leader(partition) = route else { continue };
             // Otherwise the silent node would remain the known leader, and no node that names another would be asked.
             self.routes.entry(route).or_default().not_there(silent, &self.addresses);
-            let (from, level, patience) = (Index(u64::MAX), Level::Linearizable, Patience::default());
+            let (from, level, wait_policy) = (Index(u64::MAX), Level::Linearizable, WaitPolicy::default());
             self.ask(
                 route,
                 0,
-                Request::Read { partition, from, to: None, bytes_max: 1, level, patience },
+                Request::Read { partition, from, to: None, bytes_max: 1, level, wait_policy },
                 deadline,
             );
         }

@@ -4,9 +4,9 @@ mod doubts;
 mod links;
 mod long_polls;
 mod outcomes;
-mod patience;
 mod routing;
 mod seeds;
+mod wait_policy;
 
 pub use routing::Routing;
 
@@ -148,13 +148,14 @@ impl Asked {
     /// Whether a read with a token has waited at a node that has committed only up to `high_water`, and has time left
     /// to try another node.
     fn may_find_token(&self, high_water: Index, now: Monotonic) -> bool {
-        let (Request::Read { level, patience, .. } | Request::Query { level, patience, .. }) = &self.request
+        let (Request::Read { level, wait_policy, .. } | Request::Query { level, wait_policy, .. }) =
+            &self.request
         else {
             return false;
         };
         let lacks = matches!(level, Level::Session(token) if token.position.index > high_water);
-        let enough = patience::AT_ONE_NODE.0 / 2;
-        lacks && patience.time.is_zero() && now.since(self.sent_at).min(self.deadline.since(now)) >= enough
+        let enough = wait_policy::AT_ONE_NODE.0 / 2;
+        lacks && wait_policy.time.is_zero() && now.since(self.sent_at).min(self.deadline.since(now)) >= enough
     }
 
     fn session(&self) -> Option<((PartitionId, SessionId), Sequence)> {
@@ -592,7 +593,7 @@ impl ClientCore {
                     unbootstrapped.push((key, request));
                     continue;
                 }
-                let sent = patience::fitted(&asked.request, asked.route, asked.deadline.since(now));
+                let sent = wait_policy::fitted(&asked.request, asked.route, asked.deadline.since(now));
                 asked.place = Place::Sent(key);
                 asked.sent_at = now;
                 link.in_flight += 1;

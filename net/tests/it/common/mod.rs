@@ -422,7 +422,7 @@ pub(crate) const READ: Request = Request::Read {
     to: None,
     bytes_max: 1 << 20,
     level: Level::Local,
-    patience: tidelog::internal::request::Patience::NONE,
+    wait_policy: tidelog::internal::request::WaitPolicy::NONE,
 };
 
 impl Node {

@@ -48,7 +48,7 @@ impl Ask for Asking {
     type Answer = Slot;
     fn ask(&mut self, request: Request) -> Slot {
         let time = match &request {
-            Request::Read { patience, .. } if patience.until != Until::Fresh => patience.time + TIME,
+            Request::Read { wait_policy, .. } if wait_policy.until != Until::Fresh => wait_policy.time + TIME,
             _ => TIME,
         };
         let slot = Slot::default();

@@ -1,7 +1,7 @@
 //! Nodes that start with another address or zone, and node ids that leave the cluster and join it again.
 
 use super::identity::identity;
-use super::replaced::Patience;
+use super::replaced::CatchUpDeadline;
 use super::{Run, SECOND};
 use crate::checkers::{Verdict, ensure};
 use tidelog_metadata::Command;
@@ -82,9 +82,9 @@ impl Run {
         let nodes = self.profile.nodes.clone();
         let can_spare = self.profile.takes_new_nodes() && nodes.len() > self.profile.replication;
         let Some(&id) = self.random.pick(&nodes).filter(|_| can_spare) else { return Ok(()) };
-        let mut patience = Patience::new(self);
+        let mut catch_up = CatchUpDeadline::new(self);
         while !self.leading_map().is_some_and(|map| map.is_gone(NodeId(id))) {
-            ensure(39, patience.lasts(self, &nodes), || {
+            ensure(39, catch_up.lasts(self, &nodes), || {
                 format!("node {id} does not leave: {}", self.cluster.describe().join("; "))
             })?;
             if self.leading_map().is_some_and(|map| !map.leaves(NodeId(id))) {

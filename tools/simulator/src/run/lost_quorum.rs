@@ -5,7 +5,7 @@
 //! node has everything that was committed. Then nothing may be missing afterwards, and all rules hold as ever. The
 //! lost nodes return with empty disks, and become voters again.
 
-use super::replaced::Patience;
+use super::replaced::CatchUpDeadline;
 use super::{Run, SECOND};
 use crate::checkers::{Verdict, ensure};
 use crate::profile::with_core;
@@ -53,9 +53,9 @@ impl Run {
         for id in &lost {
             self.boot(*id)?;
         }
-        let mut patience = Patience::new(self);
+        let mut catch_up = CatchUpDeadline::new(self);
         while let Err(why) = self.ask_to_admit(&lost) {
-            ensure(18, patience.lasts(self, &lost), || {
+            ensure(18, catch_up.lasts(self, &lost), || {
                 format!("nodes {lost:?} are no voters again: {why}: {}", self.cluster.describe().join("; "))
             })?;
             self.until(self.world.now() + PAUSE_NS, |_| false)?;

@@ -19,18 +19,18 @@ const PAUSE_NS: u64 = SECOND / 8;
 const INTERRUPTED_NS: (u64, u64) = (SECOND / 50, 2 * SECOND);
 
 /// The deadline for nodes with new disks. It is extended while entries arrive.
-pub(super) struct Patience {
+pub(super) struct CatchUpDeadline {
     limit: u64,
     end: u64,
     clients_rest: u64,
     had: u64,
 }
 
-impl Patience {
-    pub(super) fn new(run: &Run) -> Patience {
+impl CatchUpDeadline {
+    pub(super) fn new(run: &Run) -> CatchUpDeadline {
         let now = run.world.now();
         let (limit, clients_rest) = (now + ADMITTED_MAX_NS, now + UNDER_LOAD_NS);
-        Patience { limit, end: limit + 9 * ADMITTED_MAX_NS, clients_rest, had: 0 }
+        CatchUpDeadline { limit, end: limit + 9 * ADMITTED_MAX_NS, clients_rest, had: 0 }
     }
 
     /// Whether these nodes have time left. Also pauses the clients after a while; the caller resumes them.
@@ -78,9 +78,9 @@ impl Run {
     pub(super) fn let_it_in(&mut self, id: u64) -> Verdict {
         let mut interruptions = self.random.below(3);
         let mut next = self.world.now() + self.random.between(INTERRUPTED_NS);
-        let mut patience = Patience::new(self);
+        let mut catch_up = CatchUpDeadline::new(self);
         while let Err(why) = self.ask_to_admit(&[id]) {
-            ensure(39, patience.lasts(self, &[id]), || {
+            ensure(39, catch_up.lasts(self, &[id]), || {
                 format!("node {id} has a new disk, and {why}: {}", self.cluster.describe().join("; "))
             })?;
             self.until(self.world.now() + PAUSE_NS, |_| false)?;

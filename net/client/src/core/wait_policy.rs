@@ -3,7 +3,7 @@
 use crate::route::RouteKey;
 use core::time::Duration;
 use tidelog_protocol::frame::is_patient;
-use tidelog_protocol::{Patience, Request, Until};
+use tidelog_protocol::{Request, Until, WaitPolicy};
 
 /// The most time that is reserved for network transit, so that the answer arrives before the request's deadline.
 const WAY_MAX: Duration = Duration::from_millis(100);
@@ -15,14 +15,14 @@ pub(super) const AT_ONE_NODE: (Duration, Duration) = (Duration::from_millis(250)
 ///
 /// A read that names its node may wait there until its time is up.
 pub(super) fn fitted(request: &Request, route: RouteKey, time: Duration) -> Option<Request> {
-    let Patience { time: wanted, until } = match *request {
+    let WaitPolicy { time: wanted, until } = match *request {
         // This read is meant for the leader itself: any other node must redirect it.
         Request::Read { level, .. }
             if level.is_linearizable() && matches!(route, RouteKey::Leader(_)) && !is_patient(request) =>
         {
             return None;
         }
-        Request::Read { patience, .. } | Request::Query { patience, .. } => patience,
+        Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } => wait_policy,
         _ => return None,
     };
     let left = time.saturating_sub((time / 8).min(WAY_MAX));
@@ -33,8 +33,8 @@ pub(super) fn fitted(request: &Request, route: RouteKey, time: Duration) -> Opti
         false => left.min(wanted),
     };
     let mut fitted = request.clone();
-    if let Request::Read { patience, .. } | Request::Query { patience, .. } = &mut fitted {
-        *patience = Patience { time, until };
+    if let Request::Read { wait_policy, .. } | Request::Query { wait_policy, .. } = &mut fitted {
+        *wait_policy = WaitPolicy { time, until };
     }
     Some(fitted)
 }
