@@ -3,8 +3,8 @@
 //! Programs that embed the engine use the crate's root instead. Nothing in here is stable: any of it may change or be
 //! removed in any version.
 
-pub use crate::mailbox::board::Board;
 pub use crate::mailbox::inbox::Commands;
+pub use crate::mailbox::shared_view::SharedView;
 pub use crate::model::identity::wal_dir;
 pub use crate::model::options::Options;
 pub use crate::node::Node;

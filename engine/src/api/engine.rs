@@ -13,7 +13,6 @@ use crate::api::change::{Ended, Serves};
 use crate::api::partition::Partition;
 use crate::api::request_queue::RequestQueue;
 use crate::config::Config;
-use crate::mailbox::board::Board;
 use crate::mailbox::events::Events;
 use crate::mailbox::inbox::{Commands, Inbox, inbox};
 use crate::mailbox::inboxes::Inboxes;
@@ -21,6 +20,7 @@ use crate::mailbox::marks::SharedMarks;
 use crate::mailbox::metrics::Metrics;
 use crate::mailbox::own_thread;
 use crate::mailbox::pending::{Pending, mismatched};
+use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::NoTransport;
@@ -316,11 +316,11 @@ impl Handing {
 
 /// Connects the shards of a node before they are opened with these queue ends. The first end belongs to shard 0.
 #[doc(hidden)]
-pub fn connect_shards(ends: &mut [(Handing, Commands)]) -> Arc<Board> {
-    let board = Arc::<Board>::default();
-    board.seat(ends.iter().map(|(handing, _)| handing.inbox.clone()).collect());
-    ends.iter_mut().for_each(|(_, commands)| commands.board = Some(Arc::clone(&board)));
-    board
+pub fn connect_shards(ends: &mut [(Handing, Commands)]) -> Arc<SharedView> {
+    let shared_view = Arc::<SharedView>::default();
+    shared_view.seat(ends.iter().map(|(handing, _)| handing.inbox.clone()).collect());
+    ends.iter_mut().for_each(|(_, commands)| commands.shared_view = Some(Arc::clone(&shared_view)));
+    shared_view
 }
 
 /// The handles of an [`Engine`], for a shard that the caller drives itself. They do not keep the node open, and nothing

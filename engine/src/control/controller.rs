@@ -21,7 +21,7 @@ use super::reports::{DiskReporter, MemberReporter};
 use super::{
     Actions, CoreView, MemberChange, NEVER, Nodes, ORDERS_EVERY, REPEAT_AFTER, ReplicaSet, ReplicaView,
 };
-use crate::model::view::News;
+use crate::model::view::ShardEvent;
 use crate::request::WaitStatus;
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,16 +113,16 @@ impl Controller {
     // --- the shard that holds the core -------------------------------------------------------------------
 
     /// Sends the map and the granted tokens to the node, if they have changed.
-    pub(crate) fn publish(&mut self, state: &Core, news: &mut Vec<News>) {
+    pub(crate) fn publish(&mut self, state: &Core, shard_events: &mut Vec<ShardEvent>) {
         if self.published_map.as_ref().is_none_or(|map| map.version() != state.map().version()) {
             let map = self.published_map.insert(Arc::new(state.map().clone()));
-            news.push(News::Map(Arc::clone(map)));
+            shard_events.push(ShardEvent::Map(Arc::clone(map)));
             self.lead_at = Monotonic(0);
             self.planner.note_map(state.map());
         }
         if self.published_token != state.granted().last() {
             self.published_token = state.granted().last();
-            news.push(News::Granted(Arc::new(state.granted().clone())));
+            shard_events.push(ShardEvent::Granted(Arc::new(state.granted().clone())));
         }
     }
 
@@ -232,10 +232,10 @@ impl Controller {
         now: Monotonic,
         map: &Map,
         (shard_full, node_full): (Option<bool>, Option<bool>),
-        news: &mut Vec<News>,
+        shard_events: &mut Vec<ShardEvent>,
     ) -> Option<Command> {
         if let Some(full) = self.disk.for_node(shard_full) {
-            news.push(News::Full(full));
+            shard_events.push(ShardEvent::Full(full));
         }
         let full = self.disk.for_core(now, node_full.filter(|_| self.holds_core), map.is_full(self.own))?;
         Some(Command::ReportDisk { node: self.own, full })

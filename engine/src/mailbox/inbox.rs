@@ -6,12 +6,12 @@
 //! Each request is found by one of the two, because both orders are sequentially consistent.
 
 use crate::mailbox::answer::{self, Answer, Asker};
-use crate::mailbox::board::Board;
 use crate::mailbox::door::Door;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::mailbox::machine::{MachineOrder, ORDERS_MAX};
 use crate::mailbox::metrics::{Metrics, SharedMetrics};
 use crate::mailbox::reserve::{Lane, Reserved};
+use crate::mailbox::shared_view::SharedView;
 use crate::request::{Request, RequestError, UnavailableReason};
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use std::sync::Arc;
@@ -41,7 +41,7 @@ pub struct Commands {
     pub(crate) has_threads: bool,
     pub(crate) metrics: Arc<SharedMetrics>,
     /// The state shared between the shards, if the node has several.
-    pub(crate) board: Option<Arc<Board>>,
+    pub(crate) shared_view: Option<Arc<SharedView>>,
 }
 
 impl Commands {
@@ -55,7 +55,7 @@ impl Commands {
             machines: mpsc::sync_channel(0).1,
             has_threads: false,
             metrics: Arc::default(),
-            board: None,
+            shared_view: None,
         }
     }
 
@@ -145,7 +145,7 @@ pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -
         machines: orders,
         has_threads: false,
         metrics: Arc::default(),
-        board: None,
+        shared_view: None,
     };
     let metrics = Arc::clone(&commands.metrics);
     (Inbox { queue, left, door, waker, life_cycle, lane, machines, metrics }, commands)

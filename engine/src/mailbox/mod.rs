@@ -8,7 +8,6 @@ pub(crate) mod answer;
 mod atomic {
     pub(super) use std::sync::atomic::{AtomicBool, Ordering, fence};
 }
-pub(crate) mod board;
 mod door;
 pub(crate) mod events;
 pub(crate) mod inbox;
@@ -22,3 +21,4 @@ pub(crate) mod own_thread;
 pub(crate) mod pending;
 pub(crate) mod pin;
 pub(crate) mod reserve;
+pub(crate) mod shared_view;

@@ -1,4 +1,4 @@
-//! The data that a node and its shards exchange: the node publishes a [`NodeView`], and the shards report [`News`].
+//! The data that a node and its shards exchange: the node publishes a [`NodeView`], and the shards report [`ShardEvent`].
 
 use super::address_book::AddressBook;
 use super::bootstrap::{Bootstrapped, Hello};
@@ -38,7 +38,7 @@ pub(crate) struct NodeView {
 
 /// An event that a shard reports to its node.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum ShardEvent {
     /// A peer sent a hello that the transport has checked. `dialled` means that it came over a connection that this
     /// node made to the peer's configured address. `admitted` means that the peer reports that the consistent core has
     /// admitted this node's data directory.

@@ -3,11 +3,11 @@
 //! A node knows its [`Identity`], bootstraps the cluster together with the other initial members
 //! ([`crate::model::bootstrap`]), and has its shards open their WALs once there is a cluster. It also reports whether it
 //! serves. A node has no thread. Its owner calls [`Node::turn`], which runs a turn of shard 0 and then handles the
-//! events that the shards report (`News`). The engine does this on the thread of shard 0, the simulator on its own.
+//! events that the shards report (`ShardEvent`). The engine does this on the thread of shard 0, the simulator on its own.
 //!
 //! A shard sees its node only as an immutable `NodeView`. The node replaces the view when something changes. The other
-//! shards get views, and send events, through a [`Board`](crate::mailbox::board::Board). Each of them is a
-//! [`sibling::Sibling`] on a thread of its own. A node with one shard has no `Board`.
+//! shards get views, and send events, through a [`SharedView`](crate::mailbox::shared_view::SharedView). Each of them is a
+//! [`sibling::Sibling`] on a thread of its own. A node with one shard has no `SharedView`.
 
 pub(crate) mod adoption;
 pub(crate) mod data_dir;
@@ -25,7 +25,7 @@ use crate::model::feature_level;
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use crate::model::transport::{Learned, Transport};
-use crate::model::view::{News, NodeView};
+use crate::model::view::{NodeView, ShardEvent};
 use crate::request::NodeStatus;
 use crate::shard::{MachineFactory, Shard, Turn, peer_memory};
 use other_shards::Siblings;
@@ -61,7 +61,7 @@ pub struct Node {
     serving: Option<Serving>,
     /// Shard 0.
     shard: Shard,
-    news: Vec<News>,
+    shard_events: Vec<ShardEvent>,
     /// `None` if the node has only one shard.
     siblings: Option<Siblings>,
     /// Whether the disk is full, for each shard that has reported it.
@@ -86,7 +86,8 @@ impl Node {
         let book = peer_memory::load_book(io, &options)?;
         let process = io.random();
         let life_cycle = Arc::clone(&inbox.life_cycle);
-        let siblings = inbox.board.clone().map(|board| Siblings::new(board, identity.shard_count));
+        let siblings =
+            inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, identity.shard_count));
         let mut shard = Shard::new(io, options.clone(), transport, inbox, machines);
         shard.load_time(io)?;
         let mut node = Node {
@@ -108,7 +109,7 @@ impl Node {
             life_cycle,
             serving: None,
             shard,
-            news: Vec::new(),
+            shard_events: Vec::new(),
             siblings,
             full: BTreeMap::new(),
         };
@@ -131,16 +132,16 @@ impl Node {
     /// # Errors
     /// If the node cannot continue. It must end with this error.
     pub fn turn(&mut self, io: &mut dyn Io, wait: Wait) -> Result<Turn, Error> {
-        let turn = self.shard.turn(io, wait, &mut self.news)?;
+        let turn = self.shard.turn(io, wait, &mut self.shard_events)?;
         if turn == Turn::Stopped {
             return Ok(turn);
         }
-        let mut news = std::mem::take(&mut self.news);
-        let told = !news.is_empty();
-        for news in news.drain(..) {
-            self.heed(io, news)?;
+        let mut shard_events = std::mem::take(&mut self.shard_events);
+        let told = !shard_events.is_empty();
+        for shard_events in shard_events.drain(..) {
+            self.heed(io, shard_events)?;
         }
-        self.news = news;
+        self.shard_events = shard_events;
         let told = self.hear_siblings(io)? || told;
         let opens = self.record.reopen(io, &mut self.shard)?;
         let now = self.shard.clock().now;
@@ -149,9 +150,9 @@ impl Node {
         Ok(if told || opens { Turn::Until(self.shard.hurry(io)) } else { turn })
     }
 
-    fn heed(&mut self, io: &mut dyn Io, news: News) -> Result<(), Error> {
-        match news {
-            News::Hello { hello, dialled, admitted } => {
+    fn heed(&mut self, io: &mut dyn Io, shard_events: ShardEvent) -> Result<(), Error> {
+        match shard_events {
+            ShardEvent::Hello { hello, dialled, admitted } => {
                 // The other shards connect to a node only when its shards are known.
                 let is_new = self.siblings.is_some() && self.book.host(hello.node).is_none();
                 if self.book.hears(&hello) || is_new {
@@ -159,10 +160,10 @@ impl Node {
                 }
                 self.heard(io, hello, dialled, admitted)?;
             }
-            News::Up(node) => _ = self.refusals.remove(&node),
-            News::Down(node) => _ = self.hellos.remove(&node),
-            News::Refused(node, why) => _ = self.refusals.insert(node, (io.clock().now, why)),
-            News::Excluded(excluded) if self.record.identity.excluded.is_none() => {
+            ShardEvent::Up(node) => _ = self.refusals.remove(&node),
+            ShardEvent::Down(node) => _ = self.hellos.remove(&node),
+            ShardEvent::Refused(node, why) => _ = self.refusals.insert(node, (io.clock().now, why)),
+            ShardEvent::Excluded(excluded) if self.record.identity.excluded.is_none() => {
                 tracing::error!(
                     "{excluded}. The node no longer votes or confirms records, also after a restart. {}",
                     excluded.advice()
@@ -171,8 +172,8 @@ impl Node {
                 self.store(io)?;
                 self.publish(|_| {});
             }
-            News::Excluded(_) => {}
-            News::Raise(level) if level > self.record.identity.feature_level => {
+            ShardEvent::Excluded(_) => {}
+            ShardEvent::Raise(level) if level > self.record.identity.feature_level => {
                 let before = std::mem::replace(&mut self.record.identity.feature_level, level);
                 if let Err(error) = self.store(io) {
                     self.record.identity.feature_level = before;
@@ -187,17 +188,17 @@ impl Node {
                 self.publish(|view| view.feature_level = level);
                 self.introduce(io);
             }
-            News::Learned(learned) => self.learn(io, learned),
-            News::Map(map) => {
+            ShardEvent::Learned(learned) => self.learn(io, learned),
+            ShardEvent::Map(map) => {
                 let changed = self.book.follow(&map);
                 self.publish(|view| view.map = Some(map));
                 if changed {
                     self.share_book(io);
                 }
             }
-            News::Granted(granted) => self.publish(|view| view.granted = granted),
-            News::Full(full) => self.note_full(ShardId(0), full),
-            News::Raise(_) | News::Listens(_) | News::Log(_) => {}
+            ShardEvent::Granted(granted) => self.publish(|view| view.granted = granted),
+            ShardEvent::Full(full) => self.note_full(ShardId(0), full),
+            ShardEvent::Raise(_) | ShardEvent::Listens(_) | ShardEvent::Log(_) => {}
         }
         Ok(())
     }
@@ -257,10 +258,10 @@ impl Node {
     /// Handles the events of the other shards. Returns whether there were any.
     fn hear_siblings(&mut self, io: &mut dyn Io) -> Result<bool, Error> {
         let mut told = false;
-        while let Some((shard, news)) = self.siblings.as_ref().and_then(Siblings::next) {
+        while let Some((shard, shard_events)) = self.siblings.as_ref().and_then(Siblings::next) {
             told = true;
-            match news {
-                News::Listens(address) => {
+            match shard_events {
+                ShardEvent::Listens(address) => {
                     let ports = self.siblings.as_mut().and_then(|siblings| siblings.listens(shard, address));
                     if let (Some(others), Some(own), Some(stated)) =
                         (ports, self.view.address, self.advertised())
@@ -272,15 +273,15 @@ impl Node {
                         self.introduce(io);
                     }
                 }
-                News::Log(trouble) => {
+                ShardEvent::Log(trouble) => {
                     self.siblings.iter_mut().for_each(|siblings| siblings.note(shard, trouble.clone()));
                 }
-                News::Full(full) => self.note_full(shard, full),
-                News::Excluded(excluded) => {
+                ShardEvent::Full(full) => self.note_full(shard, full),
+                ShardEvent::Excluded(excluded) => {
                     self.shard.exclude(excluded);
-                    self.heed(io, News::Excluded(excluded))?;
+                    self.heed(io, ShardEvent::Excluded(excluded))?;
                 }
-                news => self.heed(io, news)?,
+                shard_events => self.heed(io, shard_events)?,
             }
         }
         Ok(told)

@@ -1,7 +1,7 @@
 //! The node's record of its shards other than 0: where they listen, and whether their WALs are open.
 
-use crate::mailbox::board::Board;
-use crate::model::view::{News, NodeView};
+use crate::mailbox::shared_view::SharedView;
+use crate::model::view::{NodeView, ShardEvent};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tidelog_types::ShardId;
 /// The other shards, as the node knows them.
 #[derive(Debug)]
 pub(super) struct Siblings {
-    board: Arc<Board>,
+    shared_view: Arc<SharedView>,
     /// The listening address of each shard that has reported one.
     listening: BTreeMap<ShardId, Option<SocketAddr>>,
     /// For each shard whose WAL is not open, the reason.
@@ -19,18 +19,18 @@ pub(super) struct Siblings {
 }
 
 impl Siblings {
-    pub(super) fn new(board: Arc<Board>, shards: u32) -> Siblings {
+    pub(super) fn new(shared_view: Arc<SharedView>, shards: u32) -> Siblings {
         let troubles = (1..shards).map(|shard| (ShardId(shard), format!("shard {shard} opens its log")));
         let troubles = troubles.collect();
-        Siblings { board, listening: BTreeMap::new(), troubles, shards }
+        Siblings { shared_view, listening: BTreeMap::new(), troubles, shards }
     }
 
     pub(super) fn post(&self, view: &Arc<NodeView>) {
-        self.board.post(view);
+        self.shared_view.post(view);
     }
 
-    pub(super) fn next(&self) -> Option<(ShardId, News)> {
-        self.board.next()
+    pub(super) fn next(&self) -> Option<(ShardId, ShardEvent)> {
+        self.shared_view.next()
     }
 
     /// Records that a shard listens. Returns the ports of all other shards once the last one has reported.

@@ -1,15 +1,15 @@
 //! A shard other than 0, with the part of the node's work that it does itself.
 //!
 //! The node runs on the thread of shard 0. Every other shard opens its own WAL, on its own thread, when the node
-//! publishes on the [`Board`] that the cluster is bootstrapped. So reopening one WAL blocks no other shard.
+//! publishes on the [`SharedView`] that the cluster is bootstrapped. So reopening one WAL blocks no other shard.
 
 use super::shard_identity::ShardIdentity;
-use crate::mailbox::board::Board;
 use crate::mailbox::inbox::Commands;
+use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::transport::Transport;
-use crate::model::view::{News, NodeView};
+use crate::model::view::{NodeView, ShardEvent};
 use crate::request::NodeStatus;
 use crate::shard::{MachineFactory, Shard, Turn, peer_memory};
 use std::sync::Arc;
@@ -23,22 +23,22 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// A shard other than 0, driven by its own thread.
 pub struct Sibling {
     options: Options,
-    board: Arc<Board>,
+    shared_view: Arc<SharedView>,
     shard: Shard,
     /// `None` before the node has published its identity.
     record: Option<ShardIdentity>,
-    /// The `Board`'s number of the last view that this shard has seen.
+    /// The `SharedView`'s number of the last view that this shard has seen.
     seen: u64,
-    news: Vec<News>,
+    shard_events: Vec<ShardEvent>,
     /// The last report to the node of why the WAL is not open.
     trouble: Option<Option<String>>,
 }
 
 impl Sibling {
-    /// Creates a shard of the node whose `Board` is in `inbox`. It does nothing until the node publishes a view.
+    /// Creates a shard of the node whose `SharedView` is in `inbox`. It does nothing until the node publishes a view.
     ///
     /// # Panics
-    /// If `inbox` has no `Board`.
+    /// If `inbox` has no `SharedView`.
     pub fn new(
         io: &mut dyn Io,
         options: Options,
@@ -46,9 +46,17 @@ impl Sibling {
         inbox: Commands,
         machines: MachineFactory,
     ) -> Sibling {
-        let board = Arc::clone(inbox.board.as_ref().expect("the shards of a node have a board"));
+        let shared_view = Arc::clone(inbox.shared_view.as_ref().expect("the shards of a node have a board"));
         let shard = Shard::new(io, options.clone(), transport, inbox, machines);
-        Sibling { options, board, shard, record: None, seen: 0, news: Vec::new(), trouble: None }
+        Sibling {
+            options,
+            shared_view,
+            shard,
+            record: None,
+            seen: 0,
+            shard_events: Vec::new(),
+            trouble: None,
+        }
     }
 
     /// Runs one turn. `wait` says how long it may wait for work.
@@ -56,7 +64,7 @@ impl Sibling {
     /// # Errors
     /// If the shard cannot continue. Its node must end with this error.
     pub fn turn(&mut self, io: &mut dyn Io, wait: Wait) -> Result<Turn, Error> {
-        let follows = self.board.newer(&mut self.seen);
+        let follows = self.shared_view.newer(&mut self.seen);
         let wait = if follows.is_some() { Wait::No } else { wait };
         if let Some(view) = follows {
             self.follow(io, view)?;
@@ -68,13 +76,13 @@ impl Sibling {
                 false => Turn::Until(io.clock().now.after(LOOK_AGAIN)),
             });
         };
-        let turn = self.shard.turn(io, wait, &mut self.news)?;
+        let turn = self.shard.turn(io, wait, &mut self.shard_events)?;
         if turn == Turn::Stopped {
             return Ok(turn);
         }
         let opens = record.reopen(io, &mut self.shard)?;
         self.report();
-        let again = opens || self.board.has_newer(self.seen);
+        let again = opens || self.shared_view.has_newer(self.seen);
         Ok(if again { Turn::Until(self.shard.hurry(io)) } else { turn })
     }
 
@@ -88,7 +96,7 @@ impl Sibling {
             self.shard.load_time(io)?;
             record.prepare(io, &mut self.shard)?;
             let address = self.shard.listen(io, &record.identity, known)?;
-            self.news.push(News::Listens(address));
+            self.shard_events.push(ShardEvent::Listens(address));
             return Ok(());
         };
         let before = (record.identity.bootstrapped.is_some(), record.identity.excluded);
@@ -108,8 +116,11 @@ impl Sibling {
 
     /// Sends the shard's events to the node, except those of the bootstrap, which shard 0 handles.
     fn report(&mut self) {
-        self.news.retain(|news| {
-            !matches!(news, News::Hello { .. } | News::Up(_) | News::Down(_) | News::Raise(_))
+        self.shard_events.retain(|shard_events| {
+            !matches!(
+                shard_events,
+                ShardEvent::Hello { .. } | ShardEvent::Up(_) | ShardEvent::Down(_) | ShardEvent::Raise(_)
+            )
         });
         let trouble = if self.shard.is_bootstrapped() {
             None
@@ -119,9 +130,9 @@ impl Sibling {
         };
         if self.trouble.as_ref() != Some(&trouble) {
             self.trouble = Some(trouble.clone());
-            self.news.push(News::Log(trouble));
+            self.shard_events.push(ShardEvent::Log(trouble));
         }
-        self.board.tell(self.options.shard, &mut self.news);
+        self.shared_view.tell(self.options.shard, &mut self.shard_events);
     }
 
     /// The number of the shard.
@@ -141,7 +152,7 @@ impl Sibling {
 
     /// Whether the node has published a view that this shard has not seen.
     pub fn is_behind(&self) -> bool {
-        self.board.has_newer(self.seen)
+        self.shared_view.has_newer(self.seen)
     }
 
     /// The status of the shard's replicas.

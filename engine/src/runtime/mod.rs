@@ -7,12 +7,12 @@
 mod back_end;
 
 use crate::config::Config;
-use crate::mailbox::board::Board;
 use crate::mailbox::inbox::{Inbox, inbox};
 use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::life_cycle::{LifeCycle, words};
 use crate::mailbox::marks::SharedMarks;
 use crate::mailbox::own_thread::enter_node_thread;
+use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::transport::Transport;
@@ -124,8 +124,8 @@ fn run(
         own_transport = transport(&options)?;
         let machines = Arc::new(Mutex::new(machines));
         let spawn = Spawn { config, options: &options, life_cycle: &life_cycle, node: io.waker() };
-        let (threads, board) = spawn.all(&inbox, Arc::new(transport), &machines)?;
-        commands.board = Some(board);
+        let (threads, shared_view) = spawn.all(&inbox, Arc::new(transport), &machines)?;
+        commands.shared_view = Some(shared_view);
         let node = Node::open(&mut *io, options, own_transport, commands, shared(&machines))?;
         Ok((io, lock, threads, node, inbox))
     };
@@ -254,9 +254,9 @@ impl Spawn<'_> {
         first: &Inbox,
         transport: Arc<MakeTransport>,
         machines: &Arc<Mutex<MachineFactory>>,
-    ) -> Result<(Threads, Arc<Board>), Error> {
+    ) -> Result<(Threads, Arc<SharedView>), Error> {
         let Spawn { config, options, life_cycle, node } = self;
-        let board = Arc::<Board>::default();
+        let shared_view = Arc::<SharedView>::default();
         let mut threads = Threads::default();
         threads.life_cycle = Some(Arc::clone(life_cycle));
         life_cycle.enlist(node.clone());
@@ -268,7 +268,7 @@ impl Spawn<'_> {
                 config: config.clone(),
                 options: options.of_shard(shard, options.shards),
                 life_cycle: Arc::clone(life_cycle),
-                board: Arc::clone(&board),
+                shared_view: Arc::clone(&shared_view),
                 machines: shared(machines),
                 node: node.clone(),
             };
@@ -299,8 +299,8 @@ impl Spawn<'_> {
             }
         }
         threads.inboxes = inboxes[1..].to_vec();
-        board.seat(inboxes);
-        Ok((threads, board))
+        shared_view.seat(inboxes);
+        Ok((threads, shared_view))
     }
 }
 
@@ -309,7 +309,7 @@ struct Seat {
     config: Config,
     options: Options,
     life_cycle: Arc<LifeCycle>,
-    board: Arc<Board>,
+    shared_view: Arc<SharedView>,
     machines: MachineFactory,
     node: Waker,
 }
@@ -321,12 +321,12 @@ impl Seat {
         seat: &Sender<Inbox>,
         open: &Sender<(AllMarks, String)>,
     ) -> Result<(), Error> {
-        let Seat { config, options, life_cycle, board, machines, node } = self;
+        let Seat { config, options, life_cycle, shared_view, machines, node } = self;
         take_core(&options)?;
         let mut io: Box<dyn Io> = back_end::open(&config)?;
         life_cycle.enlist(io.waker());
         let (inbox, mut commands) = inbox(options.inbox_max, io.waker(), life_cycle);
-        (commands.has_threads, commands.board) = (true, Some(board));
+        (commands.has_threads, commands.shared_view) = (true, Some(shared_view));
         let alone = options.nodes.len() == 1 && !options.joins;
         let own_transport = transport(&options)?;
         let mut sibling = Sibling::new(&mut *io, options, own_transport, commands, machines);

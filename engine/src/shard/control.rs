@@ -5,7 +5,7 @@ use super::Shard;
 use super::open_wal::split;
 use crate::control::{Actions, BalancerView, CoreView, MemberChange, Nodes, ReplicaSet, ReplicaView};
 use crate::mailbox::origin::Origin;
-use crate::model::view::{News, NodeView};
+use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::PartitionReplica;
 use crate::replica::schedule::Partitions;
 use crate::request::Request;
@@ -79,7 +79,7 @@ impl Shard {
     }
 
     /// Runs the controller's checks that are due. Each check sees the effects of the one before.
-    pub(super) fn tend_core(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
+    pub(super) fn tend_core(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if self.stop.refuses_work() {
             return self.controller.suspend();
         }
@@ -87,7 +87,7 @@ impl Shard {
         if self.options.is_here(CORE)
             && let Some(state) = self.state.open().and_then(|open| open.replicas.partitions.get(CORE)?.core())
         {
-            self.controller.publish(state, news);
+            self.controller.publish(state, shard_events);
         }
         if self.controller.lead_is_due(now) {
             self.lead_core(io);
@@ -102,7 +102,7 @@ impl Shard {
             self.command_core(io, &report);
         }
         let disks = (self.balancer.lasting_space(now), self.node.full);
-        if let Some(report) = self.controller.report_disk(now, &map, disks, news) {
+        if let Some(report) = self.controller.report_disk(now, &map, disks, shard_events) {
             self.command_core(io, &report);
         }
     }

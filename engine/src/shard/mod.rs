@@ -75,7 +75,7 @@ use crate::model::options::Options;
 use crate::model::space::Need;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::{Event, Expelled, PeerShard, Transport};
-use crate::model::view::{News, NodeView};
+use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::{Context, PartitionReplica, Restore};
 use crate::request::{BusyReason, RequestError};
 use crate::services::{DiskChange, DiskMonitor, SpaceMonitor};
@@ -178,7 +178,7 @@ impl Shard {
         let marks = here.map(|id| (id, Arc::default())).collect();
         let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, Token::addresses());
         let peer_memory = SmallFile::new(&options, peer_memory::FILE, Token::peers());
-        let siblings = inbox.board.clone().map(|board| Siblings::new(board, io.waker()));
+        let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
         Shard {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
             controller: Controller::new(
@@ -416,20 +416,25 @@ impl Shard {
         self.inbox.len() + self.siblings.as_ref().map_or(0, Siblings::answers)
     }
 
-    /// Runs one turn. `wait` says how long it may wait for work. `news` receives the events for the node.
+    /// Runs one turn. `wait` says how long it may wait for work. `shard_events` receives the events for the node.
     ///
     /// # Errors
     /// If the shard cannot continue. The node must stop with this error.
-    pub(crate) fn turn(&mut self, io: &mut dyn Io, wait: Wait, news: &mut Vec<News>) -> Result<Turn, Error> {
+    pub(crate) fn turn(
+        &mut self,
+        io: &mut dyn Io,
+        wait: Wait,
+        shard_events: &mut Vec<ShardEvent>,
+    ) -> Result<Turn, Error> {
         // Completions come first, so that time-outs are judged with everything that has arrived.
         self.poll(io, wait);
         // A failed WAL is dropped before any further input can reach its replicas.
         self.maintain(io)?;
-        self.take_inputs(io, news);
+        self.take_inputs(io, shard_events);
         // The replicas' timers run after the inputs, so that a peer whose message has arrived does not count as silent.
-        self.run_due_work(io, news);
+        self.run_due_work(io, shard_events);
         // An exclusion closes the channels before the messages of this turn can leave.
-        self.heed_trouble(io, news);
+        self.heed_trouble(io, shard_events);
         // Everything that the turn has appended goes into one batch.
         self.write_and_send(io);
         self.heed_failed_machine()?;
@@ -489,8 +494,8 @@ impl Shard {
     }
 
     /// Takes the messages of peers, and the requests of clients, of this process and of the other shards.
-    fn take_inputs(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
-        self.handle_events(io, news);
+    fn take_inputs(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+        self.handle_events(io, shard_events);
         self.follow_members(io);
         self.wake_answered();
         self.take_commands(io);
@@ -498,7 +503,7 @@ impl Shard {
     }
 
     /// Runs the work that depends on time or has waited for its share of a turn.
-    fn run_due_work(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
+    fn run_due_work(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if let Some((replicas, mut cx)) =
             split(&mut self.state, io, &mut *self.transport, self.clock, &self.addresses)
         {
@@ -511,7 +516,7 @@ impl Shard {
             self.stop.advance(self.clock.now, self.options.heartbeat, transfer);
         }
         self.balance_leaders(io);
-        self.tend_core(io, news);
+        self.tend_core(io, shard_events);
         if let Some(open) = self.state.open_mut() {
             let (replicas, snapshots, mut cx) =
                 open.split(io, &mut *self.transport, self.clock, &self.addresses);
@@ -743,8 +748,8 @@ impl Shard {
     }
 
     /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
-    fn heed_trouble(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
-        news.extend(self.level_raise.take_accepted().map(News::Raise));
+    fn heed_trouble(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+        shard_events.extend(self.level_raise.take_accepted().map(ShardEvent::Raise));
         let Some(open) = self.state.open_mut() else { return };
         let accused = open.outbox.take_accusations();
         let excluded = open.outbox.take_exclusion();
@@ -757,7 +762,7 @@ impl Shard {
         self.transport.excluded(io);
         open.replicas.partitions.iter_mut().for_each(PartitionReplica::exclude);
         open.replicas.touch_all();
-        news.push(News::Excluded(excluded));
+        shard_events.push(ShardEvent::Excluded(excluded));
     }
 
     /// Wakes the callers whose answers are stored.
@@ -767,7 +772,7 @@ impl Shard {
         }
     }
 
-    fn handle_events(&mut self, io: &mut dyn Io, news: &mut Vec<News>) {
+    fn handle_events(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let mut events = std::mem::take(&mut self.events);
         if let Some(open) = self.state.open_mut() {
             let asked = events.iter().filter_map(|event| match event {
@@ -782,18 +787,18 @@ impl Shard {
                     self.directories.connected(hello.node, hello.incarnation, hello.feature_level);
                     // Shard 0 of a node speaks for the node.
                     if hello.shard == 0 {
-                        news.push(News::Hello { hello, dialled, admitted });
+                        shard_events.push(ShardEvent::Hello { hello, dialled, admitted });
                     }
                 }
                 Event::Remember(known) => self.peer_memory.store(io, known.encode()),
-                Event::Learned(learned) => news.push(News::Learned(learned)),
+                Event::Learned(learned) => shard_events.push(ShardEvent::Learned(learned)),
                 Event::Sought { node, found } => self.admission.found(node, found),
                 Event::Up(peer) => {
                     self.connected.insert(peer);
                     if let Some(open) = self.state.open() {
                         self.directories.note_accepted(peer.node, open.wal.epoch());
                     }
-                    news.push(News::Up(peer.node));
+                    shard_events.push(ShardEvent::Up(peer.node));
                     if let Some(open) = self.state.open_mut() {
                         open.replicas.peer_up(
                             &mut open.liveness,
@@ -809,7 +814,7 @@ impl Shard {
                         self.directories.disconnected(peer.node);
                     }
                     if peer.shard == ShardId(0) {
-                        news.push(News::Down(peer.node));
+                        shard_events.push(ShardEvent::Down(peer.node));
                     }
                     if let Some(open) = self.state.open_mut() {
                         open.replicas.peer_down(&mut open.liveness, self.clock, peer);
@@ -822,7 +827,7 @@ impl Shard {
                 }
                 Event::Refused { node, reason, verdict } => {
                     if self.addresses.peers().any(|peer| peer == node) {
-                        news.push(News::Refused(node, reason));
+                        shard_events.push(ShardEvent::Refused(node, reason));
                         verdict.into_iter().for_each(|verdict| self.note_expelled(node, verdict));
                     }
                 }

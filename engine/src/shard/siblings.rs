@@ -7,8 +7,8 @@
 //! concerns the whole node is answered by shard 0, which asks all others.
 
 use crate::mailbox::answer::{Answers, queue};
-use crate::mailbox::board::Board;
 use crate::mailbox::origin::Origin;
+use crate::mailbox::shared_view::SharedView;
 use crate::model::options::Options;
 use crate::model::router;
 use crate::model::transport::Queue;
@@ -46,7 +46,7 @@ impl Wake for Bell {
 
 /// The requests that a shard has forwarded to the other shards of its node.
 pub(super) struct Siblings {
-    board: Arc<Board>,
+    shared_view: Arc<SharedView>,
     answers: Answers,
     bell: Waker,
     /// The receiver of each outstanding answer, by tag.
@@ -84,9 +84,9 @@ impl Siblings {
         Queue::new("hop_requests", self.asked.len(), ASKED_MAX)
     }
 
-    pub(super) fn new(board: Arc<Board>, waker: tidelog_io::Waker) -> Siblings {
+    pub(super) fn new(shared_view: Arc<SharedView>, waker: tidelog_io::Waker) -> Siblings {
         Siblings {
-            board,
+            shared_view,
             answers: queue(ASKED_MAX),
             bell: Waker::from(Arc::new(Bell(waker))),
             asked: BTreeMap::new(),
@@ -104,7 +104,7 @@ impl Siblings {
         self.asked.insert(self.last, asked);
         let asker = self.answers.asker(self.last);
         // Dropping the `Asker` answers *unknown*.
-        if let Some(inbox) = self.board.inbox(shard)
+        if let Some(inbox) = self.shared_view.inbox(shard)
             && inbox.hand_over(request, asker)
         {
             self.unrung.insert(shard);
@@ -203,7 +203,7 @@ impl Siblings {
         mut answer: impl FnMut(Origin, Response),
     ) -> Vec<Gathering> {
         for shard in std::mem::take(&mut self.unrung) {
-            self.board.inbox(shard).into_iter().for_each(|inbox| inbox.ring());
+            self.shared_view.inbox(shard).into_iter().for_each(|inbox| inbox.ring());
         }
         if self.asked.is_empty() {
             return Vec::new();

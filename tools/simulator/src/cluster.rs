@@ -22,7 +22,7 @@ use tidelog::internal::engine::connect_shards;
 use tidelog::internal::identity::Identity;
 use tidelog::internal::request::PartitionStatus;
 use tidelog::internal::transport::{PeerMessage, owner};
-use tidelog::internal::{Board, Commands, Options, Shard, Sibling, Turn};
+use tidelog::internal::{Commands, Options, Shard, SharedView, Sibling, Turn};
 use tidelog_consensus::Replica;
 use tidelog_io::{Io, Wait};
 use tidelog_net::internal::{NetOptions, NetTransport};
@@ -56,7 +56,7 @@ pub(crate) struct Process {
     pub(crate) node: tidelog::internal::Node,
     others: Vec<Seat>,
     /// The view that the shards share, if there are several.
-    board: Option<Arc<Board>>,
+    shared_view: Option<Arc<SharedView>>,
     /// Whether shard 0 has stopped.
     stopped: bool,
     /// The embedding program, if the node has an active one.
@@ -141,11 +141,16 @@ impl Process {
         }
         // Threads do not wake each other here, and a shard may have a message for one that already had its turn.
         let more = self.shards().zip(&mail).any(|(shard, before)| shard.mail() > *before);
-        let news = self.board.as_ref().is_some_and(|board| board.has_news());
+        let shard_events =
+            self.shared_view.as_ref().is_some_and(|shared_view| shared_view.has_shard_events());
         let behind =
             self.others.iter().any(|s| !s.stopped && (s.sibling.is_behind() || s.io.has_completions()));
         let received = !self.stopped && self.io.has_completions();
-        Ok(Some(if more || news && !self.stopped || behind || received { io_now(&self.io) } else { wanted }))
+        Ok(Some(if more || shard_events && !self.stopped || behind || received {
+            io_now(&self.io)
+        } else {
+            wanted
+        }))
     }
 }
 
@@ -306,7 +311,7 @@ impl Cluster {
             let end = |_| tidelog::internal::engine::commands(options.inbox_max, io.waker());
             ends.extend((0..node.shards).map(end));
         }
-        let board = several.then(|| connect_shards(&mut ends));
+        let shared_view = several.then(|| connect_shards(&mut ends));
         let mut ends = ends.into_iter();
         let (handing, commands) =
             ends.next().map_or((None, Commands::none()), |(handing, commands)| (Some(handing), commands));
@@ -346,7 +351,7 @@ impl Cluster {
                 });
                 let (node_of, stopped) = (engine, false);
                 node.process =
-                    Some(Process { io, node: node_of, others, board, stopped, embedder, hurried: 0 });
+                    Some(Process { io, node: node_of, others, shared_view, stopped, embedder, hurried: 0 });
                 self.world.sleep_until(id, Some(deadline));
                 None
             }

@@ -1,44 +1,44 @@
 //! The state through which a node with several shards communicates with them.
 //!
-//! The node publishes its [`NodeView`], and each shard checks once a turn for a newer one. The shards send events (`News`)
+//! The node publishes its [`NodeView`], and each shard checks once a turn for a newer one. The shards send events (`ShardEvent`)
 //! to the node, and requests to each other's inboxes. An append touches nothing here.
 
 use crate::mailbox::inbox::Inbox;
-use crate::model::view::{News, NodeView};
+use crate::model::view::{NodeView, ShardEvent};
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tidelog_types::ShardId;
 
 /// The maximum number of events queued for the node. A shard keeps those that do not fit and sends them later.
-const NEWS_MAX: usize = 256;
+const SHARD_EVENTS_MAX: usize = 256;
 
 /// An event and the shard that sent it.
-type Told = (ShardId, News);
+type Told = (ShardId, ShardEvent);
 
 /// The view, event queue and inboxes that a node shares with its shards.
 #[derive(Debug)]
-pub struct Board {
+pub struct SharedView {
     /// The number of views published so far.
     posted: AtomicU64,
     view: Mutex<Arc<NodeView>>,
-    news: (Sender<Told>, Receiver<Told>),
+    shard_events: (Sender<Told>, Receiver<Told>),
     /// The inboxes of all shards, in their order.
     inboxes: OnceLock<Box<[Inbox]>>,
 }
 
-impl Default for Board {
-    fn default() -> Board {
-        Board {
+impl Default for SharedView {
+    fn default() -> SharedView {
+        SharedView {
             posted: AtomicU64::new(0),
             view: Mutex::default(),
-            news: bounded(NEWS_MAX),
+            shard_events: bounded(SHARD_EVENTS_MAX),
             inboxes: OnceLock::new(),
         }
     }
 }
 
-impl Board {
+impl SharedView {
     /// Makes the shards known to each other, before any of them has its first turn.
     pub(crate) fn seat(&self, inboxes: Vec<Inbox>) {
         let seated = self.inboxes.set(inboxes.into());
@@ -72,13 +72,13 @@ impl Board {
     }
 
     /// Sends a shard's events to the node, as far as there is room.
-    pub(crate) fn tell(&self, shard: ShardId, news: &mut Vec<News>) {
+    pub(crate) fn tell(&self, shard: ShardId, shard_events: &mut Vec<ShardEvent>) {
         let mut told = false;
-        while !news.is_empty() {
-            match self.news.0.try_send((shard, news.remove(0))) {
+        while !shard_events.is_empty() {
+            match self.shard_events.0.try_send((shard, shard_events.remove(0))) {
                 Ok(()) => told = true,
                 Err(TrySendError::Full((_, first)) | TrySendError::Disconnected((_, first))) => {
-                    news.insert(0, first);
+                    shard_events.insert(0, first);
                     break;
                 }
             }
@@ -89,12 +89,12 @@ impl Board {
     }
 
     /// Takes the next event from any shard.
-    pub(crate) fn next(&self) -> Option<(ShardId, News)> {
-        self.news.1.try_recv().ok()
+    pub(crate) fn next(&self) -> Option<(ShardId, ShardEvent)> {
+        self.shard_events.1.try_recv().ok()
     }
 
     /// Whether events wait for the node. A caller that drives the node without threads must then give it a turn.
-    pub fn has_news(&self) -> bool {
-        !self.news.1.is_empty()
+    pub fn has_shard_events(&self) -> bool {
+        !self.shard_events.1.is_empty()
     }
 }
