@@ -12,7 +12,7 @@
 //! | `stalls` | changes that wait for an operator |
 //! | `strays` | learners that moves have left behind |
 //! | `forecast` | the final placement of partitions after a command, for dry runs |
-//! | `seats` | the members of the core itself |
+//! | `next_core_members` | the members of the core itself |
 //! | `keys`, `history`, `pages` | the key space, and its last changes |
 //! | `leases`, `groups` | leases of resources and their tokens, and tasks that are spread over programs |
 //! | `command`, `query` | the commands in the core's log, and the queries of its state |
@@ -36,9 +36,9 @@ mod pages;
 mod plan;
 mod query;
 mod register;
-mod seats;
 mod stalls;
 mod strays;
+mod voters;
 
 pub use command::{Command, ITEMS_MAX, Outcome};
 pub use forecast::{Forecast, Relocation};
@@ -56,9 +56,9 @@ pub use query::{
     ANSWER_BYTES_MAX, Answer, GroupView, KeyView, LeaseView, NodeProgress, NodeView, PartitionView, Query,
 };
 pub use register::{Register, Registered, Stated, Statement};
-pub use seats::{Presence, Seats, first_voters, seats, voters_of};
 pub use stalls::{Stall, stalls};
 pub use strays::Strays;
+pub use voters::{CoreMembers, Presence, first_voters, next_core_members, voters_of};
 
 use keys::Keys;
 use leases::Leases;

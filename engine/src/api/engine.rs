@@ -318,7 +318,7 @@ impl Handing {
 #[doc(hidden)]
 pub fn connect_shards(ends: &mut [(Handing, Commands)]) -> Arc<SharedView> {
     let shared_view = Arc::<SharedView>::default();
-    shared_view.seat(ends.iter().map(|(handing, _)| handing.inbox.clone()).collect());
+    shared_view.set_inboxes(ends.iter().map(|(handing, _)| handing.inbox.clone()).collect());
     ends.iter_mut().for_each(|(_, commands)| commands.shared_view = Some(Arc::clone(&shared_view)));
     shared_view
 }

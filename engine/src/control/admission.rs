@@ -122,8 +122,8 @@ impl Admission {
             return refused(true, format!("the consistent core is recording the admission of node {node}"));
         }
         // With an even number of voters, a vote is about to go to a learner.
-        let is_seated = named.is_voter(node) || named.voters().len() % 2 == 1 || map.is_full(node);
-        match is_member && named.joined_node(node) == found && is_seated && core.has_stable_members() {
+        let has_its_role = named.is_voter(node) || named.voters().len() % 2 == 1 || map.is_full(node);
+        match is_member && named.joined_node(node) == found && has_its_role && core.has_stable_members() {
             true => Ok(Reply::Reconfigured { position }),
             false => refused(
                 true,

@@ -8,7 +8,9 @@ use crate::request::WaitStatus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_consensus::GENERATIONS_LEFT_OUT;
-use tidelog_metadata::{Command, Map, Members, Presence, Seats, Site, Stated, Strays, plan, seats};
+use tidelog_metadata::{
+    Command, CoreMembers, Map, Members, Presence, Site, Stated, Strays, next_core_members, plan,
+};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 /// A node that was away for this long gets no new replicas.
@@ -153,10 +155,10 @@ fn next_members(
             && !(map.is_lost(now, *node) && now.voters.contains(node))
     };
     let admitted = map.joining().find(|node| !now.has(*node)).or_else(|| now.all().find(is_due));
-    let mut seated = Seats { voters: now.voters.clone(), learners: now.learners.clone() };
-    seated.learners.extend(admitted.filter(|node| !now.has(*node)));
-    let Seats { voters, learners } =
-        if admitted.is_some() { seated } else { seats(map, &seated, come, &seen)? };
+    let mut core_members = CoreMembers { voters: now.voters.clone(), learners: now.learners.clone() };
+    core_members.learners.extend(admitted.filter(|node| !now.has(*node)));
+    let CoreMembers { voters, learners } =
+        if admitted.is_some() { core_members } else { next_core_members(map, &core_members, come, &seen)? };
     let joined_nodes = Vec::from_iter(admitted.and_then(|node| joined_node_in(map, node)));
     Some(MemberChange::new(
         PartitionId::CORE,

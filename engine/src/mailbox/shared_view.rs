@@ -40,9 +40,9 @@ impl Default for SharedView {
 
 impl SharedView {
     /// Makes the shards known to each other, before any of them has its first turn.
-    pub(crate) fn seat(&self, inboxes: Vec<Inbox>) {
-        let seated = self.inboxes.set(inboxes.into());
-        assert!(seated.is_ok(), "the shards of a node are fixed when it starts");
+    pub(crate) fn set_inboxes(&self, inboxes: Vec<Inbox>) {
+        let set = self.inboxes.set(inboxes.into());
+        assert!(set.is_ok(), "the shards of a node are fixed when it starts");
     }
 
     /// The inbox of a shard.

@@ -262,9 +262,9 @@ impl Spawn<'_> {
         life_cycle.enlist(node.clone());
         let mut inboxes = vec![first.clone()];
         for shard in (1..options.shards).map(ShardId) {
-            let (seat, seated) = bounded(1);
+            let (started_tx, started_rx) = bounded(1);
             let (open, opening) = bounded(1);
-            let of = Seat {
+            let of = ShardThread {
                 config: config.clone(),
                 options: options.of_shard(shard, options.shards),
                 life_cycle: Arc::clone(life_cycle),
@@ -278,7 +278,7 @@ impl Spawn<'_> {
                 .spawn(move || {
                     enter_node_thread();
                     let life_cycle = Arc::clone(&of.life_cycle);
-                    let run = AssertUnwindSafe(|| of.run(|options| transport(options), &seat, &open));
+                    let run = AssertUnwindSafe(|| of.run(|options| transport(options), &started_tx, &open));
                     let outcome = catch_unwind(run)
                         .unwrap_or_else(|panic| Err(Error::Panicked { what: words(&*panic) }));
                     if let Err(error) = &outcome {
@@ -290,7 +290,7 @@ impl Spawn<'_> {
                 .map_err(|e| Error::Host { why: format!("cannot start the thread of shard {shard}: {e}") })?;
             threads.threads.push(thread);
             threads.opening.push(opening);
-            match seated.recv() {
+            match started_rx.recv() {
                 Ok(inbox) => inboxes.push(inbox),
                 Err(_) => {
                     let failed = "a shard ended while it was started".to_owned();
@@ -299,13 +299,13 @@ impl Spawn<'_> {
             }
         }
         threads.inboxes = inboxes[1..].to_vec();
-        shared_view.seat(inboxes);
+        shared_view.set_inboxes(inboxes);
         Ok((threads, shared_view))
     }
 }
 
 /// The initial state of one shard's thread.
-struct Seat {
+struct ShardThread {
     config: Config,
     options: Options,
     life_cycle: Arc<LifeCycle>,
@@ -314,14 +314,14 @@ struct Seat {
     node: Waker,
 }
 
-impl Seat {
+impl ShardThread {
     fn run(
         self,
         transport: impl Fn(&Options) -> Result<Box<dyn Transport>, Error>,
-        seat: &Sender<Inbox>,
+        started_tx: &Sender<Inbox>,
         open: &Sender<(AllMarks, String)>,
     ) -> Result<(), Error> {
-        let Seat { config, options, life_cycle, shared_view, machines, node } = self;
+        let ShardThread { config, options, life_cycle, shared_view, machines, node } = self;
         take_core(&options)?;
         let mut io: Box<dyn Io> = back_end::open(&config)?;
         life_cycle.enlist(io.waker());
@@ -330,7 +330,7 @@ impl Seat {
         let alone = options.nodes.len() == 1 && !options.joins;
         let own_transport = transport(&options)?;
         let mut sibling = Sibling::new(&mut *io, options, own_transport, commands, machines);
-        drop(seat.send(inbox));
+        drop(started_tx.send(inbox));
         let (mut wait, mut told) = (Wait::No, false);
         loop {
             match sibling.turn(&mut *io, wait) {

@@ -44,7 +44,7 @@ pub(crate) enum End {
 }
 
 /// A shard other than shard 0.
-struct Seat {
+struct OtherShard {
     io: TapIo,
     sibling: Sibling,
     stopped: bool,
@@ -54,7 +54,7 @@ struct Seat {
 pub(crate) struct Process {
     pub(crate) io: TapIo,
     pub(crate) node: tidelog::internal::Node,
-    others: Vec<Seat>,
+    others: Vec<OtherShard>,
     /// The view that the shards share, if there are several.
     shared_view: Option<Arc<SharedView>>,
     /// Whether shard 0 has stopped.
@@ -73,7 +73,7 @@ impl Process {
 
     /// All shards, in their order.
     pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
-        std::iter::once(self.node.shard()).chain(self.others.iter().map(|seat| seat.sibling.shard()))
+        std::iter::once(self.node.shard()).chain(self.others.iter().map(|hosted| hosted.sibling.shard()))
     }
 
     /// A shard by its number.
@@ -100,19 +100,20 @@ impl Process {
 
     /// Returns the number of operations and bytes in flight.
     pub(crate) fn load(&self) -> (usize, u64) {
-        let loads = std::iter::once(&self.io).chain(self.others.iter().map(|seat| &seat.io)).map(TapIo::load);
+        let loads =
+            std::iter::once(&self.io).chain(self.others.iter().map(|hosted| &hosted.io)).map(TapIo::load);
         loads.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1))
     }
 
     /// Whether `message` quotes an error that the device gave to one of its shards.
     pub(crate) fn explains(&self, message: &str) -> bool {
-        self.io.explains(message) || self.others.iter().any(|seat| seat.io.explains(message))
+        self.io.explains(message) || self.others.iter().any(|hosted| hosted.io.explains(message))
     }
 
     /// Returns the status of the replicas of all shards.
     pub(crate) fn status(&self) -> Vec<PartitionStatus> {
         let mut all = self.node.status().partitions;
-        all.extend(self.others.iter().flat_map(|seat| seat.sibling.status().partitions));
+        all.extend(self.others.iter().flat_map(|hosted| hosted.sibling.status().partitions));
         all
     }
 
@@ -127,16 +128,16 @@ impl Process {
             }
         }
         mail.push(self.node.shard().mail());
-        for seat in &mut self.others {
-            if !seat.stopped {
-                match seat.sibling.turn(&mut seat.io, Wait::No)? {
+        for hosted in &mut self.others {
+            if !hosted.stopped {
+                match hosted.sibling.turn(&mut hosted.io, Wait::No)? {
                     Turn::Until(deadline) => wanted = wanted.min(deadline),
-                    Turn::Stopped => seat.stopped = true,
+                    Turn::Stopped => hosted.stopped = true,
                 }
             }
-            mail.push(seat.sibling.shard().mail());
+            mail.push(hosted.sibling.shard().mail());
         }
-        if self.stopped && self.others.iter().all(|seat| seat.stopped) {
+        if self.stopped && self.others.iter().all(|hosted| hosted.stopped) {
             return Ok(None);
         }
         // Threads do not wake each other here, and a shard may have a message for one that already had its turn.
@@ -331,7 +332,7 @@ impl Cluster {
                     let options = options.of_shard(ShardId(shard), node.shards);
                     let (mut io, own_transport) = (io.of(shard), transport(&options));
                     let sibling = Sibling::new(&mut io, options, own_transport, commands, factory());
-                    others.push(Seat { io, sibling, stopped: false });
+                    others.push(OtherShard { io, sibling, stopped: false });
                     handings.push(handing);
                 }
                 let embedder = handing.filter(|_| self.profile.embedded).map(|handing| {
@@ -342,7 +343,7 @@ impl Cluster {
                         partitions,
                         machines.then(|| journal.clone()),
                         handing.handles_with(
-                            handings.into_iter().zip(others.iter().map(|seat| &seat.sibling)).collect(),
+                            handings.into_iter().zip(others.iter().map(|hosted| &hosted.sibling)).collect(),
                             &engine,
                             partitions,
                         ),
@@ -410,7 +411,7 @@ impl Cluster {
         else {
             return Ok(());
         };
-        let shards = others.iter().map(|seat| seat.sibling.shard());
+        let shards = others.iter().map(|hosted| hosted.sibling.shard());
         let replicas = Replicas(std::iter::once(node.shard()).chain(shards).collect());
         embedder.turn(io_now(io), asks, pins && self.profile.disk_bytes.is_none(), &replicas, checkers)
     }
@@ -458,7 +459,7 @@ impl Cluster {
     pub(crate) fn stop(&mut self, id: u64) {
         if let Some(process) = self.nodes.get_mut(&id).and_then(|n| n.process.as_mut()) {
             process.node.stop();
-            process.others.iter_mut().for_each(|seat| seat.sibling.stop());
+            process.others.iter_mut().for_each(|hosted| hosted.sibling.stop());
             self.world.wake(id);
         }
     }
@@ -526,7 +527,7 @@ impl Cluster {
     pub(crate) fn status(&self, id: u64) -> Option<tidelog::internal::request::NodeStatus> {
         let process = self.nodes.get(&id)?.process.as_ref()?;
         let mut all = process.node.status();
-        for part in process.others.iter().map(|seat| seat.sibling.status()) {
+        for part in process.others.iter().map(|hosted| hosted.sibling.status()) {
             all.partitions.extend(part.partitions);
             all.scrub.extend(part.scrub);
             all.waits.extend(part.waits);

@@ -209,11 +209,11 @@ fn the_only_voter_cuts_a_torn_write_by_itself() {
 fn the_core_goes_on_with_the_nodes_that_are_left() {
     scenario_with(of_nodes(4), |s| {
         with_a_record_on_three(s);
-        let seats = voters(s, CORE);
-        let lost = Nodes::from([seats[0], seats[1]]);
+        let core_voters = voters(s, CORE);
+        let lost = Nodes::from([core_voters[0], core_voters[1]]);
         lost.iter().for_each(|node| s.wipe(*node));
         let core = plan(s).partitions.pop().unwrap();
-        assert_eq!((core.outcome, core.node), (Prospect::Recoverable, Some(seats[2])), "{core:?}");
+        assert_eq!((core.outcome, core.node), (Prospect::Recoverable, Some(core_voters[2])), "{core:?}");
         apply(s, lost.clone()).unwrap();
         let now = replica(s, s.leader(CORE), CORE).unwrap();
         assert_eq!(now.voters.len() + now.learners.len(), 2, "{now:?}");

@@ -13,7 +13,7 @@ use tidelog_types::NodeId;
 
 /// The current or the desired members of the core.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Seats {
+pub struct CoreMembers {
     /// The voters, in ascending order.
     pub voters: Vec<NodeId>,
     /// The learners, in ascending order.
@@ -55,12 +55,12 @@ pub fn first_voters(initial_members: &[NodeId]) -> Vec<NodeId> {
 ///
 /// `initial_members` are the cluster's initial members, which need no admission. `presence` covers every node that is or may
 /// become a member.
-pub fn seats(
+pub fn next_core_members(
     map: &Map,
-    now: &Seats,
+    now: &CoreMembers,
     initial_members: &[NodeId],
     presence: &BTreeMap<NodeId, Presence>,
-) -> Option<Seats> {
+) -> Option<CoreMembers> {
     let is_here = |node: &NodeId| presence.get(node) == Some(&Presence::Here);
     let is_free = |node: &NodeId| map.leaves(*node) && !map.holds(*node);
     // Add initial members that were not among the first voters. An unreachable node is added once it is connected.
@@ -97,13 +97,13 @@ pub fn seats(
     }
     let mut learners: Vec<NodeId> = members.iter().filter(|node| !voters.contains(node)).copied().collect();
     learners.sort_unstable();
-    Some(Seats { voters, learners }).filter(|next| next != now)
+    Some(CoreMembers { voters, learners }).filter(|next| next != now)
 }
 
 /// The best `count` voters among the members, or as many as can vote. In ascending order.
 fn choose(
     map: &Map,
-    now: &Seats,
+    now: &CoreMembers,
     members: &[NodeId],
     presence: &BTreeMap<NodeId, Presence>,
     count: usize,
@@ -137,17 +137,22 @@ mod tests {
         ids.iter().map(|id| NodeId(*id)).collect()
     }
 
-    fn of(voters: &[u64], learners: &[u64]) -> Seats {
-        Seats { voters: nodes(voters), learners: nodes(learners) }
+    fn of(voters: &[u64], learners: &[u64]) -> CoreMembers {
+        CoreMembers { voters: nodes(voters), learners: nodes(learners) }
     }
 
     /// Applies steps until the members are stable.
-    fn settle(map: &Map, mut now: Seats, initial_members: &[u64], away: &[(u64, Presence)]) -> Seats {
+    fn settle(
+        map: &Map,
+        mut now: CoreMembers,
+        initial_members: &[u64],
+        away: &[(u64, Presence)],
+    ) -> CoreMembers {
         let mut presence: BTreeMap<NodeId, Presence> =
             (1..=9).map(|id| (NodeId(id), Presence::Here)).collect();
         presence.extend(away.iter().map(|(id, how)| (NodeId(*id), *how)));
         for _ in 0..9 {
-            match seats(map, &now, &nodes(initial_members), &presence) {
+            match next_core_members(map, &now, &nodes(initial_members), &presence) {
                 Some(next) => now = next,
                 None => return now,
             }
