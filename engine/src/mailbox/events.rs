@@ -34,11 +34,11 @@ pub enum Event {
         role: Role,
     },
     /// A write or sync failed. Nothing is acknowledged until the WAL is open again.
-    Fenced {
+    ShardFailed {
         /// The failure.
         why: String,
     },
-    /// The WAL is open again after [`Event::Fenced`], or after it waited for space. Its replicas are followers.
+    /// The WAL is open again after [`Event::ShardFailed`], or after it waited for space. Its replicas are followers.
     Reopened,
     /// The disk has stalled: it reports no error, but the oldest write is not durable after
     /// `replication.stall_timeout`. Appends wait. This node transfers its leaderships to replicas whose disks are

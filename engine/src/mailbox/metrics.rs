@@ -90,7 +90,7 @@ metrics! {
     /// Gauge: the duration of the current disk stall in milliseconds, or 0 if there is none.
     stalled_ms,
     /// How often a write or a sync failed, so that the WAL was opened again.
-    fences,
+    wal_failures,
     /// How often this process was found to have been paused.
     pauses,
     /// Entries that scrubbing found damaged and that were repaired from a peer or rewritten.

@@ -41,7 +41,7 @@ pub enum Error {
     #[error(
         "the log failed three times within ten minutes, the node stops: {why}. Check the disk and the kernel's log; the data is left as it is"
     )]
-    Fenced {
+    WalFailed {
         /// The last failure.
         why: String,
     },

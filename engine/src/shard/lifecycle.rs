@@ -297,10 +297,10 @@ impl Shard {
 
     /// Fails the shard after a WAL error, so that nothing more is acknowledged. All waiting requests are answered,
     /// operations in flight drain and are discarded, and the WAL is then reopened.
-    pub(super) fn fence(&mut self, io: &mut dyn Io, error: &WalError) {
+    pub(super) fn fail(&mut self, io: &mut dyn Io, error: &WalError) {
         let why = error.to_string();
-        self.meter.fenced();
-        self.inbox.life_cycle.events.publish(crate::Event::Fenced { why: why.clone() });
+        self.meter.failed();
+        self.inbox.life_cycle.events.publish(crate::Event::ShardFailed { why: why.clone() });
         let lacks_space = error.error.kind == IoErrorKind::NoSpace;
         if lacks_space {
             tracing::warn!(%why, "no space: nothing is acknowledged until the log is open again");
@@ -316,7 +316,7 @@ impl Shard {
         }
         self.transport.flush(io);
         if let Some((wal, snapshots)) = self.drop_replicas() {
-            let fatal = is_fatal.then_some(Error::Fenced { why });
+            let fatal = is_fatal.then_some(Error::WalFailed { why });
             self.state = State::Draining(Draining::new(wal, snapshots, self.clock.now, fatal));
         }
     }
@@ -383,7 +383,7 @@ impl Shard {
             unfinished += closed.unfinished;
             if !late {
                 // A WAL that failed on its last step is not opened again just to be closed.
-                let reported = closed.events.into_iter().filter(|e| !matches!(e, WalEvent::Fenced { .. }));
+                let reported = closed.events.into_iter().filter(|e| !matches!(e, WalEvent::Failed { .. }));
                 self.wal_events.extend(reported);
                 self.handle_wal_events(io);
             }

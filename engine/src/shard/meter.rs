@@ -21,8 +21,8 @@ impl Meter {
     }
 
     /// Counts a failure of the WAL.
-    pub(super) fn fenced(&mut self) {
-        self.counted.fences += 1;
+    pub(super) fn failed(&mut self) {
+        self.counted.wal_failures += 1;
     }
 
     /// Records the duration of a durable write, if the WAL's last completion ended one.

@@ -486,7 +486,7 @@ impl Shard {
         self.watch_disk();
         self.heed_failed_machine()?;
         if let Some(why) = self.state.open_mut().and_then(|open| open.failure.take()) {
-            self.fence(io, &why);
+            self.fail(io, &why);
         }
         self.drain(io)?;
         self.watch_space(io);

@@ -448,7 +448,7 @@ impl Replicas {
                 WalEvent::Read { read, result } => self.read_ended(cx, read, result),
                 // The WAL reports nothing durable from here on. It is closed and reopened after it has been given the
                 // rest of this turn's completions.
-                WalEvent::Fenced { error } => failure = Some(error),
+                WalEvent::Failed { error } => failure = Some(error),
                 WalEvent::Full => {
                     tracing::warn!(
                         "there is no disk space for another segment: appends are refused until there is"

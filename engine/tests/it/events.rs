@@ -84,9 +84,9 @@ fn a_failed_write_is_told_with_its_reason_and_so_are_the_new_log_and_the_new_lea
         assert_eq!(told.iter().filter(|event| what(event)).count(), 1, "once: {told:?}");
         told.iter().position(what)
     };
-    let fenced = place(&|event| matches!(event, Event::Fenced { why } if why.contains("write")));
+    let failed = place(&|event| matches!(event, Event::ShardFailed { why } if why.contains("write")));
     let reopened = place(&|event| matches!(event, Event::Reopened));
-    assert!(fenced < reopened && reopened < place(&leads), "{told:?}");
+    assert!(failed < reopened && reopened < place(&leads), "{told:?}");
     let Some(Event::Leadership { partition, generation, leader, .. }) = told.last() else {
         panic!("{told:?}")
     };

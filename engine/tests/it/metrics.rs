@@ -8,7 +8,7 @@ use tidelog_sim::{DiskFault, World};
 fn what_was_acknowledged_is_counted_and_counters_outlive_a_failure_of_the_log() {
     let mut node = Turned::open(World::new(1), options());
     let before = node.handles.metrics();
-    assert_eq!((before.elections_won, before.fences), (1, 0));
+    assert_eq!((before.elections_won, before.wal_failures), (1, 0));
     for n in 1..=50 {
         node.run(node.log().append(vec![7; 100])).unwrap();
         let now = node.handles.metrics();
@@ -26,7 +26,7 @@ fn what_was_acknowledged_is_counted_and_counters_outlive_a_failure_of_the_log() 
     node.until(|node| node.shard().is_settled().then_some(()));
     node.run(node.log().append("again")).unwrap();
     let after = node.handles.metrics();
-    assert_eq!(after.fences, 1);
+    assert_eq!(after.wal_failures, 1);
     assert!(after.records > full.records && after.syncs > full.syncs && after.elections_won == 2);
 }
 

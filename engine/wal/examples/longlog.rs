@@ -78,7 +78,7 @@ impl Log {
         }
         self.wal.tick(&mut *self.io, &mut self.events);
         for event in self.events.drain(..) {
-            assert!(!matches!(event, WalEvent::Fenced { .. }), "{event:?}");
+            assert!(!matches!(event, WalEvent::Failed { .. }), "{event:?}");
         }
     }
 

@@ -26,7 +26,7 @@ pub enum BusyWhy {
     /// The disk is full. Retry after `SpaceBack`. Control records are still accepted.
     Space,
     /// A write or a sync failed. Do not retry; reopen the WAL.
-    Fenced,
+    Failed,
 }
 
 /// The operation that failed the WAL, and its file.

@@ -46,7 +46,7 @@ pub enum WalEvent {
     },
     /// The WAL has failed, and nothing more will be reported durable. Call [`crate::Wal::close`], which waits for the
     /// operations in flight, then drop the WAL and reopen it.
-    Fenced {
+    Failed {
         /// The failed operation and its file.
         error: WalError,
     },

@@ -10,7 +10,7 @@
 //! - A payload is copied once, and the bytes of its record are those that travel to peers.
 //! - An opened WAL has the state after some batch that includes everything reported durable.
 //! - A damaged batch that was proven durable is never taken for a torn tail.
-//! - After a failed write or sync nothing more is reported ([`WalEvent::Fenced`]).
+//! - After a failed write or sync nothing more is reported ([`WalEvent::Failed`]).
 //!
 //! The WAL does not know elections, quorums, peers, clients or state machines. It does I/O only through the
 //! [`tidelog_io::Io`] that it is given. Its token class separates its operations from others on that ring.

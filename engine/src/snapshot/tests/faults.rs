@@ -68,7 +68,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
     let job = owners.iter().filter(|(_, class)| *class == TokenClass::Engine).count();
     assert!(job > 15 && owners.len() > job, "{job} of {} are the snapshot's", owners.len());
 
-    let (mut refused, mut harmless, mut fenced) = (0, 0, 0);
+    let (mut refused, mut harmless, mut failed) = (0, 0, 0);
     for (number, class) in owners {
         for fault in FAULTS {
             let what = format!("{fault:?} at {number}, {class:?}");
@@ -109,7 +109,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             // A WAL that found no space takes no entries for a moment.
             let is_full = logs_own && fault == DiskFault::NoSpace;
             life.run_for(Duration::from_millis(if is_full { 2000 } else { 200 })).unwrap();
-            fenced += life.node.shard().failures();
+            failed += life.node.shard().failures();
             assert!(logs_own || life.node.shard().failures() == 0, "{what}: the log has not failed");
             append_all(&mut life, &mut acked, 5).unwrap();
             // A failed snapshot is retried automatically. After a failure of the shard, it takes a new request.
@@ -128,8 +128,8 @@ fn a_fault_at_every_operation_of_a_snapshot() {
         }
     }
     assert!(
-        refused > 50 && harmless >= FAULTS.len() && fenced > 5,
-        "{refused} refused, {harmless} harmless, {fenced} fenced"
+        refused > 50 && harmless >= FAULTS.len() && failed > 5,
+        "{refused} refused, {harmless} harmless, {failed} fenced"
     );
 }
 

@@ -109,7 +109,7 @@ impl Wal {
 
     fn flush_or_save(&mut self, io: &mut dyn Io, save: Option<&mut Save<'_>>) {
         self.core.clock = io.clock();
-        if self.core.fenced {
+        if self.core.failed {
             return;
         }
         if self.is_ready() {
@@ -190,7 +190,7 @@ impl Wal {
 
     /// Whether [`Self::flush`] would submit a batch.
     pub fn is_ready(&self) -> bool {
-        !self.core.fenced && !self.core.growing.is_empty() && self.may_submit()
+        !self.core.failed && !self.core.growing.is_empty() && self.may_submit()
     }
 
     /// Bytes of records that the next batch holds so far.
@@ -263,7 +263,7 @@ impl Wal {
     /// Runs the timers for seals, hints and retries.
     pub fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<WalEvent>) {
         self.core.clock = io.clock();
-        if !self.core.fenced {
+        if !self.core.failed {
             let now = self.core.clock.now;
             // Between two batches of a busy WAL, hints wait for the next batch.
             let unwritten = !self.sealed || !self.hints.is_empty() && now >= self.hints.next_at();
@@ -283,7 +283,7 @@ impl Wal {
         if !core.events.is_empty() {
             return Some(now);
         }
-        if core.fenced {
+        if core.failed {
             return None;
         }
         let idle = core.is_idle();
@@ -301,16 +301,16 @@ impl Wal {
     }
 
     /// Whether a failed WAL has nothing in flight that [`Self::close`] would wait for. A shard polls this, so that it
-    /// can serve clients and peers while the disk is slow. `fenced_at` is the start of its wait; reads are abandoned
+    /// can serve clients and peers while the disk is slow. `failed_at` is the start of its wait; reads are abandoned
     /// after a while.
-    pub fn has_ended(&self, fenced_at: Monotonic, now: Monotonic) -> bool {
+    pub fn has_ended(&self, failed_at: Monotonic, now: Monotonic) -> bool {
         let operations = &self.core.operations;
-        operations.is_empty() || operations.are_reads() && now >= Self::gives_up_reads_at(fenced_at)
+        operations.is_empty() || operations.are_reads() && now >= Self::gives_up_reads_at(failed_at)
     }
 
     /// The time at which a failed WAL abandons its unfinished reads.
-    pub fn gives_up_reads_at(fenced_at: Monotonic) -> Monotonic {
-        fenced_at.after(READS_WAIT_MAX)
+    pub fn gives_up_reads_at(failed_at: Monotonic) -> Monotonic {
+        failed_at.after(READS_WAIT_MAX)
     }
 
     /// Writes what is left, seals, and waits for everything in flight. A failed WAL only waits.
@@ -324,7 +324,7 @@ impl Wal {
         let mut closed = Closed { events: Vec::new(), others: Vec::new(), unfinished: 0 };
         loop {
             self.core.clock = io.clock();
-            if !self.core.fenced {
+            if !self.core.failed {
                 if self.core.writes.is_empty() && !self.core.growing.is_empty() {
                     self.hints.put(&mut self.core);
                     self.submit(io, 0);
@@ -332,12 +332,12 @@ impl Wal {
                     break; // no room for a seal: the last batch stays unproven, which is safe
                 }
             }
-            let busy = !self.core.fenced && !self.core.is_idle();
+            let busy = !self.core.failed && !self.core.is_idle();
             if !busy || !self.wait(io, &mut closed, until) {
                 break;
             }
         }
-        self.core.fenced = true; // nothing more is reported
+        self.core.failed = true; // nothing more is reported
         // Writes are waited for, but reads only briefly, because their results are no longer needed. A read's buffer
         // belongs to the ring until it ends, and no later epoch reuses its token.
         let reads_until = io.clock().now.after(READS_WAIT_MAX);
@@ -459,7 +459,7 @@ impl Wal {
 
     fn made(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         let core = &mut self.core;
-        if core.fenced {
+        if core.failed {
             if let Ok(Output::Opened { file, .. }) = result {
                 core.submit(io, Pending::Closing, Op::CloseFile { file });
             }
@@ -472,7 +472,7 @@ impl Wal {
                     tracing::warn!(dir = %core.options.dir.display(), %error, "no space for a spare segment");
                 }
             }
-            Step::Failed(error) => return self.fence(error),
+            Step::Failed(error) => return self.fail(error),
         }
         core.space.took(core.segments.taken());
         self.weigh_space();
@@ -481,7 +481,7 @@ impl Wal {
 
     fn written(&mut self, seq: u64, result: Result<(), IoError>, events: &mut Vec<WalEvent>) {
         let core = &mut self.core;
-        if core.fenced {
+        if core.failed {
             return;
         }
         let Some(lsn) = core.writes.position(seq) else { return };
@@ -493,7 +493,7 @@ impl Wal {
             }
             let base = core.files.holding(lsn).map_or(lsn, |(base, _)| base);
             let file = core.files.get(base).map(|f| f.path.clone()).unwrap_or_default();
-            return self.fence(WalError { file, offset: lsn.0 - base.0, what: "writing a batch", error });
+            return self.fail(WalError { file, offset: lsn.0 - base.0, what: "writing a batch", error });
         }
         core.writes.succeeded(seq, core.clock.now);
         core.stats.syncs += 1;
@@ -518,14 +518,14 @@ impl Wal {
         }
     }
 
-    fn fence(&mut self, error: WalError) {
+    fn fail(&mut self, error: WalError) {
         if error.error.kind == IoErrorKind::NoSpace {
             tracing::warn!(%error, "no space for a batch: what of it is on the disk is not known, so the log is opened again");
         } else {
             tracing::error!(%error, "the log is fenced");
         }
-        self.core.fenced = true;
+        self.core.failed = true;
         self.core.writes.clear();
-        self.core.events.push(WalEvent::Fenced { error });
+        self.core.events.push(WalEvent::Failed { error });
     }
 }

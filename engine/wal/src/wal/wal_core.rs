@@ -51,7 +51,7 @@ pub(crate) struct WalCore {
     pub(super) space: SpaceLevel,
     pub(super) turns: Turns,
     /// Whether a write or a sync failed. Nothing is reported after that.
-    pub(super) fenced: bool,
+    pub(super) failed: bool,
     pub(super) events: Vec<WalEvent>,
     pub(super) stats: Stats,
 }
@@ -106,7 +106,7 @@ impl WalCore {
             operations: Operations::new(epoch),
             space: SpaceLevel::default(),
             turns: Turns::default(),
-            fenced: false,
+            failed: false,
             events: Vec::new(),
             stats: Stats::default(),
         };
@@ -126,7 +126,7 @@ impl WalCore {
 
     pub(super) fn admit(&self, class: Class) -> Result<(), Busy> {
         match class {
-            _ if self.fenced => Err(Busy { why: BusyWhy::Fenced, room: 0 }),
+            _ if self.failed => Err(Busy { why: BusyWhy::Failed, room: 0 }),
             Class::Bulk if self.is_full() => Err(Busy { why: BusyWhy::Space, room: 0 }),
             _ => Ok(()),
         }
@@ -166,7 +166,7 @@ impl WalCore {
 
     /// The guaranteed room for a class of records, even while entries are refused for a full disk.
     pub(super) fn room_of(&self, class: Class) -> usize {
-        if self.fenced {
+        if self.failed {
             return 0;
         }
         if self.growing.is_empty() && self.may_roll(class) {

@@ -102,7 +102,7 @@ fn script(rig: &mut Rig) {
         |r| r.rest(Duration::from_millis(120)),
     ];
     for step in steps {
-        if !rig.alive() || rig.fenced.is_some() {
+        if !rig.alive() || rig.failed.is_some() {
             return;
         }
         step(rig);
@@ -112,7 +112,7 @@ fn script(rig: &mut Rig) {
 /// A script that fills segments, so that rolls and the preparation of segments are among the crash points.
 fn rolling_script(rig: &mut Rig) {
     for i in 0..14u8 {
-        if !rig.alive() || rig.fenced.is_some() {
+        if !rig.alive() || rig.failed.is_some() {
             return;
         }
         let _ = rig.entry(u64::from(i % 2), &vec![i; 20_000]);
@@ -202,7 +202,7 @@ fn every_crash_point_of_rolling() {
 fn every_crash_point_with_four_batches_in_flight() {
     let script = |rig: &mut Rig| {
         for i in 0..12u8 {
-            if !rig.alive() || rig.fenced.is_some() {
+            if !rig.alive() || rig.failed.is_some() {
                 return;
             }
             let _ = rig.entry(u64::from(i % 3), &vec![i; 1500]);
@@ -324,12 +324,12 @@ fn lives(seed: u64, options: Options, partitions: u64, payload_max: u64, faults:
         }
         rig.world.set_disk_faults(NODE, faults.unwrap_or(DiskFaults::NONE));
         for _ in 0..random.below(120) {
-            if !rig.alive() || rig.fenced.is_some() {
+            if !rig.alive() || rig.failed.is_some() {
                 break;
             }
             rig.random_step(&mut random, partitions, payload_max);
         }
-        if rig.fenced.is_some() && rig.alive() {
+        if rig.failed.is_some() && rig.alive() {
             // Reopened in the same process, once nothing is in flight any more.
             assert!(rig.entry(0, b"late").is_err(), "a fenced log takes nothing");
             rig.close();

@@ -9,7 +9,7 @@ use tidelog_wal::{BusyWhy, OpenError, Options, Wal};
 
 fn script(rig: &mut Rig) {
     for i in 0..18u8 {
-        if !rig.alive() || rig.fenced.is_some() {
+        if !rig.alive() || rig.failed.is_some() {
             return;
         }
         let _ = rig.entry(u64::from(i % 2), &vec![i; 16_000]);
@@ -34,7 +34,7 @@ fn a_fault_at_every_operation() {
         assert!(rig.wal().stats().segments >= 2, "a segment is among the operations");
         rig.world.disk_ops(NODE)
     };
-    let (mut fenced, mut refused) = (0, 0);
+    let (mut failed, mut refused) = (0, 0);
     for number in 0..operations {
         for fault in [
             DiskFault::WriteError,
@@ -50,8 +50,8 @@ fn a_fault_at_every_operation() {
                 Err(OpenError::Io(_) | OpenError::NoSpace { .. }) => refused += 1,
                 Err(e) => panic!("{fault:?} at {number}: {e}"),
             }
-            if let Some(error) = &rig.fenced {
-                fenced += 1;
+            if let Some(error) = &rig.failed {
+                failed += 1;
                 let text = error.to_string();
                 assert!(text.contains(DIR), "`{text}` names a file");
                 assert!(rig.entry(0, b"late").is_err());
@@ -66,11 +66,11 @@ fn a_fault_at_every_operation() {
             rig.open().unwrap_or_else(|e| panic!("{fault:?} at {number}: {e}"));
             assert!(rig.check_all());
             script(&mut rig);
-            assert!(rig.fenced.is_none());
+            assert!(rig.failed.is_none());
             assert!(rig.check_all());
         }
     }
-    assert!(fenced > 20 && refused > 20, "{fenced} fenced, {refused} refused");
+    assert!(failed > 20 && refused > 20, "{failed} fenced, {refused} refused");
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn nothing_is_durable_after_a_failed_sync_and_the_tail_is_written_again() {
     rig.entry(0, &[2; 100]).unwrap();
     rig.flush();
     let told = rig.durable_events;
-    while rig.fenced.is_none() {
+    while rig.failed.is_none() {
         rig.poll(tidelog_io::Wait::Forever);
         rig.tick();
     }
@@ -114,14 +114,14 @@ fn a_full_disk_refuses_entries_and_takes_promises() {
     let mut tries = 0;
     while !rig.full {
         if let Err(e) = rig.entry(0, &[2; 30_000]) {
-            assert_ne!(e.why, BusyWhy::Fenced);
+            assert_ne!(e.why, BusyWhy::Failed);
         }
         tries += 1;
         rig.drain();
         rig.rest(Duration::from_millis(1));
         assert!(tries < 200, "it never filled up");
     }
-    assert!(rig.fenced.is_none());
+    assert!(rig.failed.is_none());
     assert_eq!(rig.entry(0, &[3; 10]).unwrap_err().why, BusyWhy::Space);
     assert_eq!(rig.wal().room(), 0);
     for generation in 2..8 {
@@ -310,14 +310,14 @@ fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
         let number = rig.world.disk_ops(NODE) + at;
         rig.world.fail_at(NODE, number, DiskFault::NoSpace);
         for i in 0..30u8 {
-            if rig.fenced.is_some() || rig.entry(0, &vec![i; 16_000]).is_err() {
+            if rig.failed.is_some() || rig.entry(0, &vec![i; 16_000]).is_err() {
                 break;
             }
             rig.drain();
         }
         // An operation other than a write fails with another error.
         let no_space = |error: &tidelog_wal::WalError| error.error.kind == tidelog_io::IoErrorKind::NoSpace;
-        if !rig.fenced.as_ref().is_some_and(no_space) {
+        if !rig.failed.as_ref().is_some_and(no_space) {
             continue;
         }
         batches += 1;
@@ -350,21 +350,21 @@ fn a_short_write_of_zeros_is_no_failure() {
         rig.open().unwrap();
         rig.world.fail_at(NODE, rig.world.disk_ops(NODE) + at, DiskFault::ShortWrite);
         for i in 0..60u8 {
-            if rig.fenced.is_some() {
+            if rig.failed.is_some() {
                 break;
             }
             let _ = rig.entry(0, &vec![i; 16_000]);
             rig.drain();
             rig.rest(Duration::from_millis(2));
         }
-        match &rig.fenced {
+        match &rig.failed {
             Some(error) if error.error.kind == tidelog_io::IoErrorKind::ShortWrite => {
                 assert_ne!(error.what, "filling a spare segment", "{error}");
             }
             Some(_) => {}
             None => shorts += u64::from(rig.world.fault_counts()["short write"] > 0),
         }
-        if rig.fenced.is_none() {
+        if rig.failed.is_none() {
             rig.rest(Duration::from_secs(2));
             assert!(!rig.full, "it is made again");
         }
@@ -460,7 +460,7 @@ fn a_fenced_log_does_not_wait_for_a_read_that_hangs() {
     rig.entry(0, &[9; 100]).unwrap();
     rig.flush();
     let before = rig.io.as_ref().unwrap().clock().now;
-    while rig.fenced.is_none() {
+    while rig.failed.is_none() {
         rig.poll(Wait::Forever);
     }
     rig.close();

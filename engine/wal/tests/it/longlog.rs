@@ -451,7 +451,7 @@ fn random_long_lives() {
                 continue;
             }
             for _ in 0..random.below(600) {
-                if !rig.alive() || rig.fenced.is_some() {
+                if !rig.alive() || rig.failed.is_some() {
                     break;
                 }
                 rig.random_step(&mut random, 5, 4000);
@@ -460,7 +460,7 @@ fn random_long_lives() {
                 stream(&mut rig, 2, 30, 3);
             }
             match random.below(3) {
-                0 if rig.alive() && rig.fenced.is_none() => rig.close(),
+                0 if rig.alive() && rig.failed.is_none() => rig.close(),
                 1 => rig.world.kill(NODE),
                 _ => rig.world.crash(NODE),
             }

@@ -288,10 +288,10 @@ fn a_copy_of_a_header_that_could_not_be_written() {
         let mut rig = long_wal_of(seed, &options);
         rig.world.flip(NODE, &file, 33);
         rig.world.fail_at(NODE, rig.world.disk_ops(NODE) + n, DiskFault::WriteError);
-        while rig.fenced.is_none() && stats(&mut rig).superseded == 0 {
+        while rig.failed.is_none() && stats(&mut rig).superseded == 0 {
             rig.rest(EVERY / 10);
         }
-        if rig.fenced.is_some() || stats(&mut rig).rewritten == 1 {
+        if rig.failed.is_some() || stats(&mut rig).rewritten == 1 {
             continue; // the fault hit another operation
         }
         // A write that fails may have arrived all the same: then there is nothing left to write.

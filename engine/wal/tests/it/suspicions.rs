@@ -19,7 +19,7 @@ fn busy(rig: &mut Rig, seed: u64) {
         }
         rig.drain();
         stream(rig, 1, 90 + 10 * (seed % 4), 2);
-        if !rig.alive() || rig.fenced.is_some() {
+        if !rig.alive() || rig.failed.is_some() {
             return;
         }
         rig.rest(Duration::from_millis(20 + round));

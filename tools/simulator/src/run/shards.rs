@@ -11,7 +11,7 @@ fn epochs(run: &Run) -> Vec<u64> {
 /// A failed write fails one shard. The other shard's WAL stays open, and the process keeps running.
 #[test]
 fn a_shard_whose_write_fails_recovers_alone() {
-    let mut fenced = [0; 2];
+    let mut failed = [0; 2];
     for seed in 1..=12 {
         let mut run = Run::calmed(seed, |profile| profile.use_shards(2));
         let (before, boots) = (epochs(&run), run.cluster.nodes[&1].boots);
@@ -21,7 +21,7 @@ fn a_shard_whose_write_fails_recovers_alone() {
         let after = epochs(&run);
         let changed: Vec<usize> = (0..2).filter(|shard| before[*shard] != after[*shard]).collect();
         assert_eq!((changed.len(), run.cluster.nodes[&1].boots), (1, boots), "seed {seed}");
-        fenced[changed[0]] += 1;
+        failed[changed[0]] += 1;
         let committed = run.checkers.commits();
         let limit = run.world.now() + 10 * SECOND;
         let led = |run: &mut Run| run.checkers.led(run.cluster.nodes.values()).is_ok();
@@ -29,5 +29,5 @@ fn a_shard_whose_write_fails_recovers_alone() {
         assert!(run.until(limit, |run| run.checkers.commits() > committed).unwrap());
         assert_eq!(epochs(&run), after, "seed {seed}: nothing else was opened again");
     }
-    assert!(fenced.iter().all(|count| *count > 0), "each shard was the one: {fenced:?}");
+    assert!(failed.iter().all(|count| *count > 0), "each shard was the one: {failed:?}");
 }

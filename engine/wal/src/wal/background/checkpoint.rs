@@ -140,7 +140,7 @@ impl Checkpoints {
 
     /// Whether a checkpoint is due and the WAL is between two batches. `wanted` says whether the scrubber asks for one.
     pub(crate) fn is_due(&self, core: &WalCore, wanted: impl FnOnce() -> bool) -> bool {
-        if self.saving.is_some() || core.fenced || !core.growing.is_empty() {
+        if self.saving.is_some() || core.failed || !core.growing.is_empty() {
             return false;
         }
         if self.releases(core) {

@@ -52,7 +52,7 @@ impl Reclaim {
         reader: &mut Reader,
     ) {
         while let Some((base, oldest)) = core.files.oldest() {
-            if core.fenced || base == core.active.base() || oldest.holds > 0 || oldest.users > 0 {
+            if core.failed || base == core.active.base() || oldest.holds > 0 || oldest.users > 0 {
                 return;
             }
             // The record that released the last entry may not be durable yet.

@@ -63,7 +63,7 @@ impl Wal {
         let ReadJob { read, partition, first, last, bytes_max, .. } = job;
         self.core.clock = io.clock();
         let log_last = self.last(partition);
-        if self.core.fenced {
+        if self.core.failed {
             return self.tell(read, Err(ReadError::Closed));
         }
         let last = last.min(self.sequenced(partition));

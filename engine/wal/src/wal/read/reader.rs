@@ -334,7 +334,7 @@ impl Wal {
     /// Starts a scan of the next segment whose summary is damaged, so that the summary can be rewritten.
     pub(crate) fn read_for_summary(&mut self, io: &mut dyn Io) {
         let busy = self.reader.scanning || self.reader.is_busy() || self.summaries.is_writing();
-        if self.core.fenced || self.core.is_full() || busy {
+        if self.core.failed || self.core.is_full() || busy {
             return;
         }
         if let Some(base) = self.summaries.next_damaged(&self.core.files) {
@@ -369,7 +369,7 @@ impl Wal {
     /// Resumes the waiting reads, after a read has ended or a batch was submitted.
     pub(crate) fn resume_reads(&mut self, io: &mut dyn Io) {
         for job in std::mem::take(&mut self.reader.waiting) {
-            match self.core.fenced {
+            match self.core.failed {
                 true => self.answer(&job, Err(ReadError::Closed)),
                 false => self.plan_read(io, job),
             }
@@ -448,7 +448,7 @@ impl Wal {
     pub(crate) fn read_done(&mut self, io: &mut dyn Io, mut job: ReadJob, result: Result<Output, IoError>) {
         // Retry, so that a transient error does not count as damage, after which a single voter would take no appends.
         let failed = result.as_ref().is_err_and(|e| e.kind == tidelog_io::IoErrorKind::Device);
-        if failed && matches!(job.stage, Stage::Entries) && job.repeats < REPEATS_MAX && !self.core.fenced {
+        if failed && matches!(job.stage, Stage::Entries) && job.repeats < REPEATS_MAX && !self.core.failed {
             self.release(&job);
             job.repeats += 1;
             return self.plan_read(io, job);
@@ -471,14 +471,14 @@ impl Wal {
             // Retry with one span. The unreadable page may lie between the spans, or affect only some of them.
             Err(e)
                 if e.kind == tidelog_io::IoErrorKind::Device
-                    && !self.core.fenced
+                    && !self.core.failed
                     && (job.shared || job.is_of_many()) =>
             {
                 self.release(&job);
                 job.bytes_max = 1;
                 return self.plan_read(io, job);
             }
-            Err(e) if e.kind == tidelog_io::IoErrorKind::Device && !self.core.fenced => {
+            Err(e) if e.kind == tidelog_io::IoErrorKind::Device && !self.core.failed => {
                 // Unreadable bytes count as damage.
                 let error = ReadError::Damaged {
                     file: self.path_of(job.base),
@@ -492,7 +492,7 @@ impl Wal {
             }
             Err(e) => return self.end_read(job, Err(ReadError::Io(e))),
         };
-        if self.core.fenced {
+        if self.core.failed {
             return self.end_read(job, Err(ReadError::Closed));
         }
         let data = buffer.freeze().slice(..bytes);

@@ -51,7 +51,7 @@ impl Scrubber {
 
     /// Starts the next repair.
     pub(crate) fn write_headers(&mut self, core: &mut WalCore, io: &mut dyn Io) {
-        while !core.fenced && self.headers.writing.is_none() {
+        while !core.failed && self.headers.writing.is_none() {
             let Some(damaged) = self.headers.waiting.front() else { return };
             let (base, seq) = (damaged.base, damaged.header.segment_seq);
             let Some(file) = core.files.get(base).filter(|file| file.seq == seq) else {
@@ -81,7 +81,7 @@ impl Scrubber {
         if let Some((_, open)) = &mut self.headers.writing {
             *open = Some(file);
         }
-        let Some(damaged) = damaged.filter(|_| !core.fenced) else { return self.header_done(core, io, None) };
+        let Some(damaged) = damaged.filter(|_| !core.failed) else { return self.header_done(core, io, None) };
         let mut page = io.buffers().take(PAGE_BYTES);
         page.copy_from_slice(&damaged.page);
         let offset = (damaged.copy * PAGE_BYTES) as u64; // one of two pages

@@ -104,7 +104,7 @@ impl Scrubber {
                 self.read_failed(core, &job, ReadError::Closed);
                 return None;
             }
-            Err(error) if error.kind != IoErrorKind::Device || core.fenced => {
+            Err(error) if error.kind != IoErrorKind::Device || core.failed => {
                 self.read_failed(core, &job, ReadError::Io(error));
                 return None;
             }
@@ -211,7 +211,7 @@ impl Scrubber {
     pub(crate) fn read_failed(&mut self, core: &mut WalCore, job: &ReadJob, error: ReadError) {
         self.reading = false;
         if job.is_raw() {
-            return match core.fenced {
+            return match core.failed {
                 true => {}
                 false => self.pass_over(core, job.base, &error),
             };

@@ -184,7 +184,7 @@ impl Scrubber {
     /// The time of the scrubber's next step. `crowded` says that so many reads are in progress that one must end first.
     pub(crate) fn next_at(&self, core: &WalCore, crowded: bool) -> Option<Monotonic> {
         let waits_for_room = !self.readable.is_empty();
-        if core.options.scrub_rate == 0 || core.fenced || self.reading || waits_for_room || crowded {
+        if core.options.scrub_rate == 0 || core.failed || self.reading || waits_for_room || crowded {
             return None;
         }
         Some(if core.is_idle() { self.next_at } else { self.next_at.after(PATIENCE) })
@@ -285,7 +285,7 @@ impl Scrubber {
     /// Handles the result of reading `asked` raw bytes of a segment. A short file returns fewer.
     fn bytes_read(&mut self, core: &mut WalCore, base: Lsn, asked: usize, result: Result<&[u8], &IoError>) {
         self.reading = false;
-        if core.fenced {
+        if core.failed {
             return;
         }
         match (self.phase, result) {

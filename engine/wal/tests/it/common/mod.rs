@@ -156,7 +156,7 @@ pub struct Rig {
     pub marked: BTreeMap<u64, u64>,
     tickets: BTreeMap<u64, Vec<(u64, usize)>>,
     next_ticket: u64,
-    pub fenced: Option<WalError>,
+    pub failed: Option<WalError>,
     pub full: bool,
     pub reads: BTreeMap<u64, Result<Run, tidelog_wal::ReadError>>,
     next_read: u64,
@@ -186,7 +186,7 @@ impl Rig {
             marked: BTreeMap::new(),
             tickets: BTreeMap::new(),
             next_ticket: 0,
-            fenced: None,
+            failed: None,
             full: false,
             reads: BTreeMap::new(),
             next_read: 0,
@@ -264,7 +264,7 @@ impl Rig {
         self.batches = vec![0];
         self.acked = 0;
         self.tickets.clear();
-        self.fenced = None;
+        self.failed = None;
         self.full = false;
         self.reads.clear();
         let wal = self.wal.as_ref().unwrap();
@@ -542,16 +542,16 @@ impl Rig {
         for event in events {
             match event {
                 WalEvent::Durable { partition, ticket } => {
-                    assert!(self.fenced.is_none(), "nothing is durable after a failure");
+                    assert!(self.failed.is_none(), "nothing is durable after a failure");
                     self.durable_events += 1;
                     let list = &self.tickets[&partition.0];
                     let (_, act) =
                         list[list.binary_search_by_key(&ticket.0, |t| t.0).expect("a ticket given")];
                     self.acked = self.acked.max(act + 1);
                 }
-                WalEvent::Fenced { error } => {
-                    assert!(self.fenced.is_none(), "fenced once");
-                    self.fenced = Some(error);
+                WalEvent::Failed { error } => {
+                    assert!(self.failed.is_none(), "fenced once");
+                    self.failed = Some(error);
                 }
                 WalEvent::Full => self.full = true,
                 WalEvent::SpaceBack => self.full = false,
@@ -579,7 +579,7 @@ impl Rig {
 
     /// Runs until all acts are durable, the WAL has failed, or the node is down.
     pub fn drain(&mut self) {
-        while self.alive() && self.fenced.is_none() {
+        while self.alive() && self.failed.is_none() {
             self.flush();
             if self.acked == self.acts.len() && self.wal().stats().in_flight == 0 {
                 return;

@@ -79,7 +79,7 @@ impl Rig {
                 Ok(())
             }
         };
-        if result.is_err() && self.fenced.is_none() && self.alive() {
+        if result.is_err() && self.failed.is_none() && self.alive() {
             self.flush();
             if self.wal().stats().in_flight > 0 {
                 self.poll(Wait::Forever);

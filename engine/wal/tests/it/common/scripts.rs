@@ -8,7 +8,7 @@ use tidelog_wal::Options;
 pub fn stream(rig: &mut Rig, partitions: u64, count: u64, keep: u64) {
     for i in 0..count {
         for partition in 0..partitions {
-            if !rig.alive() || rig.fenced.is_some() {
+            if !rig.alive() || rig.failed.is_some() {
                 return;
             }
             if rig.entry(partition, &vec![i as u8; 3000]).is_err() {
@@ -18,7 +18,7 @@ pub fn stream(rig: &mut Rig, partitions: u64, count: u64, keep: u64) {
             }
             let last = rig.part(partition).entries.len() as u64;
             rig.drain();
-            if i % 4 == 3 && last > keep && rig.alive() && rig.fenced.is_none() {
+            if i % 4 == 3 && last > keep && rig.alive() && rig.failed.is_none() {
                 rig.mark(partition, last);
                 let first = (last - keep).max(rig.part(partition).low);
                 let _ = rig.low_water(partition, first);
@@ -35,7 +35,7 @@ pub fn busy(rig: &mut Rig) {
     }
     rig.drain();
     stream(rig, 1, 330, 2);
-    if rig.alive() && rig.fenced.is_none() {
+    if rig.alive() && rig.failed.is_none() {
         rig.rest(Duration::from_millis(20));
     }
 }
