@@ -16,8 +16,8 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::path::Path;
 use tidelog_io::{
-    AlignedBuf, BackEnd, BackEndError, Completion, FileId, Io, IoOptions, Op, Output, SyncMode, Token,
-    TokenClass, Wait, open_back_end,
+    AlignedBuf, BackEnd, BackEndError, Completion, FileId, Io, IoClass, IoOptions, IoTag, Op, Output,
+    SyncMode, Wait, open_back_end,
 };
 use tidelog_types::filled;
 
@@ -152,7 +152,7 @@ pub const fn sync_name(sync: SyncMode) -> &'static str {
     }
 }
 
-const TOKEN: Token = Token { class: TokenClass::Other, value: 1 };
+const TAG: IoTag = IoTag { class: IoClass::Other, value: 1 };
 
 impl Device {
     /// Prepares to measure in `dir`, which is created if need be: takes 64 MiB there until it is dropped.
@@ -279,7 +279,7 @@ impl Way {
     }
 
     fn run(&mut self, op: Op) -> Result<Output, BenchError> {
-        self.io.submit(TOKEN, op);
+        self.io.submit(TAG, op);
         let mut done: Vec<Completion> = Vec::with_capacity(1);
         while done.is_empty() {
             self.io.poll(Wait::Forever, &mut done);
@@ -296,7 +296,7 @@ impl Way {
         loop {
             let goes_on = clock.goes_on(each);
             while goes_on && let Some(buffer) = idle.pop() {
-                self.io.submit(TOKEN, Op::Read { file: self.file, offset, buffer });
+                self.io.submit(TAG, Op::Read { file: self.file, offset, buffer });
                 offset = (offset + READ_BYTES as u64) % file_bytes;
                 flying += 1;
             }

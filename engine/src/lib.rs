@@ -64,9 +64,9 @@ pub use tidelog_config as config;
 pub use tidelog_consensus::Role;
 pub use tidelog_protocol::tail::{From, TailError, Tailed};
 pub use tidelog_protocol::{
-    Appended, BoundStatus, BusyReason, DamageStatus, FollowerStatus, InvalidReason, Level, NoToken,
-    NodeStatus, Outcome, PartitionStatus, Read, Record, RequestError, ScrubStatus, SessionScope,
-    SnapshotProgress, Token, TransferReason, UnavailableReason, WaitStatus,
+    Appended, BoundStatus, BusyReason, DamageStatus, FollowerStatus, InvalidReadToken, InvalidReason, Level,
+    NodeStatus, Outcome, PartitionStatus, Read, ReadToken, Record, RequestError, ScrubStatus, SessionScope,
+    SnapshotProgress, TransferReason, UnavailableReason, WaitStatus,
 };
 pub use tidelog_types::{
     Address, AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs,

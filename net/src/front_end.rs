@@ -4,7 +4,7 @@
 //! port, whose client server shares its connections with the peers and is called directly.
 
 use tidelog::internal::transport::{ClientRef, Event, Queue};
-use tidelog_io::{Completion, Io, ListenerId, Token};
+use tidelog_io::{Completion, Io, IoTag, ListenerId};
 use tidelog_protocol::Response;
 use tidelog_types::{Address, Monotonic};
 
@@ -57,8 +57,8 @@ impl TagClass {
     ///
     /// # Panics
     /// If `number` is 2^52 or more.
-    pub fn tag(self, number: u64) -> Token {
-        Token::net(self.connection(number))
+    pub fn tag(self, number: u64) -> IoTag {
+        IoTag::net(self.connection(number))
     }
 
     /// The number by which the shard knows the front end's connection `number`.

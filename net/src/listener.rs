@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use tidelog::Error;
 use tidelog::internal::transport::Queue;
-use tidelog_connection::{Inbound, Key, NetOp, token};
+use tidelog_connection::{Inbound, Key, NetOp, io_tag};
 use tidelog_io::{Foreground, Io, IoError, IoErrorKind, ListenerId, Op, Output};
 use tidelog_types::{Address, Monotonic};
 
@@ -66,7 +66,7 @@ impl Listener {
         if let Some(listener) = self.socket
             && !std::mem::replace(&mut self.accepting, true)
         {
-            io.submit(token(NetOp::Accept, Key(0)), Op::Accept { listener });
+            io.submit(io_tag(NetOp::Accept, Key(0)), Op::Accept { listener });
         }
     }
 

@@ -4,20 +4,20 @@ use crate::connections::{Connections, Context, Role};
 use crate::wire::{FrameHeader, FrameKind};
 use std::net::SocketAddr;
 use tidelog::internal::transport::Event;
-use tidelog_connection::{Key, NetOp, token};
-use tidelog_io::{BufferPool, Completion, ConnId, Io, Op, Output, Token, Wait, Waker};
+use tidelog_connection::{Key, NetOp, io_tag};
+use tidelog_io::{BufferPool, Completion, ConnId, Io, IoTag, Op, Output, Wait, Waker};
 use tidelog_types::Clock;
 
 /// An I/O back-end that only records the submitted operations.
 #[derive(Default)]
 pub(crate) struct Recorder {
     pub(crate) clock: Clock,
-    pub(crate) submitted: Vec<(Token, Op)>,
+    pub(crate) submitted: Vec<(IoTag, Op)>,
 }
 
 impl Io for Recorder {
-    fn submit(&mut self, token: Token, op: Op) {
-        self.submitted.push((token, op));
+    fn submit(&mut self, tag: IoTag, op: Op) {
+        self.submitted.push((tag, op));
     }
     fn poll(&mut self, _: Wait, _: &mut Vec<Completion>) -> usize {
         0
@@ -67,7 +67,7 @@ impl Rig {
 
     /// Takes an operation that is in flight.
     pub(crate) fn take(&mut self, op: NetOp, key: Key) -> Option<Op> {
-        let place = self.io.submitted.iter().position(|(own, _)| *own == token(op, key))?;
+        let place = self.io.submitted.iter().position(|(own, _)| *own == io_tag(op, key))?;
         Some(self.io.submitted.remove(place).1)
     }
 
@@ -78,14 +78,14 @@ impl Rig {
         };
         buffer[filled..][..bytes.len()].copy_from_slice(bytes);
         let result = Ok(Output::Received { buffer, bytes: bytes.len() });
-        let completion = Completion { token: token(NetOp::Recv, key), result };
+        let completion = Completion { tag: io_tag(NetOp::Recv, key), result };
         self.connections.get_mut(key).unwrap().pipe.received(&mut self.io, completion).unwrap();
     }
 
     /// Completes the send of a connection, and returns the kind of its first frame.
     pub(crate) fn complete_send(&mut self, key: Key) -> FrameKind {
         let Some(Op::Send { data, .. }) = self.take(NetOp::Send, key) else { panic!("no send") };
-        let completion = Completion { token: token(NetOp::Send, key), result: Ok(Output::Done) };
+        let completion = Completion { tag: io_tag(NetOp::Send, key), result: Ok(Output::Done) };
         self.connections.get_mut(key).unwrap().pipe.sent(&mut self.io, completion).unwrap();
         FrameHeader::decode(&data.concat()).unwrap().unwrap().kind
     }

@@ -19,7 +19,7 @@ use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
     ClientRef, Event, PeerMessage, PeerShard, Queue, ShardHeartbeat, Transport,
 };
-use tidelog_connection::{Key, NetOp, of_token};
+use tidelog_connection::{Key, NetOp, of_tag};
 use tidelog_io::{Completion, Foreground, Io, IoError, Op};
 use tidelog_protocol::Response;
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
@@ -240,8 +240,8 @@ impl Transport for NetTransport {
 
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>) {
         self.peers.take_deferred(events);
-        let Some((op, key)) = of_token(completion.token) else {
-            let index = TagClass::index_of(completion.token.value);
+        let Some((op, key)) = of_tag(completion.tag) else {
+            let index = TagClass::index_of(completion.tag.value);
             if let Some(front_end) = index.and_then(|index| self.front_ends.get_mut(index)) {
                 front_end.complete(io, completion, events);
             }

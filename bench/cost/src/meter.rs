@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 use tidelog_io::conformance::allocations;
-use tidelog_io::{BufferPool, Completion, ConnId, Io, Op, Token, Wait, Waker};
+use tidelog_io::{BufferPool, Completion, ConnId, Io, IoTag, Op, Wait, Waker};
 use tidelog_types::{Clock, Monotonic};
 
 /// The names that valgrind gives the two functions.
@@ -67,7 +67,7 @@ fn uncounted(work: &mut dyn FnMut()) {
 pub(crate) struct Uncounted<I>(pub(crate) I);
 
 impl<I: Io> Io for Uncounted<I> {
-    fn submit(&mut self, token: Token, op: Op) {
+    fn submit(&mut self, tag: IoTag, op: Op) {
         through(uncounted, || {
             if let Op::Write { data, .. } | Op::WriteDurable { data, .. } = &op {
                 WRITTEN.set(WRITTEN.get() + data.iter().map(|piece| piece.len()).sum::<usize>());
@@ -76,7 +76,7 @@ impl<I: Io> Io for Uncounted<I> {
                 !(ON.get() && matches!(op, Op::Open { .. })),
                 "a file is opened during the count: {op:?}. If the segment is full, shorten the rounds"
             );
-            self.0.submit(token, op);
+            self.0.submit(tag, op);
         });
     }
 

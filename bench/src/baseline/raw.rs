@@ -13,7 +13,7 @@ use crate::scratch::ScratchFile;
 use bytes::Bytes;
 use std::path::Path;
 use tidelog_io::{
-    BackEnd, Completion, FileId, Io, IoOptions, Op, SyncMode, Token, TokenClass, Wait, open_back_end,
+    BackEnd, Completion, FileId, Io, IoClass, IoOptions, IoTag, Op, SyncMode, Wait, open_back_end,
 };
 use tidelog_types::filled;
 
@@ -69,7 +69,7 @@ impl RawTarget {
             let Some(batch) = self.batcher.take() else { return };
             let offset = self.cursor.place(batch.bytes.len());
             let op = Op::WriteDurable { file: self.file, offset, data: vec![batch.bytes] };
-            self.io.submit(Token { class: TokenClass::Other, value: number }, op);
+            self.io.submit(IoTag { class: IoClass::Other, value: number }, op);
             *place = Some(batch.tags);
         }
     }
@@ -86,7 +86,7 @@ impl Target for RawTarget {
         self.io.poll(Wait::Until(deadline), &mut self.completions);
         for completion in self.completions.drain(..) {
             completion.result?;
-            let place = usize::try_from(completion.token.value).ok().and_then(|n| self.flying.get_mut(n));
+            let place = usize::try_from(completion.tag.value).ok().and_then(|n| self.flying.get_mut(n));
             let tags = place.and_then(Option::take).unwrap_or_default();
             done.extend(tags.into_iter().map(|tag| Done { tag, outcome: Outcome::Acked }));
         }

@@ -6,7 +6,7 @@ use crate::error::BenchError;
 use crate::load::{Done, Outcome, Target};
 use bytes::Bytes;
 use core::time::Duration;
-use tidelog_io::{BackEnd, Completion, Io, IoOptions, TokenClass, Wait, open_back_end};
+use tidelog_io::{BackEnd, Completion, Io, IoClass, IoOptions, Wait, open_back_end};
 use tidelog_net::{ClientCore, ClientError, ClientOptions, ClientRequest};
 use tidelog_types::{Address, filled};
 
@@ -112,7 +112,7 @@ impl Target for ClusterTarget {
             let deadline = self.core.deadline().map_or(until_here, |d| d.min(until_here));
             self.io.poll(Wait::Until(deadline), &mut self.completions);
             for completion in self.completions.drain(..) {
-                if completion.token.class == TokenClass::Net {
+                if completion.tag.class == IoClass::Net {
                     self.core.complete(&mut *self.io, completion);
                 }
             }

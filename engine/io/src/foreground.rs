@@ -1,6 +1,6 @@
 //! Synchronous use of the I/O interface, for opening, recovery and tools.
 
-use crate::{Completion, Io, IoError, IoErrorKind, Op, Output, Token, TokenClass, Wait};
+use crate::{Completion, Io, IoClass, IoError, IoErrorKind, IoTag, Op, Output, Wait};
 use std::collections::BTreeMap;
 use tidelog_types::Monotonic;
 
@@ -38,7 +38,7 @@ impl<'a> Foreground<'a> {
         let value = self.next;
         self.next += 1;
         self.begun.insert(value, None);
-        self.io.submit(Token { class: TokenClass::Foreground, value }, op);
+        self.io.submit(IoTag { class: IoClass::Foreground, value }, op);
         Begun(value)
     }
 
@@ -79,8 +79,8 @@ impl<'a> Foreground<'a> {
 
     /// Stores a completion as the result of a started operation, or stashes it for another submitter.
     fn keep(&mut self, completion: Completion) {
-        match self.begun.get_mut(&completion.token.value) {
-            Some(result) if completion.token.class == TokenClass::Foreground => {
+        match self.begun.get_mut(&completion.tag.value) {
+            Some(result) if completion.tag.class == IoClass::Foreground => {
                 *result = Some(completion.result);
             }
             _ => self.stash.push(completion),
@@ -92,7 +92,7 @@ impl<'a> Foreground<'a> {
         let first = self.next;
         let count = ops.len();
         for op in ops {
-            self.io.submit(Token { class: TokenClass::Foreground, value: self.next }, op);
+            self.io.submit(IoTag { class: IoClass::Foreground, value: self.next }, op);
             self.next += 1;
         }
         let mut results: Vec<Option<Result<Output, IoError>>> = (0..count).map(|_| None).collect();
@@ -101,8 +101,8 @@ impl<'a> Foreground<'a> {
         while left > 0 {
             self.io.poll(Wait::Forever, &mut got);
             for completion in got.drain(..) {
-                let slot = completion.token.value.wrapping_sub(first) as usize;
-                if completion.token.class == TokenClass::Foreground && slot < count {
+                let slot = completion.tag.value.wrapping_sub(first) as usize;
+                if completion.tag.class == IoClass::Foreground && slot < count {
                     results[slot] = Some(completion.result);
                     left -= 1;
                 } else {

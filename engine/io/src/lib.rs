@@ -1,6 +1,6 @@
 //! The I/O interface of Tidelog: disks, sockets, clocks and randomness behind one trait, [`Io`].
 //!
-//! A caller submits an [`Op`] together with its buffers and a [`Token`]. Later it gets one [`Completion`]
+//! A caller submits an [`Op`] together with its buffers and an [`IoTag`]. Later it gets one [`Completion`]
 //! with the same token, the result and the buffer. The trait [`Io`] has three back-ends: io_uring
 //! (`UringIo`), plain blocking calls ([`blocking`]) and a simulated world in a crate of its own. All code
 //! above runs unchanged over each of them, and [`conformance`] checks them alike.
@@ -57,8 +57,8 @@ pub use cores::{cores, give_way, pin_to_core, unpin};
 pub use foreground::{Begun, Foreground};
 pub use lock::{DirectoryLock, LockError, lock_directory, may_lock_directory};
 pub use op::{
-    Completion, ConnId, FileId, IoError, IoErrorKind, ListenerId, Op, OpenMode, Output, PIECES_MAX, Place,
-    Token, TokenClass, Wait,
+    Completion, ConnId, FileId, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op, OpenMode, Output,
+    PIECES_MAX, Place, Wait,
 };
 pub use options::{BackEnd, IoOptions, SyncMode, TaskWork};
 pub use parking::{on_this_thread, wait_on_this_thread};
@@ -76,8 +76,8 @@ use tidelog_types::{Clock, Monotonic};
 
 /// The I/O interface. Each shard thread has one. It is deliberately not `Send`, because of its back-ends.
 pub trait Io {
-    /// Submits an operation. A later [`Io::poll`] returns its completion under `token`.
-    fn submit(&mut self, token: Token, op: Op);
+    /// Submits an operation. A later [`Io::poll`] returns its completion under `tag`.
+    fn submit(&mut self, tag: IoTag, op: Op);
 
     /// Starts everything submitted, waits as `wait` says for at least one completion (or the deadline, or a wake-up),
     /// and appends all available completions to `out`. Returns their number.

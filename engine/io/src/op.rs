@@ -8,9 +8,9 @@ use tidelog_types::{Address, Monotonic};
 
 /// The tag of an operation: its owner's class and a number that the owner chooses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Token {
+pub struct IoTag {
     /// The owner, by which completions are dispatched.
-    pub class: TokenClass,
+    pub class: IoClass,
     /// The owner's own number, below 2^56.
     pub value: u64,
 }
@@ -18,7 +18,7 @@ pub struct Token {
 /// The component that submits an operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
-pub enum TokenClass {
+pub enum IoClass {
     /// The shard's WAL.
     Wal = 1,
     /// Channels, server, client.
@@ -33,30 +33,30 @@ pub enum TokenClass {
     Peers = 6,
 }
 
-impl Token {
+impl IoTag {
     /// A token of the WAL.
-    pub const fn wal(value: u64) -> Token {
-        Token { class: TokenClass::Wal, value }
+    pub const fn wal(value: u64) -> IoTag {
+        IoTag { class: IoClass::Wal, value }
     }
     /// A token of the network.
-    pub const fn net(value: u64) -> Token {
-        Token { class: TokenClass::Net, value }
+    pub const fn net(value: u64) -> IoTag {
+        IoTag { class: IoClass::Net, value }
     }
     /// The token of the file that records facts about other nodes. It has one operation in flight at a time.
-    pub const fn peers() -> Token {
-        Token { class: TokenClass::Peers, value: 0 }
+    pub const fn peers() -> IoTag {
+        IoTag { class: IoClass::Peers, value: 0 }
     }
     /// The token of the file with the addresses of other nodes.
-    pub const fn addresses() -> Token {
-        Token { class: TokenClass::Peers, value: 2 }
+    pub const fn addresses() -> IoTag {
+        IoTag { class: IoClass::Peers, value: 2 }
     }
     /// The token of the file with a shard's time.
-    pub const fn time() -> Token {
-        Token { class: TokenClass::Peers, value: 1 }
+    pub const fn time() -> IoTag {
+        IoTag { class: IoClass::Peers, value: 1 }
     }
     /// A token of the engine.
-    pub const fn engine(value: u64) -> Token {
-        Token { class: TokenClass::Engine, value }
+    pub const fn engine(value: u64) -> IoTag {
+        IoTag { class: IoClass::Engine, value }
     }
 }
 
@@ -288,7 +288,7 @@ pub struct Place {
 #[derive(Debug)]
 pub struct Completion {
     /// The token that was submitted with the operation.
-    pub token: Token,
+    pub tag: IoTag,
     /// The operation's result.
     pub result: Result<Output, IoError>,
 }

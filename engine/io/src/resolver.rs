@@ -4,7 +4,7 @@
 //! the present addresses of its name. A connect tries them one after the other, until one works.
 
 use crate::sys::misuse;
-use crate::{Completion, IoError, Op, Token, Waker};
+use crate::{Completion, IoError, IoTag, Op, Waker};
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -20,7 +20,7 @@ type Answer = (String, Result<Vec<SocketAddr>, String>);
 
 /// An operation whose address is a host name.
 struct Named {
-    token: Token,
+    tag: IoTag,
     listens: bool,
     address: Address,
     /// The addresses that were not tried yet, the next one last.
@@ -30,7 +30,7 @@ struct Named {
 impl Named {
     fn failure(&self, message: String) -> Completion {
         let operation = if self.listens { "listen" } else { "connect" };
-        Completion { token: self.token, result: Err(misuse(operation, &self.address, message)) }
+        Completion { tag: self.tag, result: Err(misuse(operation, &self.address, message)) }
     }
 }
 
@@ -66,7 +66,7 @@ impl Resolver {
     /// If too many lookups are under way.
     pub(crate) fn socket(
         &mut self,
-        token: Token,
+        tag: IoTag,
         listens: bool,
         address: Address,
         waker: impl FnOnce() -> Waker,
@@ -92,7 +92,7 @@ impl Resolver {
             thread.spawn(work).map_err(|error| refuse(error.to_string()))?;
         }
         let waiting = self.waiting.entry(name.to_owned()).or_default();
-        waiting.push(Named { token, listens, address, untried: Vec::new() });
+        waiting.push(Named { tag, listens, address, untried: Vec::new() });
         Ok(None)
     }
 
@@ -104,10 +104,10 @@ impl Resolver {
 
     /// Returns the operations to submit next, with IP addresses. Removes from `ready` the failures that will be
     /// retried, and adds the failed lookups.
-    pub(crate) fn advance(&mut self, ready: &mut Vec<Completion>) -> Vec<(Token, Op)> {
+    pub(crate) fn advance(&mut self, ready: &mut Vec<Completion>) -> Vec<(IoTag, Op)> {
         let mut next = Vec::new();
         for named in std::mem::take(&mut self.trying) {
-            match ready.iter().position(|done| done.token == named.token) {
+            match ready.iter().position(|done| done.tag == named.tag) {
                 None => self.trying.push(named),
                 Some(at) if ready[at].result.is_err() => {
                     ready.remove(at);
@@ -139,18 +139,18 @@ impl Resolver {
         next.into_iter().filter_map(|named| self.try_next(named)).collect()
     }
 
-    fn try_next(&mut self, mut named: Named) -> Option<(Token, Op)> {
+    fn try_next(&mut self, mut named: Named) -> Option<(IoTag, Op)> {
         let address = Address::from(named.untried.pop()?).with_port(named.address.port());
         if named.listens {
             // An address in use must be reported. Trying another address of the name would hide the process that holds
             // it.
-            return Some((named.token, Op::Listen { address }));
+            return Some((named.tag, Op::Listen { address }));
         }
-        let token = named.token;
+        let tag = named.tag;
         if !named.untried.is_empty() {
             self.trying.push(named);
         }
-        Some((token, Op::Connect { address }))
+        Some((tag, Op::Connect { address }))
     }
 }
 
@@ -158,7 +158,7 @@ impl Resolver {
 mod tests {
     use super::*;
 
-    const TOKEN: Token = Token::net(1);
+    const TAG: IoTag = IoTag::net(1);
 
     /// Submits a connect to a name with two addresses, and waits for the lookup.
     fn connect(resolver: &mut Resolver, name: &str) {
@@ -168,7 +168,7 @@ mod tests {
             "two" => Ok(vec![([10, 0, 0, 2], 0).into(), ([10, 0, 0, 1], 0).into()]),
             _ => Err(std::io::Error::other("not known")),
         };
-        assert_eq!(resolver.socket(TOKEN, false, format!("{name}:7").parse().unwrap(), waker), Ok(None));
+        assert_eq!(resolver.socket(TAG, false, format!("{name}:7").parse().unwrap(), waker), Ok(None));
         wakes.recv().unwrap();
     }
 
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn each_address_of_a_name_is_tried_and_the_last_failure_is_reported() {
         let mut resolver = Resolver::default();
-        let failed = || vec![Completion { token: TOKEN, result: Err(misuse("connect", "", "refused")) }];
+        let failed = || vec![Completion { tag: TAG, result: Err(misuse("connect", "", "refused")) }];
         for [first, second] in [["10.0.0.1:7", "10.0.0.2:7"], ["10.0.0.2:7", "10.0.0.1:7"]] {
             connect(&mut resolver, "two");
             assert_eq!(dialled(&mut resolver, &mut Vec::new()), [first]);

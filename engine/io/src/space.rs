@@ -4,7 +4,7 @@
 //! thread.
 
 use crate::sys::{self, c_path, check, file_error, misuse, uninterrupted};
-use crate::{Completion, IoError, Output, Token, Waker};
+use crate::{Completion, IoError, IoTag, Output, Waker};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -43,7 +43,7 @@ pub(crate) struct Asking {
 
 impl Asking {
     /// Starts a query. After `waker` fires, [`Self::answers`] returns the result.
-    pub(crate) fn begin(&mut self, token: Token, path: PathBuf, waker: Waker) -> Result<(), IoError> {
+    pub(crate) fn begin(&mut self, tag: IoTag, path: PathBuf, waker: Waker) -> Result<(), IoError> {
         if self.under_way {
             return Err(misuse("ask for space of", path.display(), "another question is under way"));
         }
@@ -54,7 +54,7 @@ impl Asking {
             .spawn(move || {
                 crate::cores::unpin();
                 let result = space(&path).map(Output::Space);
-                answers.lock().unwrap_or_else(PoisonError::into_inner).push(Completion { token, result });
+                answers.lock().unwrap_or_else(PoisonError::into_inner).push(Completion { tag, result });
                 waker.wake();
             })
             .map_err(|error| {

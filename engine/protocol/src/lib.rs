@@ -19,15 +19,16 @@
 
 mod error;
 pub mod frame;
+mod read_token;
 mod reason;
 mod reply;
 mod request;
 mod routes;
 mod status;
 pub mod tail;
-mod token;
 
 pub use error::{Outcome, RequestError, SessionScope};
+pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, Read, Record, Records, Reply, Response};
 pub use request::{Conditions, Level, Request, Until, WaitPolicy, index_bounds};
@@ -36,4 +37,3 @@ pub use status::{
     BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ScrubStatus, SnapshotProgress,
     WaitStatus,
 };
-pub use token::{NoToken, Token};

@@ -1,6 +1,6 @@
 //! Requests of clients, in process and over the network.
 
-use crate::Token;
+use crate::ReadToken;
 use bytes::Bytes;
 use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
@@ -26,7 +26,7 @@ pub enum Level {
     /// Like [`Level::Local`], but the read reflects everything that was acknowledged longer ago than this.
     Stale(Duration),
     /// The read reflects this token's record, and everything before it.
-    Session(Token),
+    Session(ReadToken),
 }
 
 impl Level {

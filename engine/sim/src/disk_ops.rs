@@ -115,7 +115,7 @@ impl State {
         let State { nodes, random, .. } = self;
         let Some(node) = nodes.get_mut(&id) else { return };
         let fault = draw_fault(node, &op, random);
-        let DiskOp { token, number, subject, work } = op;
+        let DiskOp { tag, number, subject, work } = op;
         let operation = work.name();
         if let Some(fault) = fault {
             let code = crc32c::crc32c(format!("{fault:?}").as_bytes());
@@ -123,8 +123,8 @@ impl State {
         }
         let result = self.effect(id, fault, &subject, work);
         let completion = match result {
-            Ok(output) => Completion { token, result: Ok(output) },
-            Err(refusal) => failed(token, refusal.kind, operation, &subject, refusal.message),
+            Ok(output) => Completion { tag, result: Ok(output) },
+            Err(refusal) => failed(tag, refusal.kind, operation, &subject, refusal.message),
         };
         if let Some(life) = self.nodes.get_mut(&id).and_then(|node| node.life.as_mut()) {
             life.ready.push_back(completion);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use tidelog_io::{AlignedBuf, Completion, ConnId, FileId, IoError, IoErrorKind, ListenerId, OpenMode, Token};
+use tidelog_io::{AlignedBuf, Completion, ConnId, FileId, IoError, IoErrorKind, IoTag, ListenerId, OpenMode};
 
 /// The point of a crash relative to an operation's effect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -64,7 +64,7 @@ pub(crate) enum InFlight {
 /// An operation on the disk.
 #[derive(Debug)]
 pub(crate) struct DiskOp {
-    pub(crate) token: Token,
+    pub(crate) tag: IoTag,
     /// The operation's number among those of its process that change the disk.
     pub(crate) number: Option<u64>,
     pub(crate) subject: String,
@@ -142,7 +142,7 @@ pub(crate) struct Life {
     pub(crate) slots: BTreeMap<u64, InFlight>,
     pub(crate) files: BTreeMap<FileId, OpenFile>,
     pub(crate) conns: BTreeMap<ConnId, Endpoint>,
-    pub(crate) connecting: BTreeMap<ConnId, (Token, SocketAddr)>,
+    pub(crate) connecting: BTreeMap<ConnId, (IoTag, SocketAddr)>,
     pub(crate) listeners: BTreeMap<ListenerId, Listener>,
     /// The number of operations so far that change the disk.
     pub(crate) disk_ops: u64,
@@ -163,16 +163,16 @@ impl Life {
     }
 
     /// Returns the tokens of all operations that the process still waits for.
-    fn tokens(&self) -> Vec<Token> {
-        let mut out: Vec<Token> = self.ready.iter().map(|c| c.token).collect();
+    fn tags(&self) -> Vec<IoTag> {
+        let mut out: Vec<IoTag> = self.ready.iter().map(|c| c.tag).collect();
         out.extend(self.slots.values().map(|slot| match slot {
-            InFlight::Disk(op) => op.token,
-            InFlight::Done(completion) => completion.token,
+            InFlight::Disk(op) => op.tag,
+            InFlight::Done(completion) => completion.tag,
         }));
         for conn in self.conns.values() {
-            out.extend(conn.tokens());
+            out.extend(conn.tags());
         }
-        out.extend(self.connecting.values().map(|(token, _)| *token));
+        out.extend(self.connecting.values().map(|(tag, _)| *tag));
         out.extend(self.listeners.values().flat_map(|l| l.accepting.iter().copied()));
         out
     }
@@ -308,7 +308,7 @@ impl Node {
     /// Ends a process and cancels all its pending operations.
     pub(crate) fn bury(&mut self, life: &Life) {
         let grave = self.graves.entry(life.number).or_default();
-        grave.extend(life.tokens().into_iter().map(|token| cancelled(token, "the process is gone")));
+        grave.extend(life.tags().into_iter().map(|tag| cancelled(tag, "the process is gone")));
         self.disk_ops_last = life.disk_ops;
         self.deadline = None;
         self.offered = false;
@@ -319,18 +319,18 @@ impl Node {
 }
 
 pub(crate) fn failed(
-    token: Token,
+    tag: IoTag,
     kind: IoErrorKind,
     operation: &'static str,
     subject: &str,
     message: &str,
 ) -> Completion {
     Completion {
-        token,
+        tag,
         result: Err(IoError { kind, operation, subject: subject.to_owned(), message: message.to_owned() }),
     }
 }
 
-pub(crate) fn cancelled(token: Token, why: &str) -> Completion {
-    failed(token, IoErrorKind::Cancelled, "wait", "", why)
+pub(crate) fn cancelled(tag: IoTag, why: &str) -> Completion {
+    failed(tag, IoErrorKind::Cancelled, "wait", "", why)
 }

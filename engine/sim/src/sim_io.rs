@@ -1,7 +1,7 @@
 //! The I/O interface as a simulated process sees it.
 
 use crate::world::World;
-use tidelog_io::{BufferPool, Completion, ConnId, Io, Op, Token, Wait, Waker};
+use tidelog_io::{BufferPool, Completion, ConnId, Io, IoTag, Op, Wait, Waker};
 use tidelog_types::Clock;
 
 /// One process of a node, behind [`tidelog_io::Io`].
@@ -40,8 +40,8 @@ impl SimIo {
 }
 
 impl Io for SimIo {
-    fn submit(&mut self, token: Token, op: Op) {
-        self.world.state.borrow_mut().submit(self.node, self.life, token, op);
+    fn submit(&mut self, tag: IoTag, op: Op) {
+        self.world.state.borrow_mut().submit(self.node, self.life, tag, op);
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {

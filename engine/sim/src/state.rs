@@ -15,7 +15,7 @@ use crate::trace::Trace;
 use crate::world::Step;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tidelog_io::{Completion, FileId, IoErrorKind, Op, OpenMode, Output, Token, Wait};
+use tidelog_io::{Completion, FileId, IoErrorKind, IoTag, Op, OpenMode, Output, Wait};
 use tidelog_types::Clock;
 
 /// Returns the length of the frame at the start of a stream, if enough bytes are there to tell.
@@ -214,30 +214,30 @@ impl State {
 
     // Operations.
 
-    pub(crate) fn submit(&mut self, id: u64, life: u64, token: Token, op: Op) {
+    pub(crate) fn submit(&mut self, id: u64, life: u64, tag: IoTag, op: Op) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if !node.is_life(life) {
-            node.graves.entry(life).or_default().push_back(cancelled(token, "the process is gone"));
+            node.graves.entry(life).or_default().push_back(cancelled(tag, "the process is gone"));
             return;
         }
         let at = self.local(id);
-        self.note_submission(at, id, token, &op);
+        self.note_submission(at, id, tag, &op);
         match op {
             Op::Listen { address } => {
-                if let Some(address) = self.resolve(at, id, token, &address) {
-                    self.listen(at, id, token, address);
+                if let Some(address) = self.resolve(at, id, tag, &address) {
+                    self.listen(at, id, tag, address);
                 }
             }
-            Op::Accept { listener } => self.accept(at, id, token, listener),
-            Op::CloseListener { listener } => self.close_listener(at, id, token, listener),
+            Op::Accept { listener } => self.accept(at, id, tag, listener),
+            Op::CloseListener { listener } => self.close_listener(at, id, tag, listener),
             Op::Connect { address } => {
-                if let Some(address) = self.resolve(at, id, token, &address) {
-                    self.connect(at, id, token, address);
+                if let Some(address) = self.resolve(at, id, tag, &address) {
+                    self.connect(at, id, tag, address);
                 }
             }
-            Op::Send { conn, data } => self.send(at, id, token, conn, data),
-            Op::Recv { conn, buffer, filled } => self.recv(at, id, token, conn, buffer, filled),
-            Op::Close { conn } => self.close(at, id, token, conn),
+            Op::Send { conn, data } => self.send(at, id, tag, conn, data),
+            Op::Recv { conn, buffer, filled } => self.recv(at, id, tag, conn, buffer, filled),
+            Op::Close { conn } => self.close(at, id, tag, conn),
             Op::CloseFile { file } => {
                 let node = self.node_mut(id);
                 let closed = node.life.as_mut().and_then(|life| life.files.remove(&file));
@@ -245,19 +245,19 @@ impl State {
                     node.disk.collect(&life.open_inodes());
                 }
                 let done = match closed {
-                    Some(_) => Completion { token, result: Ok(Output::Done) },
-                    None => failed(token, IoErrorKind::Other, "close", "", "no such file"),
+                    Some(_) => Completion { tag, result: Ok(Output::Done) },
+                    None => failed(tag, IoErrorKind::Other, "close", "", "no such file"),
                 };
                 self.complete_soon(at, id, done);
             }
-            disk => match self.disk_work(id, token, disk) {
-                Ok((subject, work)) => self.start_disk(at, id, token, subject, work),
+            disk => match self.disk_work(id, tag, disk) {
+                Ok((subject, work)) => self.start_disk(at, id, tag, subject, work),
                 Err(completion) => self.complete_soon(at, id, completion),
             },
         }
     }
 
-    fn note_submission(&mut self, at: u64, id: u64, token: Token, op: &Op) {
+    fn note_submission(&mut self, at: u64, id: u64, tag: IoTag, op: &Op) {
         let crc = |data: &[Bytes]| data.iter().fold(0, |crc, piece| crc32c::crc32c_append(crc, piece));
         let path = |p: &std::path::Path| u64::from(crc32c::crc32c(p.as_os_str().as_encoded_bytes()));
         let (what, a, b, c): (&str, u64, u64, u64) = match op {
@@ -284,20 +284,20 @@ impl State {
             Op::Close { conn } => ("close", conn.0, 0, 0),
             Op::CloseListener { listener } => ("close listener", listener.0, 0, 0),
         };
-        self.trace.note(at, id, what, &[token.class as u64, token.value, a, b, c]);
+        self.trace.note(at, id, what, &[tag.class as u64, tag.value, a, b, c]);
     }
 
     /// Converts a disk operation into `DiskWork`, or returns its immediate failure.
-    fn disk_work(&mut self, id: u64, token: Token, op: Op) -> Result<(String, DiskWork), Completion> {
-        let Some(node) = self.nodes.get_mut(&id) else { return Err(cancelled(token, "no such node")) };
+    fn disk_work(&mut self, id: u64, tag: IoTag, op: Op) -> Result<(String, DiskWork), Completion> {
+        let Some(node) = self.nodes.get_mut(&id) else { return Err(cancelled(tag, "no such node")) };
         let upto = node.disk.seq();
         let files = node.life.as_ref().map(|life| &life.files);
         let open = |file: FileId, operation: &'static str| -> Result<OpenFile, Completion> {
             let found = files.and_then(|files| files.get(&file)).cloned();
-            found.ok_or_else(|| failed(token, IoErrorKind::Other, operation, "", "no such file"))
+            found.ok_or_else(|| failed(tag, IoErrorKind::Other, operation, "", "no such file"))
         };
         let misuse = |operation, subject: &str, message| {
-            Err(failed(token, IoErrorKind::Other, operation, subject, message))
+            Err(failed(tag, IoErrorKind::Other, operation, subject, message))
         };
         let text = |path: &std::path::Path| path.display().to_string();
         let unaligned = "offset, length or memory is not a multiple of a page, or too many pieces";
@@ -311,14 +311,14 @@ impl State {
             Op::Write { file, offset, data } => {
                 let OpenFile { inode, path, writable } = open(file, "write")?;
                 if !writable {
-                    return Err(failed(token, IoErrorKind::Denied, "write", &path, "opened for reading"));
+                    return Err(failed(tag, IoErrorKind::Denied, "write", &path, "opened for reading"));
                 }
                 (path, DiskWork::Write { inode, offset, data, durable: false })
             }
             Op::WriteDurable { file, offset, data } => {
                 let OpenFile { inode, path, writable } = open(file, "write")?;
                 if !writable {
-                    return Err(failed(token, IoErrorKind::Denied, "write", &path, "opened for reading"));
+                    return Err(failed(tag, IoErrorKind::Denied, "write", &path, "opened for reading"));
                 }
                 (path, DiskWork::Write { inode, offset, data, durable: true })
             }
@@ -404,16 +404,16 @@ impl State {
                         if let DiskWork::Write { inode, offset, data, .. } = &op.work =>
                     {
                         node.disk.write_sectors(*inode, *offset, data, mask);
-                        let token = op.token;
-                        current.slots.insert(slot, InFlight::Done(cancelled(token, "the process is gone")));
+                        let tag = op.tag;
+                        current.slots.insert(slot, InFlight::Done(cancelled(tag, "the process is gone")));
                     }
                     Some(Moment::Inside | Moment::Sectors(_)) => {
                         current.slots.insert(slot, InFlight::Disk(op));
                     }
                     Some(Moment::Before) => {
                         // The operation still needs a completion.
-                        let token = op.token;
-                        current.slots.insert(slot, InFlight::Done(cancelled(token, "the process is gone")));
+                        let tag = op.tag;
+                        current.slots.insert(slot, InFlight::Done(cancelled(tag, "the process is gone")));
                     }
                 }
                 if moment.is_some() {
@@ -492,8 +492,8 @@ impl State {
             Ok(Output::Received { bytes, .. }) => (7, *bytes as u64),
             Err(error) => (100 + error.kind as u64, 0),
         };
-        let token = completion.token;
-        self.trace.note(at, id, "completed", &[token.class as u64, token.value, kind, size]);
+        let tag = completion.tag;
+        self.trace.note(at, id, "completed", &[tag.class as u64, tag.value, kind, size]);
     }
 
     /// Runs the world until a node has a turn, a report is due, or the time reaches `limit`.
@@ -542,7 +542,7 @@ impl State {
         }
     }
 
-    fn start_disk(&mut self, at: u64, id: u64, token: Token, subject: String, work: DiskWork) {
+    fn start_disk(&mut self, at: u64, id: u64, tag: IoTag, subject: String, work: DiskWork) {
         let took = self.disk_time(id, &work);
         let Some(node) = self.nodes.get_mut(&id) else { return };
         if let DiskWork::Write { inode, offset, .. } = work {
@@ -553,7 +553,7 @@ impl State {
             life.disk_ops += 1;
             life.disk_ops - 1
         });
-        self.put_slot(id, at + took, InFlight::Disk(DiskOp { token, number, subject, work }));
+        self.put_slot(id, at + took, InFlight::Disk(DiskOp { tag, number, subject, work }));
     }
 }
 

@@ -51,11 +51,11 @@ pub struct DurableRange {
 /// # How a driver uses it
 /// ```
 /// use tidelog_sim::{Step, World};
-/// use tidelog_io::{Io, Op, Token, Wait};
+/// use tidelog_io::{Io, Op, IoTag, Wait};
 ///
 /// let world = World::new(7);
 /// let mut io = world.node(1);
-/// io.submit(Token::wal(1), Op::List { path: "/data".into() });
+/// io.submit(IoTag::wal(1), Op::List { path: "/data".into() });
 /// let mut out = Vec::new();
 /// while let Some(step) = world.step() {
 ///     if step == Step::Node(1) {
@@ -65,7 +65,7 @@ pub struct DurableRange {
 ///         }
 ///     }
 /// }
-/// assert_eq!(out[0].token, Token::wal(1));
+/// assert_eq!(out[0].tag, IoTag::wal(1));
 /// ```
 /// - [`World::step`] moves true time on to the next thing that concerns a node's process, and says whose turn
 ///   it is. The turn polls with [`tidelog_io::Wait::No`], submits, and returns; before it returns to `step`,

@@ -11,7 +11,7 @@ use crate::mailbox::pin::{Pin, PinFor};
 use crate::mailbox::reserve::Reserving;
 use crate::request::tail::From;
 use crate::request::{
-    Appended, Level, Read, Reply, Request, RequestError, Response, Token, Until, WaitPolicy, index_bounds,
+    Appended, Level, Read, ReadToken, Reply, Request, RequestError, Response, Until, WaitPolicy, index_bounds,
 };
 use bytes::Bytes;
 use std::ops::RangeBounds;
@@ -295,15 +295,15 @@ impl Partition {
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// # let orders = engine.partition(b"orders");
-    /// use tidelog::{Level, Token};
+    /// use tidelog::{Level, ReadToken};
     /// let at = orders.append("two apples").wait()?;
     /// let token = orders.token(at.position).expect("the log is open").to_string(); // for a client to keep
-    /// let read = orders.read(at.index.., Level::Session(token.parse::<Token>()?)).wait()?;
+    /// let read = orders.read(at.index.., Level::Session(token.parse::<ReadToken>()?)).wait()?;
     /// assert_eq!(read.records[0].payload, "two apples");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn token(&self, at: Position) -> Option<Token> {
-        self.marks.cluster().map(|cluster| Token::new(cluster, self.id, at))
+    pub fn token(&self, at: Position) -> Option<ReadToken> {
+        self.marks.cluster().map(|cluster| ReadToken::new(cluster, self.id, at))
     }
 
     /// Attaches a state machine to the partition on this running node. The wait ends when the state machine is

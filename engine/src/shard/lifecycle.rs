@@ -14,7 +14,7 @@ use crate::snapshot::{Snapshots, files};
 use std::path::Path;
 use std::sync::Arc;
 use tidelog_consensus::Replica;
-use tidelog_io::{Completion, Foreground, Io, IoErrorKind, TokenClass, Wait};
+use tidelog_io::{Completion, Foreground, Io, IoClass, IoErrorKind, Wait};
 use tidelog_types::{Incarnation, PartitionId, Position};
 use tidelog_wal::{OpenError, Wal, WalError, WalEvent};
 
@@ -287,9 +287,9 @@ impl Shard {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
         for completion in others {
-            match completion.token.class {
-                TokenClass::Net => self.transport.complete(io, completion, &mut self.events),
-                TokenClass::Peers => self.complete(io, completion),
+            match completion.tag.class {
+                IoClass::Net => self.transport.complete(io, completion, &mut self.events),
+                IoClass::Peers => self.complete(io, completion),
                 _ => {}
             }
         }

@@ -87,7 +87,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use steady_clock::SteadyClock;
 use tidelog_consensus::{Health, Replica};
-use tidelog_io::{Completion, Io, Op, Output, Token, TokenClass, Wait};
+use tidelog_io::{Completion, Io, IoClass, IoTag, Op, Output, Wait};
 use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ReplicatedMs, ShardId};
 use tidelog_wal::{RecoveryReport, Wal, WalEvent};
@@ -176,8 +176,8 @@ impl Shard {
         let restores = Restores::new(options.data_dir.clone(), inbox.has_threads.then(|| io.waker()));
         let here = (0..options.partitions).map(PartitionId).filter(|id| options.is_here(*id));
         let marks = here.map(|id| (id, Arc::default())).collect();
-        let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, Token::addresses());
-        let peer_memory = SmallFile::new(&options, peer_memory::FILE, Token::peers());
+        let address_file = SmallFile::new(&options, peer_memory::ADDRESSES, IoTag::addresses());
+        let peer_memory = SmallFile::new(&options, peer_memory::FILE, IoTag::peers());
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
         Shard {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
@@ -672,7 +672,7 @@ impl Shard {
         let (now, wal) = (self.clock.now, self.state.open().map(|open| &open.wal));
         let is_short = || self.state.lacks_space().is_some() || wal.is_some_and(Wal::is_full);
         if self.space.begin_query(now, is_short) {
-            io.submit(Token::engine(SPACE_QUERY), Op::Space { path: self.options.data_dir.clone() });
+            io.submit(IoTag::engine(SPACE_QUERY), Op::Space { path: self.options.data_dir.clone() });
         }
         if let Some(wal) = wal
             && let Some(free_bytes) = wal.free_bytes()
@@ -705,25 +705,23 @@ impl Shard {
     }
 
     fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
-        if completion.token == Token::engine(SPACE_QUERY) {
+        if completion.tag == IoTag::engine(SPACE_QUERY) {
             return self.space_reported(&completion);
         }
-        match (completion.token.class, &mut self.state) {
-            (TokenClass::Net, _) => self.transport.complete(io, completion, &mut self.events),
-            _ if completion.token == Token::time() => self.steady.complete(io, completion.result),
-            (TokenClass::Peers, _) if completion.token == Token::addresses() => {
+        match (completion.tag.class, &mut self.state) {
+            (IoClass::Net, _) => self.transport.complete(io, completion, &mut self.events),
+            _ if completion.tag == IoTag::time() => self.steady.complete(io, completion.result),
+            (IoClass::Peers, _) if completion.tag == IoTag::addresses() => {
                 self.address_file.complete(io, completion.result)
             }
-            (TokenClass::Peers, _) => self.peer_memory.complete(io, completion.result),
-            (TokenClass::Wal, State::Open(open)) => {
+            (IoClass::Peers, _) => self.peer_memory.complete(io, completion.result),
+            (IoClass::Wal, State::Open(open)) => {
                 open.wal.complete(io, completion, &mut self.wal_events);
                 self.meter.wal_completed(open);
                 self.handle_wal_events(io);
             }
-            (TokenClass::Engine, State::Open(open)) => open.snapshots.complete(completion, self.clock.now),
-            (TokenClass::Wal | TokenClass::Engine, State::Draining(draining)) => {
-                draining.complete(io, completion)
-            }
+            (IoClass::Engine, State::Open(open)) => open.snapshots.complete(completion, self.clock.now),
+            (IoClass::Wal | IoClass::Engine, State::Draining(draining)) => draining.complete(io, completion),
             _ => {}
         }
     }

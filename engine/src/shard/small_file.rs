@@ -7,7 +7,7 @@ use crate::model::error::Error;
 use crate::model::options::Options;
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_io::{FileId, Foreground, Io, IoError, IoErrorKind, Op, OpenMode, Output, Token};
+use tidelog_io::{FileId, Foreground, Io, IoError, IoErrorKind, IoTag, Op, OpenMode, Output};
 use tidelog_types::{Monotonic, ShardId};
 
 /// Time after which a file that could not be written is written again.
@@ -67,7 +67,7 @@ pub(super) struct SmallFile {
     data_dir: PathBuf,
     name: String,
     /// The I/O token of the file's operations. Only one is in flight at a time.
-    token: Token,
+    tag: IoTag,
     /// The content that is to be written, or is being written.
     content: Vec<u8>,
     /// Whether the content has changed since the current write began.
@@ -79,11 +79,11 @@ pub(super) struct SmallFile {
 }
 
 impl SmallFile {
-    pub(super) fn new(options: &Options, stem: &str, token: Token) -> SmallFile {
+    pub(super) fn new(options: &Options, stem: &str, tag: IoTag) -> SmallFile {
         SmallFile {
             data_dir: options.data_dir.clone(),
             name: name(stem, options.shard),
-            token,
+            tag,
             content: Vec::new(),
             changed: false,
             step: Step::Idle,
@@ -133,7 +133,7 @@ impl SmallFile {
             (Step::Idle | Step::Write | Step::Close, _) => return,
         };
         self.step = step;
-        io.submit(self.token, op);
+        io.submit(self.tag, op);
     }
 
     /// Handles a completed operation.

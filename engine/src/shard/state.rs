@@ -14,7 +14,7 @@ use super::open_wal::OpenWal;
 use crate::model::error::Error;
 use crate::snapshot::Snapshots;
 use std::time::Duration;
-use tidelog_io::{Completion, Io, TokenClass};
+use tidelog_io::{Completion, Io, IoClass};
 use tidelog_types::Monotonic;
 use tidelog_wal::Wal;
 
@@ -134,8 +134,8 @@ impl Draining {
 
     /// Handles a completion of the failed WAL or of its snapshots.
     pub(super) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
-        match completion.token.class {
-            TokenClass::Engine => self.snapshots.drained(completion),
+        match completion.tag.class {
+            IoClass::Engine => self.snapshots.drained(completion),
             // The events are dropped, because all waiting requests were answered at the failure.
             _ => self.wal.complete(io, completion, &mut Vec::new()),
         }

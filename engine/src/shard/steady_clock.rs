@@ -15,7 +15,7 @@ use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::request::WaitStatus;
 use std::time::Duration;
-use tidelog_io::{Io, IoError, Output, Token};
+use tidelog_io::{Io, IoError, IoTag, Output};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs, filled};
 
@@ -59,7 +59,7 @@ impl SteadyClock {
             ignores_since: None,
             saved: None,
             save_at: host.now,
-            file: SmallFile::new(options, FILE, Token::time()),
+            file: SmallFile::new(options, FILE, IoTag::time()),
         };
         clock.set(host.wall.0);
         clock

@@ -18,7 +18,7 @@ use crate::request::{BusyReason, InvalidReason, Reply, RequestError, Unavailable
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_io::{Completion, Io, Op, Token};
+use tidelog_io::{Completion, Io, IoTag, Op};
 use tidelog_types::{Monotonic, PartitionId};
 
 /// The maximum number of requests that wait for a snapshot of one partition.
@@ -35,12 +35,12 @@ const LATER: Duration = Duration::from_millis(50);
 
 /// The counter for the I/O tokens of snapshot operations.
 #[derive(Debug, Default)]
-pub(super) struct Tokens(u64);
+pub(super) struct IoTags(u64);
 
-impl Tokens {
+impl IoTags {
     pub(super) fn submit(&mut self, io: &mut dyn Io, op: Op) -> u64 {
         self.0 += 1;
-        io.submit(Token::engine(self.0), op);
+        io.submit(IoTag::engine(self.0), op);
         self.0
     }
 }
@@ -55,7 +55,7 @@ pub(crate) struct Snapshots {
     /// The duration of the last piece, kept until its pause is computed.
     took: Option<Duration>,
     pace: Pace,
-    tokens: Tokens,
+    tags: IoTags,
     resume: Monotonic,
     giving: Giving,
     taking: Taking,
@@ -73,7 +73,7 @@ impl Snapshots {
             in_flight: None,
             took: None,
             pace: Pace::default(),
-            tokens: Tokens::default(),
+            tags: IoTags::default(),
             resume: Monotonic(0),
         }
     }
@@ -128,10 +128,10 @@ impl Snapshots {
 
     /// Handles a completed snapshot operation.
     pub(crate) fn complete(&mut self, completion: Completion, now: Monotonic) {
-        let (token, result) = (completion.token.value, completion.result);
-        let Err(result) = self.giving.complete(token, result) else { return };
-        let Err(result) = self.taking.complete(token, result, now) else { return };
-        let Some((_, began)) = self.in_flight.take_if(|(own, _)| *own == token) else { return };
+        let (tag, result) = (completion.tag.value, completion.result);
+        let Err(result) = self.giving.complete(tag, result) else { return };
+        let Err(result) = self.taking.complete(tag, result, now) else { return };
+        let Some((_, began)) = self.in_flight.take_if(|(own, _)| *own == tag) else { return };
         if let Some(job) = &mut self.job {
             self.took = job.is_bulk().then(|| now.since(began));
             job.done(result);
@@ -183,8 +183,8 @@ impl Snapshots {
         touched: &mut impl FnMut(PartitionId),
     ) {
         self.hear(cx, partitions);
-        self.giving.run(cx, partitions, &mut self.tokens);
-        self.taking.run(cx, partitions, &mut self.tokens, touched);
+        self.giving.run(cx, partitions, &mut self.tags);
+        self.taking.run(cx, partitions, &mut self.tags, touched);
         let now = cx.clock.now;
         if let (Some(took), Some(job)) = (self.took.take(), &self.job) {
             self.resume = now.after(self.pace.pause(now, cx.load, job.moved(), took));
@@ -218,7 +218,7 @@ impl Snapshots {
                     return;
                 }
                 Wants::Op(op) => {
-                    self.in_flight = Some((self.tokens.submit(cx.io, op), now));
+                    self.in_flight = Some((self.tags.submit(cx.io, op), now));
                 }
                 Wants::Mark if !job.ordered => {
                     if partition.snapshot_taken(cx, job.covered) {

@@ -4,7 +4,7 @@
 //! read last. After a broken channel or a restart of either node, the peer resumes from where it was. One piece is read
 //! at a time, and none is sent while more urgent data fills the channel.
 
-use super::driver::Tokens;
+use super::driver::IoTags;
 use super::files;
 use super::format::CHUNK_BYTES;
 use crate::model::transport::SnapshotMessage;
@@ -100,14 +100,14 @@ impl Giving {
         }
     }
 
-    /// Stores the result if `token` belongs to the sender's operation. Otherwise returns the result as `Err`.
+    /// Stores the result if `tag` belongs to the sender's operation. Otherwise returns the result as `Err`.
     pub(super) fn complete(
         &mut self,
-        token: u64,
+        tag: u64,
         result: Result<Output, IoError>,
     ) -> Result<(), Result<Output, IoError>> {
         match &self.doing {
-            Some((own, _)) if *own == token => {
+            Some((own, _)) if *own == tag => {
                 self.done = Some(result);
                 Ok(())
             }
@@ -132,7 +132,7 @@ impl Giving {
     }
 
     /// Takes the next step.
-    pub(super) fn run(&mut self, cx: &mut Context<'_>, partitions: &Partitions, tokens: &mut Tokens) {
+    pub(super) fn run(&mut self, cx: &mut Context<'_>, partitions: &Partitions, tags: &mut IoTags) {
         if let Some(result) = self.done.take()
             && let Some((_, doing)) = self.doing.take()
         {
@@ -147,7 +147,7 @@ impl Giving {
                 && let Some(open) = &self.open
             {
                 let op = Op::CloseFile { file: open.file };
-                self.submit(cx, tokens, op, Doing::Close);
+                self.submit(cx, tags, op, Doing::Close);
             }
             return;
         };
@@ -177,24 +177,24 @@ impl Giving {
                 let most = if cx.load.is_idle(now) { IDLE_PIECES } else { 1 };
                 let bytes = PIECE_BYTES * most.min(room / (2 * PIECE_BYTES));
                 let op = Op::Read { file, offset, buffer: cx.io.buffers().take(bytes) };
-                self.submit(cx, tokens, op, Doing::Read(wanted));
+                self.submit(cx, tags, op, Doing::Read(wanted));
             }
             Some(open) => {
                 let op = Op::CloseFile { file: open.file };
                 self.waiting.push_front(wanted);
-                self.submit(cx, tokens, op, Doing::Close);
+                self.submit(cx, tags, op, Doing::Close);
             }
             None => {
                 let dir = files::dir(&self.data_dir, wanted.partition);
                 let op = Op::Open { path: dir.join(files::name(wanted.covered)), mode: OpenMode::Read };
-                self.submit(cx, tokens, op, Doing::Open(wanted));
+                self.submit(cx, tags, op, Doing::Open(wanted));
             }
         }
     }
 
-    fn submit(&mut self, cx: &mut Context<'_>, tokens: &mut Tokens, op: Op, doing: Doing) {
-        let token = tokens.submit(cx.io, op);
-        self.doing = Some((token, doing));
+    fn submit(&mut self, cx: &mut Context<'_>, tags: &mut IoTags, op: Op, doing: Doing) {
+        let tag = tags.submit(cx.io, op);
+        self.doing = Some((tag, doing));
     }
 
     fn finish(

@@ -11,7 +11,7 @@
 //!   if it is damaged.
 //! - **Not known here.** Which replica needs a snapshot, and whether it is of use. The replica decides that.
 
-use super::driver::Tokens;
+use super::driver::IoTags;
 use super::files::{self, BASE_BYTES_MAX};
 use super::format::{CHUNK_BYTES, FormatError, Header, Part, Piece, Walk};
 use crate::model::transport::SnapshotMessage;
@@ -134,14 +134,14 @@ impl Taking {
         Some(Progress { from, bytes: job.walk.at(), file_bytes: job.file_bytes, began: job.began })
     }
 
-    /// Stores the result if `token` belongs to the receiver's operation. Otherwise returns the result as `Err`.
+    /// Stores the result if `tag` belongs to the receiver's operation. Otherwise returns the result as `Err`.
     pub(super) fn complete(
         &mut self,
-        token: u64,
+        tag: u64,
         result: Result<Output, IoError>,
         now: Monotonic,
     ) -> Result<(), Result<Output, IoError>> {
-        let Some((_, began)) = self.doing.take_if(|(own, _)| *own == token) else { return Err(result) };
+        let Some((_, began)) = self.doing.take_if(|(own, _)| *own == tag) else { return Err(result) };
         self.resume = now.after(now.since(began).min(PAUSE_MAX));
         self.done = Some(result);
         Ok(())
@@ -196,7 +196,7 @@ impl Taking {
         &mut self,
         cx: &mut Context<'_>,
         partitions: &mut Partitions,
-        tokens: &mut Tokens,
+        tags: &mut IoTags,
         touched: &mut impl FnMut(PartitionId),
     ) {
         if let Some(result) = self.done.take()
@@ -223,7 +223,7 @@ impl Taking {
                     continue;
                 };
                 job.step = Step::Over;
-                self.doing = Some((tokens.submit(cx.io, Op::CloseFile { file }), now));
+                self.doing = Some((tags.submit(cx.io, Op::CloseFile { file }), now));
                 return;
             };
             match &job.step {
@@ -248,7 +248,7 @@ impl Taking {
                 }
                 _ => {
                     if let Some(op) = job.next(cx) {
-                        self.doing = Some((tokens.submit(cx.io, op), now));
+                        self.doing = Some((tags.submit(cx.io, op), now));
                     }
                 }
             }

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tidelog_io::{
-    BackEnd, Completion, Io, IoOptions, Op, OpenMode, Output, Token, TokenClass, Wait, open_back_end,
+    BackEnd, Completion, Io, IoClass, IoOptions, IoTag, Op, OpenMode, Output, Wait, open_back_end,
 };
 use tidelog_types::{
     EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, RecordHeader,
@@ -220,10 +220,10 @@ fn open(dir: &Path, gib: u64) {
 /// the baseline for an opening that reads all of them. Returns the bytes read.
 fn read_files(io: &mut dyn Io, dir: &Path, depth: usize) -> u64 {
     const READ_BYTES: u64 = 1 << 20;
-    let token = |value| Token { class: TokenClass::Foreground, value };
+    let tag = |value| IoTag { class: IoClass::Foreground, value };
     let mut got: Vec<Completion> = Vec::new();
     let run = |io: &mut dyn Io, op, got: &mut Vec<Completion>| {
-        io.submit(token(0), op);
+        io.submit(tag(0), op);
         while io.poll(Wait::Forever, got) == 0 {}
         got.pop().expect("a completion").result.expect("the operation works")
     };
@@ -246,7 +246,7 @@ fn read_files(io: &mut dyn Io, dir: &Path, depth: usize) -> u64 {
         while next < bytes || flying > 0 {
             while next < bytes && flying < depth {
                 let buffer = io.buffers().take(READ_BYTES as usize);
-                io.submit(token(next), Op::Read { file, offset: next, buffer });
+                io.submit(tag(next), Op::Read { file, offset: next, buffer });
                 next += READ_BYTES;
                 flying += 1;
             }

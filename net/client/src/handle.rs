@@ -28,7 +28,7 @@ use std::thread::JoinHandle;
 use tidelog_cluster::{key_hash, share_of};
 use tidelog_io::{BackEnd, BackEndError, IoOptions, Waker, open_back_end, wait_on_this_thread};
 use tidelog_protocol::tail::From;
-use tidelog_protocol::{Appended, Level, NodeStatus, Read, Reply, Token};
+use tidelog_protocol::{Appended, Level, NodeStatus, Read, ReadToken, Reply};
 use tidelog_types::{
     Address, AppendOptions, Index, NodeId, PartitionId, Position, SessionId, SessionKey, SessionRef, filled,
 };
@@ -456,16 +456,16 @@ impl Client {
     /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
     /// # let address = node.ready().address.expect("it listens");
     /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::{Level, NodeId, PartitionId, Target, Token};
+    /// use tidelog_client::{Level, NodeId, PartitionId, Target, ReadToken};
     /// let at = client.append(PartitionId(0), "two apples").wait()?;
     /// let token = client.token(PartitionId(0), at.position).expect("it has met a node").to_string();
     /// // Later, perhaps in another program, and on any node:
-    /// let level = Level::Session(token.parse::<Token>()?);
+    /// let level = Level::Session(token.parse::<ReadToken>()?);
     /// let read = client.read(PartitionId(0), at.index.., level, Target::Node(NodeId(1))).wait()?;
     /// assert_eq!(read.records[0].payload, "two apples");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn token(&self, partition: PartitionId, at: Position) -> Option<Token> {
+    pub fn token(&self, partition: PartitionId, at: Position) -> Option<ReadToken> {
         let known = self.shared.cluster.get().copied();
         let cluster = known.or_else(|| {
             self.shared
@@ -473,7 +473,7 @@ impl Client {
                 .flatten()
                 .map(|cluster| *self.shared.cluster.get_or_init(|| cluster))
         });
-        cluster.map(|cluster| Token::new(cluster, partition, at))
+        cluster.map(|cluster| ReadToken::new(cluster, partition, at))
     }
 
     /// A queue for many requests of one thread or task: they leave in batches, and their results come back in

@@ -79,9 +79,9 @@ pub use tidelog_metadata::{
 };
 pub use tidelog_protocol::tail::{From, TailError, Tailed};
 pub use tidelog_protocol::{
-    Appended, BusyReason, DamageStatus, InvalidReason, Level, NoToken, NodeStatus, Outcome, PartitionStatus,
-    Read, Record, Records, Reply, Request, RequestError, Token, TransferReason, UnavailableReason, Until,
-    WaitPolicy, WaitStatus,
+    Appended, BusyReason, DamageStatus, InvalidReadToken, InvalidReason, Level, NodeStatus, Outcome,
+    PartitionStatus, Read, ReadToken, Record, Records, Reply, Request, RequestError, TransferReason,
+    UnavailableReason, Until, WaitPolicy, WaitStatus,
 };
 pub use tidelog_types::{
     Address, AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs,

@@ -15,7 +15,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 use tidelog_connection::{Key, Slab};
-use tidelog_io::{Completion, Io, TokenClass, Wait, Waker};
+use tidelog_io::{Completion, Io, IoClass, Wait, Waker};
 use tidelog_protocol::Reply;
 use tidelog_types::{Address, Monotonic, NodeId};
 
@@ -159,7 +159,7 @@ impl Worker {
     pub(crate) fn receive(&mut self, wait: Wait) {
         self.io.poll(wait, &mut self.completions);
         for completion in self.completions.drain(..) {
-            if completion.token.class == TokenClass::Net {
+            if completion.tag.class == IoClass::Net {
                 self.core.complete(self.io.as_mut(), completion);
             }
         }

@@ -43,5 +43,5 @@ pub use back_off::jittered;
 pub use byte_layer::ByteLayer;
 pub use gather::Gather;
 pub use inbound::{GROWTH, Inbound};
-pub use pipe::{NetOp, Pipe, SEND_BYTES_MAX, SEND_PIECES_MAX, close_stray, of_token, token};
+pub use pipe::{NetOp, Pipe, SEND_BYTES_MAX, SEND_PIECES_MAX, close_stray, io_tag, of_tag};
 pub use slab::{KEY_BITS, Key, KeyMap, Slab};

@@ -5,7 +5,7 @@
 
 use crate::{ByteLayer, Inbound, KEY_BITS, Key};
 use bytes::Bytes;
-use tidelog_io::{AlignedBuf, Completion, ConnId, Io, IoError, IoErrorKind, Op, Output, Token};
+use tidelog_io::{AlignedBuf, Completion, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output};
 use tidelog_types::Monotonic;
 
 /// Most bytes of one send, unless a single frame is larger. An urgent message waits for no more than this.
@@ -32,13 +32,13 @@ pub enum NetOp {
 }
 
 /// Returns the I/O token for operation `op` on the slab entry `key`.
-pub fn token(op: NetOp, key: Key) -> Token {
-    Token::net((op as u64) << KEY_BITS | key.0)
+pub fn io_tag(op: NetOp, key: Key) -> IoTag {
+    IoTag::net((op as u64) << KEY_BITS | key.0)
 }
 
 /// Splits a token into its operation and key. Returns `None` if it is not a network operation.
-pub fn of_token(token: Token) -> Option<(NetOp, Key)> {
-    let op = match token.value >> KEY_BITS {
+pub fn of_tag(tag: IoTag) -> Option<(NetOp, Key)> {
+    let op = match tag.value >> KEY_BITS {
         1 => NetOp::Recv,
         2 => NetOp::Send,
         3 => NetOp::Close,
@@ -47,12 +47,12 @@ pub fn of_token(token: Token) -> Option<(NetOp, Key)> {
         6 => NetOp::Forget,
         _ => return None,
     };
-    Some((op, Key(token.value & ((1 << KEY_BITS) - 1))))
+    Some((op, Key(tag.value & ((1 << KEY_BITS) - 1))))
 }
 
 /// Closes a connection that has no pipe.
 pub fn close_stray(io: &mut dyn Io, conn: ConnId) {
-    io.submit(token(NetOp::Forget, Key(0)), Op::Close { conn });
+    io.submit(io_tag(NetOp::Forget, Key(0)), Op::Close { conn });
 }
 
 /// A connection.
@@ -155,7 +155,7 @@ impl Pipe {
             (layered.lent, filled) = (Some(std::mem::replace(&mut buffer, own)), 0);
         }
         self.receiving = true;
-        io.submit(token(NetOp::Recv, self.key), Op::Recv { conn: self.conn, buffer, filled });
+        io.submit(io_tag(NetOp::Recv, self.key), Op::Recv { conn: self.conn, buffer, filled });
     }
 
     /// Sends frames.
@@ -170,7 +170,7 @@ impl Pipe {
         self.sending = true;
         self.last_sent = io.clock().now;
         match &mut self.layered {
-            None => io.submit(token(NetOp::Send, self.key), Op::Send { conn: self.conn, data }),
+            None => io.submit(io_tag(NetOp::Send, self.key), Op::Send { conn: self.conn, data }),
             Some(layered) => {
                 layered.waiting = data;
                 self.send_layered(io);
@@ -188,7 +188,7 @@ impl Pipe {
         let data = layered.layer.encode(frames);
         if !data.is_empty() {
             layered.writing = true;
-            io.submit(token(NetOp::Send, self.key), Op::Send { conn: self.conn, data });
+            io.submit(io_tag(NetOp::Send, self.key), Op::Send { conn: self.conn, data });
         }
     }
 
@@ -197,7 +197,7 @@ impl Pipe {
         if !self.closing {
             self.closing = true;
             self.inbound.discard();
-            io.submit(token(NetOp::Close, self.key), Op::Close { conn: self.conn });
+            io.submit(io_tag(NetOp::Close, self.key), Op::Close { conn: self.conn });
         }
     }
 

@@ -26,7 +26,7 @@ use tidelog::internal::transport::{
     Event, Expelled, Introduced, Learned, NotFound, PeerMessage, PeerShard, Queue, ShardHeartbeat, owner,
     share_partition,
 };
-use tidelog_connection::{Key, KeyMap, NetOp, close_stray, token};
+use tidelog_connection::{Key, KeyMap, NetOp, close_stray, io_tag};
 use tidelog_io::{Io, IoError, IoErrorKind, Op, Output};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, ShardId};
 
@@ -450,7 +450,7 @@ impl PeerNetwork {
         {
             self.attempts += 1;
             self.dials.insert(self.attempts, at);
-            io.submit(token(NetOp::Connect, Key(self.attempts)), Op::Connect { address });
+            io.submit(io_tag(NetOp::Connect, Key(self.attempts)), Op::Connect { address });
         }
     }
 
@@ -864,7 +864,7 @@ impl PeerNetwork {
     fn search(&mut self, io: &mut dyn Io, search: Search, address: Address) {
         self.attempts += 1;
         self.searches.begin(self.attempts, search, address.clone());
-        io.submit(token(NetOp::Connect, Key(self.attempts)), Op::Connect { address });
+        io.submit(io_tag(NetOp::Connect, Key(self.attempts)), Op::Connect { address });
     }
 
     /// Looks for a node that is to be admitted.

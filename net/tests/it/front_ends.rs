@@ -29,7 +29,7 @@ impl FrontEnd for OneAppend {
     }
 
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<Event>) {
-        let (class, number) = (self.class.unwrap(), TagClass::number(completion.token.value));
+        let (class, number) = (self.class.unwrap(), TagClass::number(completion.tag.value));
         match completion.result.unwrap() {
             Output::Connected { conn, .. } => {
                 self.conns.insert(number, conn);

@@ -4,7 +4,7 @@ use crate::common::strangers::client_hello;
 use crate::common::{Cluster, HEARTBEAT, SECOND, append, heartbeat, hello};
 use bytes::Bytes;
 use std::sync::Arc;
-use tidelog_connection::{ByteLayer, Inbound, Key, NetOp, Pipe, of_token, token};
+use tidelog_connection::{ByteLayer, Inbound, Key, NetOp, Pipe, io_tag, of_tag};
 use tidelog_io::{Io, IoError, Op, Output, Wait};
 use tidelog_net::internal::wire::FrameKind;
 use tidelog_net::internal::{LayerFactory, NetOptions};
@@ -140,7 +140,7 @@ fn cluster(seed: u64, secrets: &[u8]) -> Cluster {
 fn greet(cluster: &mut Cluster, layer: Toy) -> Result<Option<(FrameKind, String)>, IoError> {
     const CLIENT: u64 = 8;
     let (mut io, mut layer, mut pipe) = (cluster.world.node(CLIENT), Some(layer), None::<Pipe>);
-    io.submit(token(NetOp::Connect, Key(0)), Op::Connect { address: cluster.address(1).into() });
+    io.submit(io_tag(NetOp::Connect, Key(0)), Op::Connect { address: cluster.address(1).into() });
     let (end, mut own_sends) = (cluster.world.now() + SECOND, 0);
     loop {
         let mut completions = Vec::new();
@@ -159,7 +159,7 @@ fn greet(cluster: &mut Cluster, layer: Toy) -> Result<Option<(FrameKind, String)
                 assert_eq!(pipe.peer_name(), None);
                 continue;
             };
-            if of_token(completion.token) == Some((NetOp::Send, Key(0))) {
+            if of_tag(completion.tag) == Some((NetOp::Send, Key(0))) {
                 own_sends += u32::from(pipe.sent(&mut io, completion)?);
                 assert!(own_sends <= 1, "the owner hears only of its own send");
                 assert_eq!(pipe.is_sending(), own_sends == 0);

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::Level as Own;
 use tidelog_client::{
-    ClientError, ClientRequest, From, InvalidReason, Level, Request, RequestError, Tailed, Target, Token,
+    ClientError, ClientRequest, From, InvalidReason, Level, ReadToken, Request, RequestError, Tailed, Target,
     Until, WaitPolicy,
 };
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
@@ -69,9 +69,9 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
             assert_eq!(read.unwrap().records[0].index, at.index);
         }
         let wrong = [
-            Token { cluster: !token.cluster, ..token },
-            Token { partition: PartitionId(7), ..token },
-            Token { position: Position::new(at.index, Generation(77)), ..token },
+            ReadToken { cluster: !token.cluster, ..token },
+            ReadToken { partition: PartitionId(7), ..token },
+            ReadToken { position: Position::new(at.index, Generation(77)), ..token },
         ];
         for token in wrong {
             let refused = read(Level::Session(token), 1 + round % 3).wait().unwrap_err();

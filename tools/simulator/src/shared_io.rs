@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
-use tidelog_io::{BufferPool, Completion, ConnId, Io, Op, Token, TokenClass, Wait, Waker};
+use tidelog_io::{BufferPool, Completion, ConnId, Io, IoClass, IoTag, Op, Wait, Waker};
 use tidelog_sim::SimIo;
 use tidelog_types::{Clock, Monotonic};
 
@@ -15,7 +15,7 @@ use tidelog_types::{Clock, Monotonic};
 struct Hub {
     io: SimIo,
     /// The shard and original token of each operation in flight of shards other than 0, by its token in the world.
-    renamed: BTreeMap<Token, (u32, Token)>,
+    renamed: BTreeMap<IoTag, (u32, IoTag)>,
     names: u64,
     /// Completions that a shard has not polled yet.
     ready: BTreeMap<u32, VecDeque<Completion>>,
@@ -58,8 +58,8 @@ impl Hub {
     fn poll(&mut self, wait: Wait) {
         self.io.poll(wait, &mut self.out);
         for mut completion in self.out.drain(..) {
-            let (shard, token) = self.renamed.remove(&completion.token).unwrap_or((0, completion.token));
-            completion.token = token;
+            let (shard, tag) = self.renamed.remove(&completion.tag).unwrap_or((0, completion.tag));
+            completion.tag = tag;
             self.ready.entry(shard).or_default().push_back(completion);
         }
     }
@@ -74,14 +74,14 @@ impl Hub {
 }
 
 impl Io for SharedIo {
-    fn submit(&mut self, token: Token, op: Op) {
+    fn submit(&mut self, tag: IoTag, op: Op) {
         let mut hub = self.hub.borrow_mut();
         let name = match self.shard {
-            0 => token,
+            0 => tag,
             shard => {
                 hub.names += 1;
-                let name = Token { class: TokenClass::Other, value: hub.names };
-                hub.renamed.insert(name, (shard, token));
+                let name = IoTag { class: IoClass::Other, value: hub.names };
+                hub.renamed.insert(name, (shard, tag));
                 name
             }
         };

@@ -15,16 +15,14 @@ use tidelog::internal::transport::{
     ClientRef, Event, PeerBody, PeerMessage, PeerShard, Queue, ShardHeartbeat, Transport,
 };
 use tidelog_consensus::{Asserting, Free, Message};
-use tidelog_io::{
-    BufferPool, Completion, ConnId, FileId, Io, IoErrorKind, Op, Token, TokenClass, Wait, Waker,
-};
+use tidelog_io::{BufferPool, Completion, ConnId, FileId, Io, IoClass, IoErrorKind, IoTag, Op, Wait, Waker};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
 /// An `Io` wrapper that tracks operations in flight and failures of batches.
 #[derive(Debug)]
 pub(crate) struct TapIo {
     inner: SharedIo,
-    in_flight: BTreeMap<Token, InFlight>,
+    in_flight: BTreeMap<IoTag, InFlight>,
     bytes_in_flight: u64,
     /// Files that batches were written to.
     logs: BTreeSet<FileId>,
@@ -93,11 +91,11 @@ impl TapIo {
         std::mem::take(&mut self.released)
     }
 
-    fn note(&mut self, token: Token, op: &Op) {
+    fn note(&mut self, tag: IoTag, op: &Op) {
         if let Op::Rename { from: path, .. } | Op::Remove { path } = op {
             self.released.extend(platter::segment_base(&path.to_string_lossy()));
         }
-        let of_wal = token.class == TokenClass::Wal;
+        let of_wal = tag.class == IoClass::Wal;
         let (bytes, batch) = match op {
             Op::Write { file, data, .. } | Op::WriteDurable { file, data, .. } => {
                 let batch = of_wal && data.first().is_some_and(|piece| piece.starts_with(b"TLba"));
@@ -113,22 +111,22 @@ impl TapIo {
         };
         self.bytes_in_flight += bytes;
         let reads = matches!(op, Op::Read { .. });
-        if let Some(old) = self.in_flight.insert(token, InFlight { bytes, batch, reads }) {
+        if let Some(old) = self.in_flight.insert(tag, InFlight { bytes, batch, reads }) {
             self.bytes_in_flight -= old.bytes;
         }
     }
 }
 
 impl Io for TapIo {
-    fn submit(&mut self, token: Token, op: Op) {
-        self.note(token, &op);
-        self.inner.submit(token, op);
+    fn submit(&mut self, tag: IoTag, op: Op) {
+        self.note(tag, &op);
+        self.inner.submit(tag, op);
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
         let count = self.inner.poll(wait, &mut self.out);
         for completion in &self.out {
-            if let Some(op) = self.in_flight.remove(&completion.token) {
+            if let Some(op) = self.in_flight.remove(&completion.tag) {
                 self.bytes_in_flight -= op.bytes;
                 let Err(error) = &completion.result else { continue };
                 if op.batch {

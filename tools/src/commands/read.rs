@@ -9,7 +9,7 @@ use base64::Engine as _;
 use serde::Serialize;
 use std::io::Write;
 use std::time::Duration;
-use tidelog::internal::request::{Level as EngineLevel, Record, Reply, RequestError, Token, WaitPolicy};
+use tidelog::internal::request::{Level as EngineLevel, ReadToken, Record, Reply, RequestError, WaitPolicy};
 use tidelog_net::{Client, ClientError, ClientRequest, Target};
 use tidelog_types::{Index, NodeId, PartitionId};
 
@@ -56,7 +56,7 @@ pub(crate) struct Args {
     pub(crate) max_staleness: Option<Duration>,
     /// Token of an acknowledged record, as `tidelog append --output json` prints it. For --level session
     #[arg(long, value_name = "T")]
-    pub(crate) token: Option<Token>,
+    pub(crate) token: Option<ReadToken>,
     /// Read from the node with this id
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) node: Option<u64>,

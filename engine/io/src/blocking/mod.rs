@@ -16,7 +16,7 @@ use crate::waking::Bell;
 use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoOptions, Op, Output, SyncMode,
 };
-use crate::{Token, Wait, Waker};
+use crate::{IoTag, Wait, Waker};
 use core::time::Duration;
 use files::File;
 use sockets::{Conn, Listener, Poller};
@@ -88,8 +88,8 @@ impl BlockingIo {
         &self.capabilities
     }
 
-    fn finish(&mut self, token: Token, result: Result<Output, IoError>) {
-        self.ready.push(Completion { token, result });
+    fn finish(&mut self, tag: IoTag, result: Result<Output, IoError>) {
+        self.ready.push(Completion { tag, result });
     }
 
     /// Advances the operations that wait for host name resolution.
@@ -100,11 +100,11 @@ impl BlockingIo {
             if next.is_empty() {
                 return;
             }
-            next.into_iter().for_each(|(token, op)| self.submit(token, op));
+            next.into_iter().for_each(|(tag, op)| self.submit(tag, op));
         }
     }
 
-    fn begin(&mut self, token: Token, op: Op) -> Result<(), IoError> {
+    fn begin(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         match op {
             Op::Listen { .. }
             | Op::Accept { .. }
@@ -112,10 +112,10 @@ impl BlockingIo {
             | Op::Send { .. }
             | Op::Recv { .. }
             | Op::Close { .. }
-            | Op::CloseListener { .. } => self.begin_socket(token, op),
+            | Op::CloseListener { .. } => self.begin_socket(tag, op),
             file => {
                 let output = self.run_file(file)?;
-                self.finish(token, Ok(output));
+                self.finish(tag, Ok(output));
                 Ok(())
             }
         }
@@ -123,9 +123,9 @@ impl BlockingIo {
 }
 
 impl Io for BlockingIo {
-    fn submit(&mut self, token: Token, op: Op) {
-        if let Err(error) = self.begin(token, op) {
-            self.finish(token, Err(error));
+    fn submit(&mut self, tag: IoTag, op: Op) {
+        if let Err(error) = self.begin(tag, op) {
+            self.finish(tag, Err(error));
         }
     }
 

@@ -8,7 +8,7 @@ use crate::sys::{
     self, Errno, RawAddress, cancelled, check, misuse, pending_error, socket_error, uninterrupted,
 };
 use crate::waking::Bell;
-use crate::{AlignedBuf, ConnId, IoError, IoOptions, ListenerId, Op, Output, PIECES_MAX, Token};
+use crate::{AlignedBuf, ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -86,9 +86,9 @@ impl Poller {
 pub(super) struct Conn {
     fd: OwnedFd,
     peer: SocketAddr,
-    connect: Option<Token>,
-    send: Option<(Token, Vec<Bytes>, usize)>,
-    receive: Option<(Token, AlignedBuf, usize)>,
+    connect: Option<IoTag>,
+    send: Option<(IoTag, Vec<Bytes>, usize)>,
+    receive: Option<(IoTag, AlignedBuf, usize)>,
     /// The last known readiness. It may be optimistic.
     writable: bool,
     readable: bool,
@@ -100,15 +100,15 @@ pub(super) struct Conn {
 pub(super) struct Listener {
     fd: OwnedFd,
     address: SocketAddr,
-    accepts: VecDeque<Token>,
+    accepts: VecDeque<IoTag>,
     hopeful: bool,
 }
 
 impl BlockingIo {
-    pub(super) fn begin_socket(&mut self, token: Token, op: Op) -> Result<(), IoError> {
+    pub(super) fn begin_socket(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         match op {
             Op::Listen { address } => {
-                let Some(address) = self.resolver.socket(token, true, address, || self.bell.waker())? else {
+                let Some(address) = self.resolver.socket(tag, true, address, || self.bell.waker())? else {
                     return Ok(());
                 };
                 let refuse = |errno| socket_error(errno, "listen", address);
@@ -126,7 +126,7 @@ impl BlockingIo {
                     self.listeners.remove(id);
                     return Err(refuse(errno));
                 }
-                self.finish(token, Ok(Output::Listening { listener: ListenerId(id), address }));
+                self.finish(tag, Ok(Output::Listening { listener: ListenerId(id), address }));
             }
             Op::Accept { listener: ListenerId(id) } => {
                 self.check_dials("accept", format_args!("listener {id}"))?;
@@ -134,13 +134,13 @@ impl BlockingIo {
                     .listeners
                     .get_mut(id)
                     .ok_or_else(|| misuse("accept", format_args!("listener {id}"), "not open"))?;
-                listener.accepts.push_back(token);
+                listener.accepts.push_back(tag);
                 self.dials += 1;
                 self.hope_for_listener(id);
             }
             Op::Connect { address } => {
-                if let Some(address) = self.resolver.socket(token, false, address, || self.bell.waker())? {
-                    self.connect(token, address)?;
+                if let Some(address) = self.resolver.socket(tag, false, address, || self.bell.waker())? {
+                    self.connect(tag, address)?;
                 }
             }
             Op::Send { conn: ConnId(id), data } => {
@@ -149,10 +149,10 @@ impl BlockingIo {
                     return Err(misuse("send", conn.peer, "a send is in flight"));
                 }
                 if data.iter().all(|piece| piece.is_empty()) {
-                    self.finish(token, Ok(Output::Done));
+                    self.finish(tag, Ok(Output::Done));
                     return Ok(());
                 }
-                conn.send = Some((token, data, 0));
+                conn.send = Some((tag, data, 0));
                 self.hope_for_conn(id);
             }
             Op::Recv { conn: ConnId(id), buffer, filled } => {
@@ -163,7 +163,7 @@ impl BlockingIo {
                 if filled >= buffer.len() {
                     return Err(misuse("receive", conn.peer, "there is no room in the buffer"));
                 }
-                conn.receive = Some((token, buffer, filled));
+                conn.receive = Some((tag, buffer, filled));
                 self.hope_for_conn(id);
             }
             Op::Close { conn: ConnId(id) } => {
@@ -171,14 +171,14 @@ impl BlockingIo {
                 if let Some(conn) = self.conns.remove(id) {
                     sys::shut_down(conn.fd.as_raw_fd());
                     let peer = conn.peer;
-                    if let Some((token, ..)) = conn.send {
-                        self.finish(token, Err(cancelled("send", peer)));
+                    if let Some((tag, ..)) = conn.send {
+                        self.finish(tag, Err(cancelled("send", peer)));
                     }
-                    if let Some((token, ..)) = conn.receive {
-                        self.finish(token, Err(cancelled("receive", peer)));
+                    if let Some((tag, ..)) = conn.receive {
+                        self.finish(tag, Err(cancelled("receive", peer)));
                     }
                 }
-                self.finish(token, Ok(Output::Done));
+                self.finish(tag, Ok(Output::Done));
             }
             Op::CloseListener { listener: ListenerId(id) } => {
                 let listener = self
@@ -186,10 +186,10 @@ impl BlockingIo {
                     .remove(id)
                     .ok_or_else(|| misuse("close", format_args!("listener {id}"), "not open"))?;
                 self.dials -= listener.accepts.len();
-                for token in listener.accepts {
-                    self.finish(token, Err(cancelled("accept", listener.address)));
+                for tag in listener.accepts {
+                    self.finish(tag, Err(cancelled("accept", listener.address)));
                 }
-                self.finish(token, Ok(Output::Done));
+                self.finish(tag, Ok(Output::Done));
             }
             _ => unreachable!("`begin` sorts the operations"),
         }
@@ -216,7 +216,7 @@ impl BlockingIo {
         made.is_some_and(|conn| sys::is_abandoned(conn.fd.as_raw_fd()))
     }
 
-    fn connect(&mut self, token: Token, address: SocketAddr) -> Result<(), IoError> {
+    fn connect(&mut self, tag: IoTag, address: SocketAddr) -> Result<(), IoError> {
         self.check_dials("connect", address)?;
         let refuse = |errno| socket_error(errno, "connect", address);
         let fd = sys::dialling_socket(address, libc::SOCK_NONBLOCK).map_err(refuse)?;
@@ -227,7 +227,7 @@ impl BlockingIo {
             Err(errno) => return Err(refuse(errno)),
         }
         // An edge reports the connect's outcome, even if the connect has already finished.
-        self.add_conn("connect", fd, address, Some(token))?;
+        self.add_conn("connect", fd, address, Some(tag))?;
         self.dials += 1;
         Ok(())
     }
@@ -237,7 +237,7 @@ impl BlockingIo {
         operation: &'static str,
         fd: OwnedFd,
         peer: SocketAddr,
-        connect: Option<Token>,
+        connect: Option<IoTag>,
     ) -> Result<ConnId, IoError> {
         let raw = fd.as_raw_fd();
         let made = connect.is_none();
@@ -318,7 +318,7 @@ impl BlockingIo {
         while let Some(listener) = self.listeners.get_mut(id) {
             listener.hopeful = false;
             let (address, raw) = (listener.address, listener.fd.as_raw_fd());
-            let Some(token) = listener.accepts.front().copied() else { return };
+            let Some(tag) = listener.accepts.front().copied() else { return };
             let accepted = uninterrupted(|| {
                 let flags = libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
                 // SAFETY: the peer's address is not asked for; no memory is passed.
@@ -341,7 +341,7 @@ impl BlockingIo {
                 listener.accepts.pop_front();
             }
             self.dials -= 1;
-            self.finish(token, outcome);
+            self.finish(tag, outcome);
         }
     }
 
@@ -349,7 +349,7 @@ impl BlockingIo {
         let Some(conn) = self.conns.get_mut(id) else { return };
         conn.hopeful = false;
         let peer = conn.peer;
-        if let Some(token) = conn.connect {
+        if let Some(tag) = conn.connect {
             if !conn.writable {
                 return;
             }
@@ -363,22 +363,22 @@ impl BlockingIo {
             if outcome.is_err() {
                 self.conns.remove(id);
             }
-            return self.finish(token, outcome);
+            return self.finish(tag, outcome);
         }
         if let Some(result) = conn.try_send()
-            && let Some((token, ..)) = conn.send.take()
+            && let Some((tag, ..)) = conn.send.take()
         {
             let result = result.map(|()| Output::Done).map_err(|errno| socket_error(errno, "send", peer));
-            self.finish(token, result);
+            self.finish(tag, result);
         }
         let Some(conn) = self.conns.get_mut(id) else { return };
         if let Some(result) = conn.try_receive()
-            && let Some((token, buffer, _)) = conn.receive.take()
+            && let Some((tag, buffer, _)) = conn.receive.take()
         {
             let result = result
                 .map(|bytes| Output::Received { buffer, bytes })
                 .map_err(|errno| socket_error(errno, "receive", peer));
-            self.finish(token, result);
+            self.finish(tag, result);
         }
     }
 }

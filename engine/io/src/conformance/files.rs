@@ -272,7 +272,7 @@ fn many_writes_at_once(b: &mut Bench) {
     let file = b.create("file");
     let zeros = b.pages(COUNT, 0);
     b.write(file, 0, vec![zeros]);
-    let mut tokens = Vec::new();
+    let mut tags = Vec::new();
     for page in 0..COUNT {
         let data = vec![b.pages(1, page as u64 + 1)];
         let offset = (page * PAGE_BYTES) as u64;
@@ -281,10 +281,10 @@ fn many_writes_at_once(b: &mut Bench) {
         } else {
             Op::Write { file, offset, data }
         };
-        tokens.push(b.submit(op));
+        tags.push(b.submit(op));
     }
-    for token in tokens {
-        b.wait_ok(token);
+    for tag in tags {
+        b.wait_ok(tag);
     }
     b.ok(Op::Sync { file });
     let (got, _) = b.read(file, 0, COUNT * PAGE_BYTES);

@@ -5,8 +5,8 @@
 //! clock. No check depends on real time, except for the deadlines of [`Wait::Until`].
 
 use crate::{
-    AlignedBuf, Completion, ConnId, FileId, Io, IoError, IoErrorKind, ListenerId, Op, OpenMode, Output,
-    Token, TokenClass, Wait,
+    AlignedBuf, Completion, ConnId, FileId, Io, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op,
+    OpenMode, Output, Wait,
 };
 use bytes::Bytes;
 use core::time::Duration;
@@ -77,8 +77,8 @@ struct Bench {
     name: &'static str,
     setup: Setup,
     next: u64,
-    waiting: BTreeSet<Token>,
-    done: BTreeMap<Token, Result<Output, IoError>>,
+    waiting: BTreeSet<IoTag>,
+    done: BTreeMap<IoTag, Result<Output, IoError>>,
 }
 
 impl Bench {
@@ -102,12 +102,12 @@ impl Bench {
         self.setup.listen.expect("socket checks run only with an address")
     }
 
-    fn submit(&mut self, op: Op) -> Token {
-        let token = Token { class: TokenClass::Other, value: self.next };
+    fn submit(&mut self, op: Op) -> IoTag {
+        let tag = IoTag { class: IoClass::Other, value: self.next };
         self.next += 1;
-        self.waiting.insert(token);
-        self.setup.io.submit(token, op);
-        token
+        self.waiting.insert(tag);
+        self.setup.io.submit(tag, op);
+        tag
     }
 
     /// Polls once and records the completions.
@@ -116,30 +116,30 @@ impl Bench {
         let count = self.setup.io.poll(wait, &mut got);
         demand!(self, count == got.len(), "poll returns how many completions it appended");
         for completion in got {
-            if !self.waiting.remove(&completion.token) {
-                self.fail(format!("{:?} completed twice, or was never submitted", completion.token));
+            if !self.waiting.remove(&completion.tag) {
+                self.fail(format!("{:?} completed twice, or was never submitted", completion.tag));
             }
-            self.done.insert(completion.token, completion.result);
+            self.done.insert(completion.tag, completion.result);
         }
         count
     }
 
-    fn wait(&mut self, token: Token) -> Result<Output, IoError> {
+    fn wait(&mut self, tag: IoTag) -> Result<Output, IoError> {
         let deadline = self.setup.io.clock().now.after(PATIENCE);
         loop {
-            if let Some(result) = self.done.remove(&token) {
+            if let Some(result) = self.done.remove(&tag) {
                 return result;
             }
             if self.setup.io.clock().now >= deadline {
-                self.fail(format!("{token:?} did not complete within {PATIENCE:?}"));
+                self.fail(format!("{tag:?} did not complete within {PATIENCE:?}"));
             }
             self.poll(Wait::Until(deadline));
         }
     }
 
     #[track_caller]
-    fn wait_ok(&mut self, token: Token) -> Output {
-        match self.wait(token) {
+    fn wait_ok(&mut self, tag: IoTag) -> Output {
+        match self.wait(tag) {
             Ok(output) => output,
             Err(error) => self.fail(error),
         }
@@ -147,15 +147,15 @@ impl Bench {
 
     #[track_caller]
     fn ok(&mut self, op: Op) -> Output {
-        let token = self.submit(op);
-        self.wait_ok(token)
+        let tag = self.submit(op);
+        self.wait_ok(tag)
     }
 
     #[track_caller]
     fn error(&mut self, op: Op) -> IoError {
         let said = format!("{op:?}");
-        let token = self.submit(op);
-        match self.wait(token) {
+        let tag = self.submit(op);
+        match self.wait(tag) {
             Ok(output) => self.fail(format!("should fail: {said:.200}, gave {output:?}")),
             Err(error) => error,
         }
@@ -232,8 +232,8 @@ impl Bench {
     }
 
     #[track_caller]
-    fn connected(&mut self, token: Token) -> ConnId {
-        match self.wait_ok(token) {
+    fn connected(&mut self, tag: IoTag) -> ConnId {
+        match self.wait_ok(tag) {
             Output::Connected { conn, .. } => conn,
             other => self.fail(format!("a connection gave {other:?}")),
         }
@@ -244,8 +244,8 @@ impl Bench {
     fn receive(&mut self, conn: ConnId, bytes_max: usize) -> Vec<u8> {
         let mut buffer = self.setup.io.buffers().take(bytes_max);
         buffer.truncate(bytes_max);
-        let token = self.submit(Op::Recv { conn, buffer, filled: 0 });
-        match self.wait_ok(token) {
+        let tag = self.submit(Op::Recv { conn, buffer, filled: 0 });
+        match self.wait_ok(tag) {
             Output::Received { buffer, bytes } => {
                 demand!(self, bytes <= bytes_max, "no more is received than there is room for");
                 buffer[..bytes].to_vec()
@@ -267,9 +267,9 @@ impl Bench {
 
     /// Verifies that every operation completes, and that none completes twice.
     fn finish(mut self) {
-        let left: Vec<Token> = self.waiting.iter().copied().collect();
-        for token in left {
-            let _outcome = self.wait(token);
+        let left: Vec<IoTag> = self.waiting.iter().copied().collect();
+        for tag in left {
+            let _outcome = self.wait(tag);
         }
         let deadline = self.setup.io.clock().now.after(Duration::from_millis(2));
         while self.setup.io.clock().now < deadline {

@@ -158,8 +158,8 @@ fn send_to_closed_peer(b: &mut Bench) {
     // The first sends may still succeed, but one soon fails.
     let mut failed = None;
     for _ in 0..1000 {
-        let token = b.submit(Op::Send { conn: near, data: vec![Bytes::from_static(&[7; 4096])] });
-        if let Err(error) = b.wait(token) {
+        let tag = b.submit(Op::Send { conn: near, data: vec![Bytes::from_static(&[7; 4096])] });
+        if let Err(error) = b.wait(tag) {
             failed = Some(error.kind);
             break;
         }
@@ -232,18 +232,18 @@ fn several_connections(b: &mut Bench) {
     for _ in 0..8 {
         ends.push(b.connect(listener, address));
     }
-    let mut tokens = Vec::new();
+    let mut tags = Vec::new();
     for (i, (near, far)) in ends.iter().enumerate() {
         let word = Bytes::from(vec![i as u8; 100]);
-        tokens.push(b.submit(Op::Send { conn: *near, data: vec![word.clone()] }));
-        tokens.push(b.submit(Op::Send { conn: *far, data: vec![word] }));
+        tags.push(b.submit(Op::Send { conn: *near, data: vec![word.clone()] }));
+        tags.push(b.submit(Op::Send { conn: *far, data: vec![word] }));
     }
     for (i, (near, far)) in ends.iter().enumerate() {
         demand!(b, b.receive_exactly(*far, 100) == vec![i as u8; 100], "no connection gets another's bytes");
         demand!(b, b.receive_exactly(*near, 100) == vec![i as u8; 100], "in either direction");
     }
-    for token in tokens {
-        b.wait_ok(token);
+    for tag in tags {
+        b.wait_ok(tag);
     }
     for (near, far) in ends {
         b.ok(Op::Close { conn: far });

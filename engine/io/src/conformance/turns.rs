@@ -1,7 +1,7 @@
 //! Checks of time, tokens, randomness and wake-ups.
 
 use super::{Bench, Check};
-use crate::{Op, Token, Wait};
+use crate::{IoTag, Op, Wait};
 use core::time::Duration;
 use std::collections::BTreeSet;
 use tidelog_types::limits::PAGE_BYTES;
@@ -10,7 +10,7 @@ pub(super) const CHECKS: &[Check] = &[
     ("time: stands still between polls", time_stands_still),
     ("time: deadlines are kept", deadlines),
     ("time: a poll without waiting returns", poll_without_waiting),
-    ("tokens: come back as they went", tokens),
+    ("tokens: come back as they went", tags),
     ("random: differs", random_differs),
     ("waker: a wake before the wait is not lost", wake_before_wait),
     ("waker: wakes a sleeper", wake_during_wait),
@@ -20,11 +20,11 @@ fn time_stands_still(b: &mut Bench) {
     b.poll(Wait::No);
     let before = b.setup.io.clock();
     let path = b.path("sub");
-    let token = b.submit(Op::CreateDir { path });
+    let tag = b.submit(Op::CreateDir { path });
     let data = b.pages(256, 1);
     demand!(b, data.len() == 256 * PAGE_BYTES, "some work");
     demand!(b, b.setup.io.clock() == before, "time only moves on in poll");
-    b.wait_ok(token);
+    b.wait_ok(tag);
     demand!(b, b.setup.io.clock().now >= before.now, "and never goes back");
 }
 
@@ -55,12 +55,12 @@ fn deadlines(b: &mut Bench) {
     // a completion comes before a late deadline
     let far = b.setup.io.clock().now.after(Duration::from_secs(3600));
     let path = b.path("sub");
-    let token = b.submit(Op::CreateDir { path });
-    while !b.done.contains_key(&token) {
+    let tag = b.submit(Op::CreateDir { path });
+    while !b.done.contains_key(&tag) {
         b.poll(Wait::Until(far));
     }
     demand!(b, b.setup.io.clock().now < far, "completions end a wait");
-    b.wait_ok(token);
+    b.wait_ok(tag);
 }
 
 fn poll_without_waiting(b: &mut Bench) {
@@ -71,15 +71,15 @@ fn poll_without_waiting(b: &mut Bench) {
     demand!(b, b.setup.io.clock().now >= before, "time does not go back");
 }
 
-fn tokens(b: &mut Bench) {
-    let sent = [Token::wal(0), Token::net(1), Token::engine((1 << 56) - 1)];
-    for token in sent {
-        b.waiting.insert(token);
+fn tags(b: &mut Bench) {
+    let sent = [IoTag::wal(0), IoTag::net(1), IoTag::engine((1 << 56) - 1)];
+    for tag in sent {
+        b.waiting.insert(tag);
         let path = b.path("sub");
-        b.setup.io.submit(token, Op::CreateDir { path });
+        b.setup.io.submit(tag, Op::CreateDir { path });
     }
-    for token in sent {
-        b.wait_ok(token);
+    for tag in sent {
+        b.wait_ok(tag);
     }
 }
 

@@ -6,7 +6,7 @@ use super::{Ring, UringIo};
 use crate::alignment::{ReadOn, check_read, check_write, read_on};
 use crate::sys::{self, c_path, file_error, misuse};
 use crate::table::place;
-use crate::{FileId, IoError, IoErrorKind, IoOptions, Op, OpenMode, Output, SyncMode, Token};
+use crate::{FileId, IoError, IoErrorKind, IoOptions, IoTag, Op, OpenMode, Output, SyncMode};
 use bytes::Bytes;
 use io_uring::squeue::Flags;
 use io_uring::types::{Fd, FsyncFlags};
@@ -24,11 +24,11 @@ pub(super) struct File {
     pub(super) path: PathBuf,
     /// Operations in flight or queued. Closing waits for them.
     pending: u32,
-    closing: Option<Token>,
+    closing: Option<IoTag>,
 }
 
 impl UringIo {
-    pub(super) fn begin_file(&mut self, token: Token, op: Op) -> Result<(), IoError> {
+    pub(super) fn begin_file(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         let work = match op {
             Op::Open { path, mode } => {
                 let c_path = c_path("open", &path)?;
@@ -36,7 +36,7 @@ impl UringIo {
             }
             Op::CloseFile { file: FileId(id) } => {
                 let file = self.open_file("close", id)?;
-                file.closing = Some(token);
+                file.closing = Some(tag);
                 if file.pending == 0 {
                     self.close_file(id);
                 }
@@ -71,25 +71,25 @@ impl UringIo {
                 let file = self.open_file("locate", id)?;
                 let place = sys::place(file.fd.as_raw_fd())
                     .map_err(|errno| file_error(errno, "locate", &file.path))?;
-                self.finish(token, Ok(Output::Located(place)));
+                self.finish(tag, Ok(Output::Located(place)));
                 return Ok(());
             }
             Op::CreateDir { path } => {
                 crate::directory::create(&path)?;
-                self.finish(token, Ok(Output::Done));
+                self.finish(tag, Ok(Output::Done));
                 return Ok(());
             }
             Op::List { path } => {
                 let names = crate::directory::list(&path)?;
-                self.finish(token, Ok(Output::Names(names)));
+                self.finish(tag, Ok(Output::Names(names)));
                 return Ok(());
             }
             _ => unreachable!("`begin` sorts the operations"),
         };
         if self.file_operations < usize::from(self.options.file_operations_max.max(1)) {
-            self.start(token, work);
+            self.start(tag, work);
         } else if self.backlog.len() < IoOptions::BACKLOG_MAX {
-            self.backlog.push_back((token, work));
+            self.backlog.push_back((tag, work));
         } else {
             self.release_file(&work);
             return Err(misuse("submit", "files", "too many operations are waiting in line"));
@@ -137,8 +137,8 @@ impl UringIo {
         assert_eq!(file.pending, 0, "a descriptor is closed only when nothing in flight uses it");
         self.ring.unregister(file.target);
         drop(file.fd);
-        if let Some(token) = file.closing {
-            self.finish(token, Ok(Output::Done));
+        if let Some(tag) = file.closing {
+            self.finish(tag, Ok(Output::Done));
         }
     }
 
@@ -271,7 +271,7 @@ impl UringIo {
     }
 
     fn complete_file(&mut self, at: u32, result: i32) {
-        let (token, work) = self.vacate(at);
+        let (tag, work) = self.vacate(at);
         let done = |operation, path: &PathBuf| {
             if result < 0 { Err(file_error(-result, operation, path)) } else { Ok(Output::Done) }
         };
@@ -314,7 +314,7 @@ impl UringIo {
             (Ok(_), Work::Read { buffer, filled, .. }) => Ok(Output::Read { buffer, bytes: filled }),
             (outcome, _) => outcome,
         };
-        self.finish(token, outcome);
+        self.finish(tag, outcome);
     }
 
     fn opened(&mut self, path: &Path, fd: OwnedFd) -> Result<Output, IoError> {

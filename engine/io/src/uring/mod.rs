@@ -27,7 +27,7 @@ use crate::waking::Bell;
 use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoErrorKind, IoOptions, Op, Output,
 };
-use crate::{SyncMode, Token, TokenClass, Wait, Waker};
+use crate::{IoClass, IoTag, SyncMode, Wait, Waker};
 use core::time::Duration;
 use files::File;
 use io_uring::{opcode, types};
@@ -56,7 +56,7 @@ const SLEEPLESS: Duration = Duration::from_millis(100);
 const SLEEPLESS_SLOW: Duration = Duration::from_millis(10);
 const REST: Duration = Duration::from_micros(100);
 /// Replaces the token of an operation that was failed before the kernel had finished it.
-const ANSWERED: Token = Token { class: TokenClass::Other, value: u64::MAX };
+const ANSWERED: IoTag = IoTag { class: IoClass::Other, value: u64::MAX };
 
 /// The event that ended a busy-poll.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub struct UringIo {
     listeners: Table<Listener>,
     /// The number of file operations in flight. Further ones are queued in `backlog`.
     file_operations: usize,
-    backlog: VecDeque<(Token, Work)>,
+    backlog: VecDeque<(IoTag, Work)>,
     socket_operations: usize,
     /// Connects and accepts in flight.
     dials: usize,
@@ -186,13 +186,13 @@ impl UringIo {
     /// place until the kernel has finished with it, and their late completions are discarded.
     fn fail_writes(&mut self) {
         let failed = self.slots.occupied().filter_map(|(at, slot)| match slot.work {
-            Work::Write { file, .. } if slot.token != ANSWERED => Some((at, "write", file)),
-            Work::Sync { file } if slot.token != ANSWERED => Some((at, "sync", file)),
+            Work::Write { file, .. } if slot.tag != ANSWERED => Some((at, "write", file)),
+            Work::Sync { file } if slot.tag != ANSWERED => Some((at, "sync", file)),
             _ => None,
         });
         for (at, operation, file) in failed.collect::<Vec<_>>() {
-            let token = mem::replace(&mut self.slots.get(at).token, ANSWERED);
-            self.ready.push(Completion { token, result: Err(self.starved(operation, file)) });
+            let tag = mem::replace(&mut self.slots.get(at).tag, ANSWERED);
+            self.ready.push(Completion { tag, result: Err(self.starved(operation, file)) });
         }
     }
 
@@ -203,11 +203,11 @@ impl UringIo {
         IoError { kind: IoErrorKind::Device, operation, subject: path.display().to_string(), message }
     }
 
-    fn finish(&mut self, token: Token, result: Result<Output, IoError>) {
-        if token == ANSWERED {
+    fn finish(&mut self, tag: IoTag, result: Result<Output, IoError>) {
+        if tag == ANSWERED {
             return;
         }
-        self.ready.push(Completion { token, result });
+        self.ready.push(Completion { tag, result });
     }
 
     /// Advances the operations that wait for host name resolution.
@@ -218,11 +218,11 @@ impl UringIo {
             if next.is_empty() {
                 return;
             }
-            next.into_iter().for_each(|(token, op)| self.submit(token, op));
+            next.into_iter().for_each(|(tag, op)| self.submit(tag, op));
         }
     }
 
-    fn begin(&mut self, token: Token, op: Op) -> Result<(), IoError> {
+    fn begin(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         match op {
             Op::Open { .. }
             | Op::CloseFile { .. }
@@ -235,22 +235,22 @@ impl UringIo {
             | Op::Remove { .. }
             | Op::CreateDir { .. }
             | Op::SyncDir { .. }
-            | Op::List { .. } => self.begin_file(token, op),
-            Op::Space { path } => self.asking.begin(token, path, self.bell.waker()),
+            | Op::List { .. } => self.begin_file(tag, op),
+            Op::Space { path } => self.asking.begin(tag, path, self.bell.waker()),
             Op::Listen { .. }
             | Op::Accept { .. }
             | Op::Connect { .. }
             | Op::Send { .. }
             | Op::Recv { .. }
             | Op::Close { .. }
-            | Op::CloseListener { .. } => self.begin_socket(token, op),
+            | Op::CloseListener { .. } => self.begin_socket(tag, op),
         }
     }
 
     /// Puts work into a slot and starts it. The caller has checked the limits.
-    fn start(&mut self, token: Token, work: Work) {
+    fn start(&mut self, tag: IoTag, work: Work) {
         let of_files = work.is_of_files();
-        let at = self.slots.occupy(token, work);
+        let at = self.slots.occupy(tag, work);
         if of_files {
             if self.file_operations == 0 {
                 self.busy_since = self.clock.now;
@@ -264,19 +264,19 @@ impl UringIo {
     }
 
     /// Frees a slot whose completions have all arrived, and starts the next queued file operation.
-    fn vacate(&mut self, at: u32) -> (Token, Work) {
-        let (token, work) = self.slots.release(at);
+    fn vacate(&mut self, at: u32) -> (IoTag, Work) {
+        let (tag, work) = self.slots.release(at);
         if work.is_of_files() {
             self.file_operations -= 1;
             if !self.leaving
-                && let Some((token, work)) = self.backlog.pop_front()
+                && let Some((tag, work)) = self.backlog.pop_front()
             {
-                self.start(token, work);
+                self.start(tag, work);
             }
         } else {
             self.socket_operations -= 1;
         }
-        (token, work)
+        (tag, work)
     }
 
     /// Handles one completion of the ring.
@@ -417,9 +417,9 @@ fn stay(wait: Wait) -> Stay {
 }
 
 impl Io for UringIo {
-    fn submit(&mut self, token: Token, op: Op) {
-        if let Err(error) = self.begin(token, op) {
-            self.finish(token, Err(error));
+    fn submit(&mut self, tag: IoTag, op: Op) {
+        if let Err(error) = self.begin(tag, op) {
+            self.finish(tag, Err(error));
         }
     }
 

@@ -4,7 +4,7 @@
 //! write, a message header) and to its buffers. Slots are therefore allocated once and never move. A slot is
 //! emptied only after all completions that it awaits.
 
-use crate::{AlignedBuf, IoError, OpenMode, Token};
+use crate::{AlignedBuf, IoError, IoTag, OpenMode};
 use bytes::Bytes;
 use std::ffi::CString;
 use std::mem;
@@ -88,7 +88,7 @@ impl Work {
 
 /// The fixed storage of one operation in flight.
 pub(super) struct Slot {
-    pub(super) token: Token,
+    pub(super) tag: IoTag,
     pub(super) work: Work,
     /// Completions that the kernel still owes.
     pub(super) awaited: u8,
@@ -105,7 +105,7 @@ pub(super) struct Slots {
 impl Slots {
     pub(super) fn new(count: usize) -> Slots {
         let slot = || Slot {
-            token: Token { class: crate::TokenClass::Other, value: 0 },
+            tag: IoTag { class: crate::IoClass::Other, value: 0 },
             work: Work::None,
             awaited: 0,
             pieces: Vec::new(),
@@ -116,23 +116,23 @@ impl Slots {
     }
 
     /// Occupies a slot. The callers' bounds add up to the number of slots, so there is one.
-    pub(super) fn occupy(&mut self, token: Token, work: Work) -> u32 {
+    pub(super) fn occupy(&mut self, tag: IoTag, work: Work) -> u32 {
         let at = self.free.pop().expect("the bounds of files and sockets add up to the number of slots");
         let slot = &mut self.slots[at as usize];
         assert_eq!(slot.awaited, 0, "a free slot awaits nothing");
-        slot.token = token;
+        slot.tag = tag;
         slot.work = work;
         at
     }
 
     /// Frees a slot and returns its contents.
-    pub(super) fn release(&mut self, at: u32) -> (Token, Work) {
+    pub(super) fn release(&mut self, at: u32) -> (IoTag, Work) {
         let slot = &mut self.slots[at as usize];
         assert_eq!(slot.awaited, 0, "the kernel is done with a slot before it is freed");
         slot.pieces.clear();
         slot.pieces.shrink_to(PIECES_KEPT);
         self.free.push(at);
-        (slot.token, mem::replace(&mut slot.work, Work::None))
+        (slot.tag, mem::replace(&mut slot.work, Work::None))
     }
 
     pub(super) fn get(&mut self, at: u32) -> &mut Slot {

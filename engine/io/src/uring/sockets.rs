@@ -5,7 +5,7 @@ use super::files::piece_of;
 use super::ring::Target;
 use super::slots::Work;
 use crate::sys::{self, RawAddress, cancelled, misuse, socket_error};
-use crate::{ConnId, IoError, IoOptions, ListenerId, Op, Output, PIECES_MAX, Token};
+use crate::{ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX};
 use io_uring::opcode;
 use io_uring::types::Fd;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ pub(super) struct Conn {
     peer: SocketAddr,
     sends: bool,
     receives: bool,
-    closing: Option<Token>,
+    closing: Option<IoTag>,
 }
 
 /// A listening socket.
@@ -26,14 +26,14 @@ pub(super) struct Listener {
     fd: OwnedFd,
     address: SocketAddr,
     accepts: u32,
-    closing: Option<Token>,
+    closing: Option<IoTag>,
 }
 
 impl UringIo {
-    pub(super) fn begin_socket(&mut self, token: Token, op: Op) -> Result<(), IoError> {
+    pub(super) fn begin_socket(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         let work = match op {
             Op::Listen { address } => {
-                let Some(address) = self.resolver.socket(token, true, address, || self.bell.waker())? else {
+                let Some(address) = self.resolver.socket(tag, true, address, || self.bell.waker())? else {
                     return Ok(());
                 };
                 let (fd, address) = sys::listening_socket(address, 0)
@@ -43,7 +43,7 @@ impl UringIo {
                     .listeners
                     .insert(listener)
                     .map_err(|_| misuse("listen", address, "too many listeners"))?;
-                self.finish(token, Ok(Output::Listening { listener: ListenerId(id), address }));
+                self.finish(tag, Ok(Output::Listening { listener: ListenerId(id), address }));
                 return Ok(());
             }
             Op::Accept { listener: ListenerId(id) } => {
@@ -53,7 +53,7 @@ impl UringIo {
                 Work::Accept { listener: id }
             }
             Op::Connect { address } => {
-                let Some(address) = self.resolver.socket(token, false, address, || self.bell.waker())? else {
+                let Some(address) = self.resolver.socket(tag, false, address, || self.bell.waker())? else {
                     return Ok(());
                 };
                 self.check_dials("connect", address)?;
@@ -72,7 +72,7 @@ impl UringIo {
                 }
                 let bytes = data.iter().map(|piece| piece.len()).sum();
                 if bytes == 0 {
-                    self.finish(token, Ok(Output::Done));
+                    self.finish(tag, Ok(Output::Done));
                     return Ok(());
                 }
                 conn.sends = true;
@@ -91,7 +91,7 @@ impl UringIo {
             }
             Op::Close { conn: ConnId(id) } => {
                 let conn = self.open_conn("close", id)?;
-                conn.closing = Some(token);
+                conn.closing = Some(tag);
                 // The shutdown ends the operations in flight. The descriptor is closed only after them, so that its
                 // number is not reused meanwhile.
                 sys::shut_down(conn.fd.as_raw_fd());
@@ -100,14 +100,14 @@ impl UringIo {
             }
             Op::CloseListener { listener: ListenerId(id) } => {
                 let listener = self.open_listener("close", id)?;
-                listener.closing = Some(token);
+                listener.closing = Some(tag);
                 sys::shut_down(listener.fd.as_raw_fd());
                 self.close_listener_if_idle(id);
                 return Ok(());
             }
             _ => unreachable!("`begin` sorts the operations"),
         };
-        self.start(token, work);
+        self.start(tag, work);
         Ok(())
     }
 
@@ -141,8 +141,8 @@ impl UringIo {
         let idle = self.conns.get(id).is_some_and(|c| c.closing.is_some() && !c.sends && !c.receives);
         if idle && let Some(conn) = self.conns.remove(id) {
             drop(conn.fd);
-            if let Some(token) = conn.closing {
-                self.finish(token, Ok(Output::Done));
+            if let Some(tag) = conn.closing {
+                self.finish(tag, Ok(Output::Done));
             }
         }
     }
@@ -151,8 +151,8 @@ impl UringIo {
         let idle = self.listeners.get(id).is_some_and(|l| l.closing.is_some() && l.accepts == 0);
         if idle && let Some(listener) = self.listeners.remove(id) {
             drop(listener.fd);
-            if let Some(token) = listener.closing {
-                self.finish(token, Ok(Output::Done));
+            if let Some(tag) = listener.closing {
+                self.finish(tag, Ok(Output::Done));
             }
         }
     }
@@ -271,14 +271,14 @@ impl UringIo {
     }
 
     fn complete_socket(&mut self, at: u32, result: i32) {
-        let (token, work) = self.vacate(at);
+        let (tag, work) = self.vacate(at);
         match work {
             Work::Accept { listener } => {
                 let Some(outcome) = self.accepted(listener, result) else {
-                    return self.start(token, Work::Accept { listener }); // already disconnected: accept the next one
+                    return self.start(tag, Work::Accept { listener }); // already disconnected: accept the next one
                 };
                 self.dials -= 1;
-                self.finish(token, outcome);
+                self.finish(tag, outcome);
                 if let Some(entry) = self.listeners.get_mut(listener) {
                     entry.accepts -= 1;
                 }
@@ -292,7 +292,7 @@ impl UringIo {
                     sys::refuse_itself(socket.as_raw_fd(), address)
                         .and_then(|()| self.add_conn("connect", socket, address))
                 };
-                self.finish(token, outcome);
+                self.finish(tag, outcome);
             }
             Work::Send { conn, sent, bytes, .. } => {
                 let Some(entry) = self.conns.get_mut(conn) else { return };
@@ -305,7 +305,7 @@ impl UringIo {
                     let errno = if result < 0 { -result } else { libc::EPIPE };
                     Err(socket_error(errno, "send", entry.peer))
                 };
-                self.finish(token, outcome);
+                self.finish(tag, outcome);
                 self.close_conn_if_idle(conn);
             }
             Work::Recv { conn, buffer, .. } => {
@@ -318,7 +318,7 @@ impl UringIo {
                 } else {
                     Ok(Output::Received { buffer, bytes: result as usize })
                 };
-                self.finish(token, outcome);
+                self.finish(tag, outcome);
                 self.close_conn_if_idle(conn);
             }
             _ => unreachable!("a file's work in a socket's slot"),

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidelog_io::conformance::{IO_URING_SETUP, forbid};
 use tidelog_io::{
-    BackEnd, BackEndError, BlockingIo, FileId, Foreground, Io, IoErrorKind, IoOptions, LockError, Op,
-    OpenMode, Output, SyncMode, TaskWork, Token, TokenClass, UringIo, Wait, lock_directory, measure_sync,
+    BackEnd, BackEndError, BlockingIo, FileId, Foreground, Io, IoClass, IoErrorKind, IoOptions, IoTag,
+    LockError, Op, OpenMode, Output, SyncMode, TaskWork, UringIo, Wait, lock_directory, measure_sync,
     open_back_end, probe,
 };
 use tidelog_types::filled;
@@ -112,8 +112,8 @@ fn a_kernel_without_memory_fails_writes_after_a_while() {
                 UringIo::open(&filled!(IoOptions { starved_max, ..IoOptions::small() })).expect("it opens");
             let file = open(&mut io, &scratch.path().join("file"), OpenMode::Create);
             forbid(libc::SYS_io_uring_enter, errno);
-            let (token, data) = (Token { class: TokenClass::Wal, value: 7 }, vec![page(&io)]);
-            io.submit(token, Op::WriteDurable { file, offset: 0, data });
+            let (tag, data) = (IoTag { class: IoClass::Wal, value: 7 }, vec![page(&io)]);
+            io.submit(tag, Op::WriteDurable { file, offset: 0, data });
             let (began, mut got) = (io.clock().now, Vec::new());
             let mut polls = 0;
             while got.is_empty() {
@@ -121,7 +121,7 @@ fn a_kernel_without_memory_fails_writes_after_a_while() {
                 polls += 1;
             }
             assert!(io.clock().now.since(began) >= starved_max, "after {polls} polls");
-            assert_eq!((got.len(), got[0].token), (1, token));
+            assert_eq!((got.len(), got[0].tag), (1, tag));
             let error = got[0].result.as_ref().expect_err("it was never handed over");
             assert_eq!(error.kind, IoErrorKind::Device, "{error}");
             assert!(error.to_string().contains("memory"), "{error}");

@@ -5,7 +5,7 @@ use crate::scratch::Scratch;
 use rusty_fork::rusty_fork_test;
 use std::path::Path;
 use tidelog_io::{
-    BackEnd, Completion, Io, IoOptions, Op, OpenMode, Output, Token, TokenClass, Wait, open_back_end,
+    BackEnd, Completion, Io, IoClass, IoOptions, IoTag, Op, OpenMode, Output, Wait, open_back_end,
 };
 
 fn descriptors() -> usize {
@@ -14,7 +14,7 @@ fn descriptors() -> usize {
 
 fn run(io: &mut dyn Io, op: Op) -> Output {
     let mut got: Vec<Completion> = Vec::new();
-    io.submit(Token { class: TokenClass::Other, value: 1 }, op);
+    io.submit(IoTag { class: IoClass::Other, value: 1 }, op);
     while got.is_empty() {
         io.poll(Wait::Forever, &mut got);
     }
@@ -34,14 +34,14 @@ fn leave(kind: BackEnd, dir: &Path, polled: bool) {
     let Output::Listening { listener, address } = run(io, Op::Listen { address: address.into() }) else {
         panic!("listening")
     };
-    let token = |value| Token { class: TokenClass::Other, value };
-    io.submit(token(2), Op::Connect { address: address.into() });
+    let tag = |value| IoTag { class: IoClass::Other, value };
+    io.submit(tag(2), Op::Connect { address: address.into() });
     let Output::Connected { conn, .. } = run(io, Op::Accept { listener }) else { panic!("accepted") };
     // operations that never end by themselves
-    io.submit(token(3), Op::Accept { listener });
-    io.submit(token(4), Op::Recv { conn, buffer: pool.take(4096), filled: 0 });
+    io.submit(tag(3), Op::Accept { listener });
+    io.submit(tag(4), Op::Recv { conn, buffer: pool.take(4096), filled: 0 });
     let flood = pool.take_zeroed(8 << 20).freeze();
-    io.submit(token(5), Op::Send { conn, data: vec![flood.clone(), flood.clone()] });
+    io.submit(tag(5), Op::Send { conn, data: vec![flood.clone(), flood.clone()] });
     // slow operations, more than may be in flight
     for at in 0..400u64 {
         let data = vec![pool.take_zeroed(4096).freeze()];
@@ -50,11 +50,11 @@ fn leave(kind: BackEnd, dir: &Path, polled: bool) {
             0 => Op::WriteDurable { file, offset, data },
             _ => Op::Write { file, offset, data },
         };
-        io.submit(token(6), write);
-        io.submit(token(7), Op::Read { file, offset: at * 4096, buffer: pool.take(4096) });
+        io.submit(tag(6), write);
+        io.submit(tag(7), Op::Read { file, offset: at * 4096, buffer: pool.take(4096) });
     }
-    io.submit(token(8), Op::SyncDir { path: dir.to_path_buf() });
-    io.submit(token(9), Op::Open { path: path.clone(), mode: OpenMode::Read });
+    io.submit(tag(8), Op::SyncDir { path: dir.to_path_buf() });
+    io.submit(tag(9), Op::Open { path: path.clone(), mode: OpenMode::Read });
     if polled {
         io.poll(Wait::No, &mut Vec::new());
     }

@@ -3,7 +3,7 @@
 use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX};
 use super::reader::Reader;
 use super::{FrameHeader, FrameKind, WireError};
-use crate::{Conditions, Level, Request, Token, Until, WaitPolicy};
+use crate::{Conditions, Level, ReadToken, Request, Until, WaitPolicy};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
@@ -221,7 +221,7 @@ fn decode_wait_policy(codes: u64, payload: &[u8]) -> Result<(Level, WaitPolicy),
         3 if staleness == 0 => {
             let cluster = u32::try_from(cluster).map_err(|_| WireError::Field("cluster of a token"))?;
             let position = Position::new(Index(index), Generation(generation));
-            Level::Session(Token::new(cluster, PartitionId(partition), position))
+            Level::Session(ReadToken::new(cluster, PartitionId(partition), position))
         }
         _ => return Err(WireError::Field("level of a read")),
     };

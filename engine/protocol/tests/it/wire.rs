@@ -8,8 +8,8 @@ use tidelog_protocol::frame::{
     self as wire, FrameHeader, FrameKind, Refusal, RefusalCode, ServerHello, WireError,
 };
 use tidelog_protocol::{
-    BusyReason, Conditions, InvalidReason, Level, Reply, Request, RequestError, Response, SessionScope,
-    Token, TransferReason, UnavailableReason, Until, WaitPolicy,
+    BusyReason, Conditions, InvalidReason, Level, ReadToken, Reply, Request, RequestError, Response,
+    SessionScope, TransferReason, UnavailableReason, Until, WaitPolicy,
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
@@ -186,7 +186,7 @@ fn level() -> impl Strategy<Value = Level> {
         Just(Level::Local),
         any::<u32>().prop_map(|ms| Level::Stale(Duration::from_millis(ms.into()))),
         any::<(u32, u64)>().prop_flat_map(|(cluster, partition)| {
-            position().prop_map(move |at| Level::Session(Token::new(cluster, PartitionId(partition), at)))
+            position().prop_map(move |at| Level::Session(ReadToken::new(cluster, PartitionId(partition), at)))
         }),
     ]
 }

@@ -29,12 +29,12 @@ impl State {
             Body::SynAck => {
                 let end = node.life.as_mut().and_then(|life| life.connecting.remove(&to_conn));
                 match end {
-                    Some((token, address)) => {
+                    Some((tag, address)) => {
                         let end = self.new_endpoint(to, from, from_conn, address, at);
                         if let Some(life) = self.life(to) {
                             life.conns.insert(to_conn, end);
                             let output = Output::Connected { conn: to_conn, peer: address };
-                            life.ready.push_back(Completion { token, result: Ok(output) });
+                            life.ready.push_back(Completion { tag, result: Ok(output) });
                         }
                     }
                     None => self.send_packet(at, from, answer(Body::Reset)),
@@ -42,11 +42,11 @@ impl State {
             }
             Body::Refused => {
                 if let Some(life) = &mut node.life
-                    && let Some((token, address)) = life.connecting.remove(&to_conn)
+                    && let Some((tag, address)) = life.connecting.remove(&to_conn)
                 {
                     let kind = IoErrorKind::Refused;
                     life.ready.push_back(failed(
-                        token,
+                        tag,
                         kind,
                         "connect",
                         &address.to_string(),

@@ -12,7 +12,7 @@ use crate::state::State;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use tidelog_io::{AlignedBuf, Completion, ConnId, IoErrorKind, ListenerId, Output, Token};
+use tidelog_io::{AlignedBuf, Completion, ConnId, IoErrorKind, IoTag, ListenerId, Output};
 use tidelog_types::Address;
 
 /// The size of an unfinished frame above which a stream is treated as unframed.
@@ -49,7 +49,7 @@ enum Out {
 
 #[derive(Debug)]
 struct Receiving {
-    token: Token,
+    tag: IoTag,
     buffer: AlignedBuf,
     filled: usize,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Listener {
     pub(crate) port: u16,
     /// Connected, not yet accepted.
     backlog: VecDeque<ConnId>,
-    pub(crate) accepting: VecDeque<Token>,
+    pub(crate) accepting: VecDeque<IoTag>,
 }
 
 /// One end of a connection.
@@ -68,7 +68,7 @@ pub(crate) struct Endpoint {
     peer_node: u64,
     peer_conn: ConnId,
     peer_address: SocketAddr,
-    sending: Option<Token>,
+    sending: Option<IoTag>,
     outbox: VecDeque<Out>,
     /// An unfinished frame.
     assembly: Vec<u8>,
@@ -84,8 +84,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(crate) fn tokens(&self) -> Vec<Token> {
-        self.sending.iter().copied().chain(self.receiving.iter().map(|r| r.token)).collect()
+    pub(crate) fn tags(&self) -> Vec<IoTag> {
+        self.sending.iter().copied().chain(self.receiving.iter().map(|r| r.tag)).collect()
     }
 
     /// Marks the connection as broken and fails its pending operations.
@@ -96,7 +96,7 @@ impl Endpoint {
         self.assembly = Vec::new();
         let subject = self.peer_address.to_string();
         let send = self.sending.take().map(|t| failed(t, kind, "send", &subject, message));
-        let recv = self.receiving.take().map(|r| failed(r.token, kind, "receive", &subject, message));
+        let recv = self.receiving.take().map(|r| failed(r.tag, kind, "receive", &subject, message));
         send.into_iter().chain(recv).collect()
     }
 }
@@ -189,25 +189,19 @@ impl State {
     // Operations of a process.
 
     /// Resolves the address of an operation. If the host name is unknown, fails the operation and returns `None`.
-    pub(crate) fn resolve(
-        &mut self,
-        at: u64,
-        id: u64,
-        token: Token,
-        address: &Address,
-    ) -> Option<SocketAddr> {
+    pub(crate) fn resolve(&mut self, at: u64, id: u64, tag: IoTag, address: &Address) -> Option<SocketAddr> {
         let node = address
             .name()
             .and_then(|name| if name == "localhost" { Some(&id) } else { self.names.get(name) });
         let found = node.map(|node| SocketAddr::new(ip(*node), address.port())).or(address.socket());
         if found.is_none() {
-            let done = failed(token, IoErrorKind::Other, "look up", &address.to_string(), "name not known");
+            let done = failed(tag, IoErrorKind::Other, "look up", &address.to_string(), "name not known");
             self.complete_soon(at, id, done);
         }
         found
     }
 
-    pub(crate) fn listen(&mut self, at: u64, id: u64, token: Token, address: SocketAddr) {
+    pub(crate) fn listen(&mut self, at: u64, id: u64, tag: IoTag, address: SocketAddr) {
         let subject = address.to_string();
         let own = node_of(address, id) == Some(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -219,29 +213,29 @@ impl State {
             node.next_port = node.next_port.checked_add(1).unwrap_or(40_000);
         }
         let done = if !own {
-            failed(token, IoErrorKind::Other, "listen", &subject, "not an address of this node")
+            failed(tag, IoErrorKind::Other, "listen", &subject, "not an address of this node")
         } else if taken(port) {
-            failed(token, IoErrorKind::AddressInUse, "listen", &subject, "address in use")
+            failed(tag, IoErrorKind::AddressInUse, "listen", &subject, "address in use")
         } else {
             self.next_handle += 1;
             let listener = ListenerId(self.next_handle);
             let socket = Listener { port, backlog: VecDeque::new(), accepting: VecDeque::new() };
             life.listeners.insert(listener, socket);
             let address = SocketAddr::new(address.ip(), port);
-            Completion { token, result: Ok(Output::Listening { listener, address }) }
+            Completion { tag, result: Ok(Output::Listening { listener, address }) }
         };
         self.complete_soon(at, id, done);
     }
 
-    pub(crate) fn accept(&mut self, at: u64, id: u64, token: Token, listener: ListenerId) {
+    pub(crate) fn accept(&mut self, at: u64, id: u64, tag: IoTag, listener: ListenerId) {
         let Some(life) = self.life(id) else { return };
         match life.listeners.get_mut(&listener) {
             Some(l) => {
-                l.accepting.push_back(token);
+                l.accepting.push_back(tag);
                 self.try_accept(id, listener);
             }
             None => {
-                let done = failed(token, IoErrorKind::Other, "accept", "", "no such listener");
+                let done = failed(tag, IoErrorKind::Other, "accept", "", "no such listener");
                 self.complete_soon(at, id, done);
             }
         }
@@ -251,22 +245,22 @@ impl State {
         let Some(life) = self.life(id) else { return };
         let Life { listeners, conns, ready, .. } = life;
         let Some(l) = listeners.get_mut(&listener) else { return };
-        while let (Some(conn), Some(token)) = (l.backlog.front().copied(), l.accepting.front().copied()) {
+        while let (Some(conn), Some(tag)) = (l.backlog.front().copied(), l.accepting.front().copied()) {
             l.backlog.pop_front();
             // A connection that broke before anyone accepted it is accepted all the same, and fails at its
             // first use.
             if let Some(end) = conns.get(&conn) {
                 l.accepting.pop_front();
                 let peer = end.peer_address;
-                ready.push_back(Completion { token, result: Ok(Output::Connected { conn, peer }) });
+                ready.push_back(Completion { tag, result: Ok(Output::Connected { conn, peer }) });
             }
         }
     }
 
-    pub(crate) fn close_listener(&mut self, at: u64, id: u64, token: Token, listener: ListenerId) {
+    pub(crate) fn close_listener(&mut self, at: u64, id: u64, tag: IoTag, listener: ListenerId) {
         let Some(life) = self.life(id) else { return };
         let Some(l) = life.listeners.remove(&listener) else {
-            let done = failed(token, IoErrorKind::Other, "close", "", "no such listener");
+            let done = failed(tag, IoErrorKind::Other, "close", "", "no such listener");
             return self.complete_soon(at, id, done);
         };
         life.ready.extend(l.accepting.into_iter().map(|t| cancelled(t, "the listener was closed")));
@@ -276,10 +270,10 @@ impl State {
                 life.conns.remove(&conn);
             }
         }
-        self.complete_soon(at, id, Completion { token, result: Ok(Output::Done) });
+        self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
     }
 
-    pub(crate) fn connect(&mut self, at: u64, id: u64, token: Token, address: SocketAddr) {
+    pub(crate) fn connect(&mut self, at: u64, id: u64, tag: IoTag, address: SocketAddr) {
         self.next_handle += 1;
         let conn = ConnId(self.next_handle);
         let timeout = at + self.config.connect_timeout_ns;
@@ -287,7 +281,7 @@ impl State {
         let port = node.next_port;
         node.next_port = node.next_port.checked_add(1).unwrap_or(40_000);
         let Some(life) = &mut node.life else { return };
-        life.connecting.insert(conn, (token, address));
+        life.connecting.insert(conn, (tag, address));
         self.schedule(id, timeout, Event::ConnectTimeout { conn });
         if let Some(to) = node_of(address, id).filter(|to| self.nodes.contains_key(to)) {
             let own = if to == id { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { ip(id) };
@@ -298,9 +292,9 @@ impl State {
 
     pub(crate) fn connect_timeout(&mut self, id: u64, conn: ConnId) {
         let Some(life) = self.life(id) else { return };
-        if let Some((token, address)) = life.connecting.remove(&conn) {
+        if let Some((tag, address)) = life.connecting.remove(&conn) {
             life.ready.push_back(failed(
-                token,
+                tag,
                 IoErrorKind::Disconnected,
                 "connect",
                 &address.to_string(),
@@ -310,18 +304,18 @@ impl State {
         }
     }
 
-    pub(crate) fn send(&mut self, at: u64, id: u64, token: Token, conn: ConnId, data: Vec<Bytes>) {
+    pub(crate) fn send(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId, data: Vec<Bytes>) {
         let refused = match self.endpoint(id, conn) {
             None => Some((IoErrorKind::Other, "no such connection")),
             Some(end) if end.broken => Some((IoErrorKind::Disconnected, "connection reset")),
             Some(end) if end.sending.is_some() => Some((IoErrorKind::Other, "a send is in flight already")),
             Some(end) => {
-                end.sending = Some(token);
+                end.sending = Some(tag);
                 None
             }
         };
         if let Some((kind, message)) = refused {
-            return self.complete_soon(at, id, failed(token, kind, "send", "", message));
+            return self.complete_soon(at, id, failed(tag, kind, "send", "", message));
         }
         self.fill_outbox(id, conn, data);
         self.pump(at, id, conn);
@@ -385,8 +379,8 @@ impl State {
             let Some(end) = self.endpoint(id, conn) else { return };
             match end.outbox.front_mut() {
                 None => {
-                    if let Some(token) = end.sending.take() {
-                        self.complete_soon(at, id, Completion { token, result: Ok(Output::Done) });
+                    if let Some(tag) = end.sending.take() {
+                        self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
                     }
                     return;
                 }
@@ -429,7 +423,7 @@ impl State {
         &mut self,
         at: u64,
         id: u64,
-        token: Token,
+        tag: IoTag,
         conn: ConnId,
         buffer: AlignedBuf,
         filled: usize,
@@ -442,12 +436,12 @@ impl State {
                 Some((IoErrorKind::Other, "a receive is in flight already"))
             }
             Some(end) => {
-                end.receiving = Some(Receiving { token, buffer, filled });
+                end.receiving = Some(Receiving { tag, buffer, filled });
                 None
             }
         };
         match refused {
-            Some((kind, message)) => self.complete_soon(at, id, failed(token, kind, "receive", "", message)),
+            Some((kind, message)) => self.complete_soon(at, id, failed(tag, kind, "receive", "", message)),
             None => self.try_receive(at, id, conn),
         }
     }
@@ -460,7 +454,7 @@ impl State {
         if available == 0 && !end.fin {
             return;
         }
-        let Some(Receiving { token, mut buffer, filled }) = end.receiving.take() else { return };
+        let Some(Receiving { tag, mut buffer, filled }) = end.receiving.take() else { return };
         let mut want = available.min(buffer.len() - filled);
         if short && want > 1 {
             want = 1 + usize::try_from(cut % want as u64).unwrap_or(0);
@@ -477,7 +471,7 @@ impl State {
         }
         let crc = tidelog_types::checksum(&buffer[filled..to]);
         let (peer, peer_conn) = (end.peer_node, end.peer_conn);
-        let done = Completion { token, result: Ok(Output::Received { buffer, bytes: want }) };
+        let done = Completion { tag, result: Ok(Output::Received { buffer, bytes: want }) };
         if let Some(life) = self.life(id) {
             life.ready.push_back(done);
         }
@@ -488,9 +482,9 @@ impl State {
         }
     }
 
-    pub(crate) fn close(&mut self, at: u64, id: u64, token: Token, conn: ConnId) {
+    pub(crate) fn close(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId) {
         let Some(end) = self.endpoint(id, conn) else {
-            let done = failed(token, IoErrorKind::Other, "close", "", "no such connection");
+            let done = failed(tag, IoErrorKind::Other, "close", "", "no such connection");
             return self.complete_soon(at, id, done);
         };
         if !end.broken {
@@ -507,6 +501,6 @@ impl State {
             let gone = end.break_up(IoErrorKind::Cancelled, "the connection was closed");
             life.ready.extend(gone);
         }
-        self.complete_soon(at, id, Completion { token, result: Ok(Output::Done) });
+        self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
     }
 }

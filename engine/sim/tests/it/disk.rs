@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use tidelog_io::{FileId, Foreground, Io, IoError, IoErrorKind, Op, OpenMode, Output, Token, Wait};
+use tidelog_io::{FileId, Foreground, Io, IoError, IoErrorKind, IoTag, Op, OpenMode, Output, Wait};
 use tidelog_sim::{
     DiskFault, DiskFaults, Moment, Rate, SECTOR_BYTES, SimIo, Step, UNCERTAIN, World, WriteShape,
 };
@@ -95,14 +95,14 @@ fn an_old_life_hears_only_that_it_is_over_and_changes_nothing() {
     let mut old = world.node(1);
     let file = prepared(&mut old, "/data/f", 1);
     let data = page(&old, 2);
-    old.submit(Token::wal(5), Op::WriteDurable { file, offset: PAGE, data });
+    old.submit(IoTag::wal(5), Op::WriteDurable { file, offset: PAGE, data });
     world.crash(1);
     assert!(!old.is_alive() && world.is_crashed(1));
     let mut new = world.node(1);
     let before = world.read_raw(1, "/data/f").unwrap();
     let mut out = Vec::new();
     assert_eq!(old.poll(Wait::Forever, &mut out), 1);
-    assert_eq!(out[0].token, Token::wal(5));
+    assert_eq!(out[0].tag, IoTag::wal(5));
     assert_eq!(out.remove(0).result.unwrap_err().kind, IoErrorKind::Cancelled);
     assert_eq!(kind(run(&mut old, Op::Remove { path: "/data/f".into() })), IoErrorKind::Cancelled);
     let far = old.clock().now.after(core::time::Duration::from_secs(9));
@@ -378,7 +378,7 @@ fn a_torn_write_is_not_reported_with_the_range_that_was_durable_before_it() {
     let data = page(&io, 2);
     run(&mut io, Op::WriteDurable { file, offset: 0, data }).unwrap();
     let data = pages(&io, 3, 2);
-    io.submit(Token::engine(1), Op::WriteDurable { file, offset: 2 * PAGE, data });
+    io.submit(IoTag::engine(1), Op::WriteDurable { file, offset: 2 * PAGE, data });
     world.crash(1);
     let told = world.take_durable(1);
     let told: Vec<_> = told.iter().map(|r| (r.path.as_str(), r.offset / PAGE, r.len / PAGE_BYTES)).collect();

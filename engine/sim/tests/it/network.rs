@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::BTreeMap;
-use tidelog_io::{Completion, ConnId, Io, IoErrorKind, ListenerId, Op, Output, Token, Wait};
+use tidelog_io::{Completion, ConnId, Io, IoErrorKind, IoTag, ListenerId, Op, Output, Wait};
 use tidelog_sim::{NetFaults, Rate, SimIo, Step, World, WorldConfig};
 use tidelog_types::limits::PAGE_BYTES;
 
 const SECOND: u64 = 1_000_000_000;
-const LISTEN: Token = Token::net(1);
-const ACCEPT: Token = Token::net(2);
-const CONNECT: Token = Token::net(3);
-const SEND: Token = Token::net(4);
-const RECV: Token = Token::net(5);
+const LISTEN: IoTag = IoTag::net(1);
+const ACCEPT: IoTag = IoTag::net(2);
+const CONNECT: IoTag = IoTag::net(3);
+const SEND: IoTag = IoTag::net(4);
+const RECV: IoTag = IoTag::net(5);
 
 /// A process that stores the bytes it receives, and optionally echoes them.
 struct Peer {
@@ -22,7 +22,7 @@ struct Peer {
     reads: bool,
     sent: usize,
     listener: Option<ListenerId>,
-    errors: Vec<(Token, IoErrorKind)>,
+    errors: Vec<(IoTag, IoErrorKind)>,
     ended: bool,
     echo: bool,
 }
@@ -76,14 +76,14 @@ impl Peer {
                         self.receive();
                     }
                 }
-                Ok(_) if completion.token == SEND => {
+                Ok(_) if completion.tag == SEND => {
                     self.sent += 1;
                     if self.echo {
                         self.receive();
                     }
                 }
                 Ok(_) => {}
-                Err(error) => self.errors.push((completion.token, error.kind)),
+                Err(error) => self.errors.push((completion.tag, error.kind)),
             }
         }
     }
@@ -179,12 +179,12 @@ fn nobody_listens_or_nobody_is_there() {
     let world = World::new(1);
     let mut net = Net::listening(world);
     let (wrong_port, nobody) = (net.world.address(2, 7001), net.world.address(9, 7000));
-    net.peer(1).io.submit(Token::net(10), Op::Connect { address: wrong_port.into() });
-    net.peer(1).io.submit(Token::net(11), Op::Connect { address: nobody.into() });
+    net.peer(1).io.submit(IoTag::net(10), Op::Connect { address: wrong_port.into() });
+    net.peer(1).io.submit(IoTag::net(11), Op::Connect { address: nobody.into() });
     net.run_for(SECOND / 2);
-    assert_eq!(net.peer(1).errors, [(Token::net(10), IoErrorKind::Refused)]);
+    assert_eq!(net.peer(1).errors, [(IoTag::net(10), IoErrorKind::Refused)]);
     net.run_for(SECOND);
-    assert_eq!(net.peer(1).errors[1], (Token::net(11), IoErrorKind::Disconnected));
+    assert_eq!(net.peer(1).errors[1], (IoTag::net(11), IoErrorKind::Disconnected));
 }
 
 #[test]
@@ -283,7 +283,7 @@ fn a_close_ends_the_other_sides_stream_behind_its_bytes() {
     net.peer(1).send(vec![Bytes::from_static(b"goodbye")]);
     net.run_for(SECOND / 10);
     let conn = net.peer(1).conn.unwrap();
-    net.peer(1).io.submit(Token::net(9), Op::Close { conn });
+    net.peer(1).io.submit(IoTag::net(9), Op::Close { conn });
     net.run_for(SECOND / 10);
     assert_eq!(net.peer(2).got, b"goodbye");
     assert!(net.peer(2).ended);

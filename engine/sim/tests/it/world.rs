@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_io::{Completion, ConnId, FileId, Foreground, Io, Op, OpenMode, Output, Token, Wait};
+use tidelog_io::{Completion, ConnId, FileId, Foreground, Io, IoTag, Op, OpenMode, Output, Wait};
 use tidelog_sim::{FAULT_NAMES, FaultPlan, SimIo, Step, World};
 use tidelog_types::Monotonic;
 use tidelog_types::limits::PAGE_BYTES;
@@ -39,7 +39,7 @@ impl Worker {
             let buffer = foreground.io().buffers().take(PAGE_BYTES);
             let _ = foreground.run(Op::Read { file, offset: 0, buffer });
         }
-        io.submit(Token::net(1), Op::Listen { address: world.address(id, 7000).into() });
+        io.submit(IoTag::net(1), Op::Listen { address: world.address(id, 7000).into() });
         Worker { io, file, conn: None, next: Monotonic(0), turns: 0, recovered }
     }
 
@@ -47,9 +47,9 @@ impl Worker {
         let mut out: Vec<Completion> = Vec::new();
         self.io.poll(Wait::No, &mut out);
         for completion in out {
-            match (completion.token.value, completion.result) {
+            match (completion.tag.value, completion.result) {
                 (1, Ok(Output::Listening { listener, .. })) => {
-                    self.io.submit(Token::net(2), Op::Accept { listener });
+                    self.io.submit(IoTag::net(2), Op::Accept { listener });
                 }
                 (2, Ok(Output::Connected { conn, .. })) => self.receive(conn),
                 (3, Ok(Output::Connected { conn, .. })) => self.conn = Some(conn),
@@ -67,12 +67,12 @@ impl Worker {
             match self.conn {
                 Some(conn) => {
                     let frame = Bytes::from(vec![9, 0, 1, 2, 3, 4, 5, 6, 7, 8]);
-                    self.io.submit(Token::net(4), Op::Send { conn, data: vec![frame] });
+                    self.io.submit(IoTag::net(4), Op::Send { conn, data: vec![frame] });
                 }
                 None => {
                     let next = self.io.node() % 3 + 1;
                     let address = self.io.world().address(next, 7000);
-                    self.io.submit(Token::net(3), Op::Connect { address: address.into() });
+                    self.io.submit(IoTag::net(3), Op::Connect { address: address.into() });
                 }
             }
         }
@@ -87,18 +87,18 @@ impl Worker {
                 4 => Op::Read { file, offset: 0, buffer: self.io.buffers().take(PAGE_BYTES) },
                 _ => Op::WriteDurable { file, offset, data },
             };
-            self.io.submit(Token::wal(7), op);
+            self.io.submit(IoTag::wal(7), op);
         }
         match self.turns % 32 {
             4 => {
                 let (from, to) = ("/data/new".into(), "/data/spare".into());
-                self.io.submit(Token::wal(8), Op::Rename { from, to });
+                self.io.submit(IoTag::wal(8), Op::Rename { from, to });
             }
-            12 => self.io.submit(Token::wal(8), Op::SyncDir { path: "/data".into() }),
-            20 => self.io.submit(Token::wal(8), Op::Remove { path: "/data/spare".into() }),
+            12 => self.io.submit(IoTag::wal(8), Op::SyncDir { path: "/data".into() }),
+            20 => self.io.submit(IoTag::wal(8), Op::Remove { path: "/data/spare".into() }),
             28 => {
                 let path = "/data/new".into();
-                self.io.submit(Token::wal(8), Op::Open { path, mode: OpenMode::Create });
+                self.io.submit(IoTag::wal(8), Op::Open { path, mode: OpenMode::Create });
             }
             _ => {}
         }
@@ -107,7 +107,7 @@ impl Worker {
 
     fn receive(&mut self, conn: ConnId) {
         let buffer = self.io.buffers().take(PAGE_BYTES);
-        self.io.submit(Token::net(5), Op::Recv { conn, buffer, filled: 0 });
+        self.io.submit(IoTag::net(5), Op::Recv { conn, buffer, filled: 0 });
     }
 }
 

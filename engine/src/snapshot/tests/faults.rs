@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::request::BusyReason;
-use tidelog_io::TokenClass;
+use tidelog_io::IoClass;
 use tidelog_sim::DiskFault;
 
 const FAULTS: [DiskFault; 5] = [
@@ -15,14 +15,14 @@ const FAULTS: [DiskFault; 5] = [
 
 /// Returns the numbers of the operations from `from` on that change the disk, each with its owner. They are taken from
 /// the trace, which has them in the order of their numbers.
-fn owners(world: &World, from: u64) -> Vec<(u64, TokenClass)> {
+fn owners(world: &World, from: u64) -> Vec<(u64, IoClass)> {
     let changing =
         ["write", "write durable", "sync", "rename", "remove", "create directory", "sync directory"];
     let class = |words: &str| {
         let words: Vec<u64> = words.split(", ").filter_map(|word| word.parse().ok()).collect();
         let class = match words.first()? {
-            1 => TokenClass::Wal,
-            3 => TokenClass::Engine,
+            1 => IoClass::Wal,
+            3 => IoClass::Engine,
             _ => return None,
         };
         Some((class, *words.get(3)?))
@@ -34,7 +34,7 @@ fn owners(world: &World, from: u64) -> Vec<(u64, TokenClass)> {
         let creates = what == "open" && mode == tidelog_io::OpenMode::Create as u64;
         (creates || changing.contains(&what)).then_some(class)
     });
-    let owners: Vec<(u64, TokenClass)> = (from..).zip(own).collect();
+    let owners: Vec<(u64, IoClass)> = (from..).zip(own).collect();
     assert_eq!(
         owners.last().map(|(number, _)| number + 1),
         Some(world.disk_ops(1)),
@@ -65,7 +65,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
     assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok());
     life.run_for(Duration::from_millis(50)).unwrap();
     let owners = owners(&world, from);
-    let job = owners.iter().filter(|(_, class)| *class == TokenClass::Engine).count();
+    let job = owners.iter().filter(|(_, class)| *class == IoClass::Engine).count();
     assert!(job > 15 && owners.len() > job, "{job} of {} are the snapshot's", owners.len());
 
     let (mut refused, mut harmless, mut failed) = (0, 0, 0);
@@ -80,7 +80,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             assert_eq!((before.len(), low), (1, covered + 1));
             world.fail_at(1, number, fault);
             let answer = life.ask(Request::Snapshot { partition: P }).unwrap();
-            let logs_own = class == TokenClass::Wal;
+            let logs_own = class == IoClass::Wal;
             match answer {
                 Ok(_) => harmless += usize::from(!logs_own),
                 Err(RequestError::Unavailable { why, .. }) if logs_own => {
@@ -224,11 +224,11 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
     world.keep_log(1 << 16);
     assert!(snapshot_beside_appends(&mut life, &mut acked, 0));
     let owners = owners(&world, from);
-    let of_job = |(_, class): &&(u64, TokenClass)| *class == TokenClass::Engine;
+    let of_job = |(_, class): &&(u64, IoClass)| *class == IoClass::Engine;
     let (first, last) = (owners.iter().find(of_job).unwrap().0, owners.iter().rev().find(of_job).unwrap().0);
     let beside: Vec<u64> = owners
         .iter()
-        .filter(|(number, class)| *class == TokenClass::Wal && (first..last).contains(number))
+        .filter(|(number, class)| *class == IoClass::Wal && (first..last).contains(number))
         .map(|(number, _)| *number)
         .collect();
     assert!(beside.len() > 10, "{} writes of the log beside the snapshot", beside.len());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tidelog_io::{BufferPool, Completion, ConnId, Io, Op, Token, Wait, Waker};
+use tidelog_io::{BufferPool, Completion, ConnId, Io, IoTag, Op, Wait, Waker};
 use tidelog_sim::SimIo;
 use tidelog_types::{Clock, Monotonic};
 
@@ -46,8 +46,8 @@ impl Io for WorkingIo {
     fn clock(&self) -> Clock {
         self.io.clock()
     }
-    fn submit(&mut self, token: Token, op: Op) {
-        self.io.submit(token, op);
+    fn submit(&mut self, tag: IoTag, op: Op) {
+        self.io.submit(tag, op);
     }
     fn is_abandoned(&self, conn: ConnId) -> bool {
         self.io.is_abandoned(conn)

@@ -234,7 +234,7 @@ impl Wal {
     pub fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<WalEvent>) {
         self.core.clock = io.clock();
         let result = completion.result;
-        if let Some(pending) = self.core.operations.end(completion.token.value) {
+        if let Some(pending) = self.core.operations.end(completion.tag.value) {
             match pending {
                 Pending::Batch(seq) => self.written(seq, result.map(|_| ()), events),
                 Pending::Making => self.made(io, result),
@@ -399,8 +399,8 @@ impl Wal {
 
     fn take_in(&mut self, io: &mut dyn Io, closed: &mut Closed, got: Vec<Completion>) {
         for completion in got {
-            if self.core.operations.has(completion.token.value)
-                && completion.token.class == tidelog_io::TokenClass::Wal
+            if self.core.operations.has(completion.tag.value)
+                && completion.tag.class == tidelog_io::IoClass::Wal
             {
                 self.complete(io, completion, &mut closed.events);
             } else {

@@ -2,7 +2,7 @@
 
 use super::read::job::ReadJob;
 use std::collections::BTreeMap;
-use tidelog_io::Token;
+use tidelog_io::IoTag;
 
 /// The kind of an operation, which decides how its completion is handled.
 #[derive(Debug)]
@@ -43,20 +43,20 @@ impl Operations {
     }
 
     /// Registers an operation that is about to be submitted, and returns its token.
-    pub(super) fn begin(&mut self, pending: Pending) -> Token {
+    pub(super) fn begin(&mut self, pending: Pending) -> IoTag {
         let value = self.next;
         self.next += 1;
         self.pending.insert(value, pending);
-        Token::wal(value)
+        IoTag::wal(value)
     }
 
     /// Removes and returns the operation of a completed token, or `None` if it is not one of this WAL's.
-    pub(super) fn end(&mut self, token: u64) -> Option<Pending> {
-        self.pending.remove(&token)
+    pub(super) fn end(&mut self, tag: u64) -> Option<Pending> {
+        self.pending.remove(&tag)
     }
 
-    pub(super) fn has(&self, token: u64) -> bool {
-        self.pending.contains_key(&token)
+    pub(super) fn has(&self, tag: u64) -> bool {
+        self.pending.contains_key(&tag)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -120,8 +120,8 @@ impl WalCore {
     }
 
     pub(super) fn submit(&mut self, io: &mut dyn Io, pending: Pending, op: Op) {
-        let token = self.operations.begin(pending);
-        io.submit(token, op);
+        let tag = self.operations.begin(pending);
+        io.submit(tag, op);
     }
 
     pub(super) fn admit(&self, class: Class) -> Result<(), Busy> {

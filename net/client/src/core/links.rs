@@ -6,7 +6,7 @@ use crate::route::RouteKey;
 use bytes::Bytes;
 use core::time::Duration;
 use std::num::NonZeroU64;
-use tidelog_connection::{Inbound, Key, NetOp, Pipe, close_stray, of_token};
+use tidelog_connection::{Inbound, Key, NetOp, Pipe, close_stray, of_tag};
 use tidelog_io::{Completion, Io, IoError, Output};
 use tidelog_protocol::frame::{self, Answer, FrameHeader, FrameKind, Refusal, ServerHello, WireError};
 use tidelog_types::Monotonic;
@@ -18,7 +18,7 @@ const BUFFER: (usize, usize) = (PAGE_BYTES, 256 << 10);
 impl ClientCore {
     /// Takes a completion of class `Net` from the client's back-end.
     pub fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
-        let Some((op, key)) = of_token(completion.token) else { return };
+        let Some((op, key)) = of_tag(completion.tag) else { return };
         match op {
             NetOp::Recv => self.received(io, key, completion),
             NetOp::Send => self.sent(io, key, completion),

@@ -16,7 +16,7 @@ use super::{ClientError, ClientOptions, ClientRequest, Target};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
-use tidelog_connection::{Gather, Key, NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, token};
+use tidelog_connection::{Gather, Key, NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, io_tag};
 use tidelog_io::{Io, Op};
 use tidelog_protocol::frame::{encode_conditions, is_patient, request_head, request_payload};
 use tidelog_protocol::{BusyReason, InvalidReason, Level, Reply, Request, RequestError};
@@ -184,7 +184,7 @@ pub struct Done {
 /// One request, from its submission to its result:
 /// ```no_run
 /// use tidelog_client::{ClientCore, ClientOptions, ClientRequest};
-/// use tidelog_io::{BackEnd, Io, IoOptions, TokenClass, Wait, open_back_end};
+/// use tidelog_io::{BackEnd, Io, IoOptions, IoClass, Wait, open_back_end};
 /// use tidelog_types::PartitionId;
 /// let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small())?;
 /// let mut client = ClientCore::new(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]));
@@ -194,7 +194,7 @@ pub struct Done {
 /// while results.is_empty() {
 ///     client.flush(io.as_mut());
 ///     io.poll(client.deadline().map_or(Wait::Forever, Wait::Until), &mut completions);
-///     for completion in completions.drain(..).filter(|c| c.token.class == TokenClass::Net) {
+///     for completion in completions.drain(..).filter(|c| c.tag.class == IoClass::Net) {
 ///         client.complete(io.as_mut(), completion);
 ///     }
 ///     client.tick(io.as_mut());
@@ -523,7 +523,7 @@ impl ClientCore {
             link.since = io.clock().now;
             self.dials.insert(self.attempts, key);
             io.submit(
-                token(NetOp::Connect, Key(self.attempts)),
+                io_tag(NetOp::Connect, Key(self.attempts)),
                 Op::Connect { address: self.met[link.address].clone() },
             );
         }

@@ -14,7 +14,7 @@ use tidelog::internal::request::{
 };
 use tidelog::internal::transport::{ClientRef, Event, NotFound, PeerBody, PeerMessage, PeerShard, Transport};
 use tidelog_consensus::{Append, Free, Message};
-use tidelog_io::{ConnId, Io, Op, Output, Token, TokenClass, Wait};
+use tidelog_io::{ConnId, Io, IoClass, IoTag, Op, Output, Wait};
 use tidelog_net::client::{ClientCore, ClientOptions, ClientRequest, Done};
 use tidelog_net::internal::{FrontEnd, Limits, NetOptions, NetTransport};
 use tidelog_sim::{SimIo, Step, World};
@@ -111,10 +111,10 @@ impl Stranger {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
         for completion in completions {
-            let (what, n) = (completion.token.value >> 32, completion.token.value & 0xffff_ffff);
+            let (what, n) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
             match (what, completion.result) {
                 (0, Ok(Output::Listening { listener, .. })) => {
-                    self.io.submit(Token::net(1 << 32 | n), Op::Accept { listener });
+                    self.io.submit(IoTag::net(1 << 32 | n), Op::Accept { listener });
                 }
                 (1, Ok(Output::Connected { conn, .. })) => {
                     self.conns.insert(n, (conn, Vec::new(), false));
@@ -133,34 +133,34 @@ impl Stranger {
 
     pub(crate) fn dial(&mut self, address: SocketAddr) -> u64 {
         self.dialled += 1;
-        self.io.submit(Token::net(1 << 32 | self.dialled), Op::Connect { address: address.into() });
+        self.io.submit(IoTag::net(1 << 32 | self.dialled), Op::Connect { address: address.into() });
         self.dialled
     }
 
     /// Accepts one connection at this address.
     pub(crate) fn listen(&mut self, address: SocketAddr) -> u64 {
         self.dialled += 1;
-        self.io.submit(Token::net(self.dialled), Op::Listen { address: address.into() });
+        self.io.submit(IoTag::net(self.dialled), Op::Listen { address: address.into() });
         self.dialled
     }
 
     /// Ends a connection.
     pub(crate) fn hang_up(&mut self, n: u64) {
         let conn = self.conns[&n].0;
-        self.io.submit(Token::net(4 << 32 | n), Op::Close { conn });
+        self.io.submit(IoTag::net(4 << 32 | n), Op::Close { conn });
     }
 
     fn receive(&mut self, n: u64) {
         if self.reads {
             let (conn, buffer) = (self.conns[&n].0, self.io.buffers().take(4096));
-            self.io.submit(Token::net(2 << 32 | n), Op::Recv { conn, buffer, filled: 0 });
+            self.io.submit(IoTag::net(2 << 32 | n), Op::Recv { conn, buffer, filled: 0 });
         }
     }
 
     /// Sends bytes. The caller must keep to one send at a time.
     pub(crate) fn say(&mut self, n: u64, bytes: &[u8]) {
         let conn = self.conns[&n].0;
-        self.io.submit(Token::net(3 << 32 | n), Op::Send { conn, data: vec![Bytes::copy_from_slice(bytes)] });
+        self.io.submit(IoTag::net(3 << 32 | n), Op::Send { conn, data: vec![Bytes::copy_from_slice(bytes)] });
     }
 }
 
@@ -430,7 +430,7 @@ impl Node {
         let (mut completions, mut events) = (Vec::new(), Vec::new());
         self.io.poll(Wait::No, &mut completions);
         for completion in completions {
-            assert_eq!(completion.token.class, TokenClass::Net);
+            assert_eq!(completion.tag.class, IoClass::Net);
             self.net.complete(&mut self.io, completion, &mut events);
         }
         self.net.tick(&mut self.io, &mut events);

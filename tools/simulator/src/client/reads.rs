@@ -3,7 +3,7 @@
 use super::{Asked, Client};
 use crate::checkers::{Checkers, Reading};
 use std::time::Duration;
-use tidelog::internal::request::{Level, Token};
+use tidelog::internal::request::{Level, ReadToken};
 use tidelog_net::{ClientRequest, Target};
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
@@ -30,7 +30,7 @@ impl Client {
             _ => match (self.core.cluster(), history.newest(partition)) {
                 (Some(cluster), Some((index, generation))) => {
                     let at = Position::new(Index(index), Generation(generation));
-                    (Level::Session(Token::new(cluster, PartitionId(partition), at)), index)
+                    (Level::Session(ReadToken::new(cluster, PartitionId(partition), at)), index)
                 }
                 _ => (Level::Linearizable, history.floor(partition)),
             },

@@ -21,7 +21,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::bootstrap::{Bootstrapped, Hello};
 use tidelog_consensus::Replica;
-use tidelog_io::{Io, ListenerId, Op, Output, Token, Wait};
+use tidelog_io::{Io, IoTag, ListenerId, Op, Output, Wait};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello};
 use tidelog_sim::{Random, SimIo, World};
 use tidelog_types::{NodeId, PartitionId};
@@ -41,8 +41,8 @@ const RECEIVE: u64 = 4;
 const SEND: u64 = 5;
 const CLOSE: u64 = 6;
 
-fn token(what: u64, line: u64) -> Token {
-    Token::net(what << 32 | line)
+fn tag(what: u64, line: u64) -> IoTag {
+    IoTag::net(what << 32 | line)
 }
 
 /// The counters of a run's hostile member.
@@ -89,7 +89,7 @@ impl Hostile {
         random: Random,
     ) -> Hostile {
         let mut io = world.node(id);
-        io.submit(token(LISTEN, 0), Op::Listen { address: world.address(id, PORT).into() });
+        io.submit(tag(LISTEN, 0), Op::Listen { address: world.address(id, PORT).into() });
         world.wake(id);
         Hostile {
             world: world.clone(),
@@ -114,18 +114,18 @@ impl Hostile {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
         for completion in completions {
-            let (what, line) = (completion.token.value >> 32, completion.token.value & 0xffff_ffff);
+            let (what, line) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
             match (what, completion.result) {
                 (LISTEN, Ok(Output::Listening { listener, .. })) => {
                     self.listener = Some(listener);
-                    self.io.submit(token(ACCEPT, 0), Op::Accept { listener });
+                    self.io.submit(tag(ACCEPT, 0), Op::Accept { listener });
                 }
                 (ACCEPT, Ok(Output::Connected { conn, .. })) => {
                     let number = self.number();
                     self.lines.insert(number, Line::accepted(conn));
                     self.receive(number);
                     if let Some(listener) = self.listener {
-                        self.io.submit(token(ACCEPT, 0), Op::Accept { listener });
+                        self.io.submit(tag(ACCEPT, 0), Op::Accept { listener });
                     }
                 }
                 (CONNECT, Ok(Output::Connected { conn, .. })) => {
@@ -195,7 +195,7 @@ impl Hostile {
         }
         let number = self.number();
         self.lines.insert(number, Line::dialled(to));
-        self.io.submit(token(CONNECT, number), Op::Connect { address: address.into() });
+        self.io.submit(tag(CONNECT, number), Op::Connect { address: address.into() });
     }
 
     /// Sends the first frames on a dialled connection.
@@ -345,20 +345,20 @@ impl Hostile {
         if let Some(conn) = line.conn.filter(|_| !line.sending && !line.queue.is_empty()) {
             line.sending = true;
             let data = std::mem::take(&mut line.queue);
-            self.io.submit(token(SEND, number), Op::Send { conn, data });
+            self.io.submit(tag(SEND, number), Op::Send { conn, data });
         }
     }
 
     fn receive(&mut self, number: u64) {
         if let Some(conn) = self.lines.get(&number).and_then(|line| line.conn) {
             let buffer = self.io.buffers().take(RECV_BYTES);
-            self.io.submit(token(RECEIVE, number), Op::Recv { conn, buffer, filled: 0 });
+            self.io.submit(tag(RECEIVE, number), Op::Recv { conn, buffer, filled: 0 });
         }
     }
 
     fn close(&mut self, number: u64) {
         if let Some(conn) = self.lines.remove(&number).and_then(|line| line.conn) {
-            self.io.submit(token(CLOSE, number), Op::Close { conn });
+            self.io.submit(tag(CLOSE, number), Op::Close { conn });
         }
     }
 

@@ -15,14 +15,14 @@ const PREFIX: &str = "t1";
 ///
 /// # Examples
 /// ```
-/// use tidelog_protocol::Token;
+/// use tidelog_protocol::ReadToken;
 /// use tidelog_types::{Generation, Index, PartitionId, Position};
-/// let token = Token::new(7, PartitionId(3), Position::new(Index(41), Generation(2)));
+/// let token = ReadToken::new(7, PartitionId(3), Position::new(Index(41), Generation(2)));
 /// let text = token.to_string(); // into a cookie, for example
 /// assert_eq!(text.parse(), Ok(token));
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Token {
+pub struct ReadToken {
     /// The tag of the cluster, which every record carries as well.
     pub cluster: u32,
     /// The partition.
@@ -34,46 +34,47 @@ pub struct Token {
 /// The error for a text that is not a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this is no token: give back the whole text that an acknowledged append came with")]
-pub struct NoToken;
+pub struct InvalidReadToken;
 
-impl Token {
+impl ReadToken {
     /// The token of the record at `position`.
-    pub const fn new(cluster: u32, partition: PartitionId, position: Position) -> Token {
-        Token { cluster, partition, position }
+    pub const fn new(cluster: u32, partition: PartitionId, position: Position) -> ReadToken {
+        ReadToken { cluster, partition, position }
     }
 
     /// Returns the checksum that detects truncated or mistyped texts.
     fn checksum(self) -> u32 {
-        let Token { cluster, partition, position } = self;
+        let ReadToken { cluster, partition, position } = self;
         let words = [u64::from(cluster), partition.0, position.generation.0, position.index.0];
         tidelog_types::checksum(words.map(u64::to_le_bytes).as_flattened())
     }
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for ReadToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Token { cluster, partition, position } = self;
+        let ReadToken { cluster, partition, position } = self;
         let (generation, index) = (position.generation.0, position.index.0);
         write!(f, "{PREFIX}-{cluster:x}-{:x}-{generation:x}-{index:x}-{:x}", partition.0, self.checksum())
     }
 }
 
-impl FromStr for Token {
-    type Err = NoToken;
+impl FromStr for ReadToken {
+    type Err = InvalidReadToken;
 
-    fn from_str(text: &str) -> Result<Token, NoToken> {
+    fn from_str(text: &str) -> Result<ReadToken, InvalidReadToken> {
         let mut parts = text.split('-');
         if parts.next() != Some(PREFIX) {
-            return Err(NoToken);
+            return Err(InvalidReadToken);
         }
-        let mut number = || u64::from_str_radix(parts.next().unwrap_or_default(), 16).map_err(|_| NoToken);
+        let mut number =
+            || u64::from_str_radix(parts.next().unwrap_or_default(), 16).map_err(|_| InvalidReadToken);
         let (cluster, partition) = (number()?, PartitionId(number()?));
         let (generation, index, checksum) = (Generation(number()?), Index(number()?), number()?);
-        let cluster = u32::try_from(cluster).map_err(|_| NoToken)?;
-        let token = Token::new(cluster, partition, Position::new(index, generation));
+        let cluster = u32::try_from(cluster).map_err(|_| InvalidReadToken)?;
+        let token = ReadToken::new(cluster, partition, Position::new(index, generation));
         let whole = parts.next().is_none() && u64::from(token.checksum()) == checksum;
         // Each token has exactly one text, so signs and leading zeros are refused too.
-        if whole && token.to_string() == text { Ok(token) } else { Err(NoToken) }
+        if whole && token.to_string() == text { Ok(token) } else { Err(InvalidReadToken) }
     }
 }
 
@@ -83,17 +84,17 @@ mod tests {
 
     #[test]
     fn a_token_that_was_changed_is_none() {
-        let token = Token::new(u32::MAX, PartitionId(3), Position::new(Index(u64::MAX), Generation(2)));
+        let token = ReadToken::new(u32::MAX, PartitionId(3), Position::new(Index(u64::MAX), Generation(2)));
         let text = token.to_string();
         assert_eq!(text.parse(), Ok(token));
         for at in 0..text.len() {
-            assert_eq!(text[..at].parse::<Token>(), Err(NoToken));
+            assert_eq!(text[..at].parse::<ReadToken>(), Err(InvalidReadToken));
             let mut changed = text.clone();
             changed.replace_range(at..=at, if &text[at..=at] == "1" { "2" } else { "1" });
-            assert_eq!(changed.parse::<Token>(), Err(NoToken), "{changed}");
+            assert_eq!(changed.parse::<ReadToken>(), Err(InvalidReadToken), "{changed}");
         }
         for wrong in ["", "t1", "t1-+1-3-2-1-0", &format!("{text}-"), &text.to_uppercase()] {
-            assert_eq!(wrong.parse::<Token>(), Err(NoToken), "{wrong}");
+            assert_eq!(wrong.parse::<ReadToken>(), Err(InvalidReadToken), "{wrong}");
         }
     }
 }
