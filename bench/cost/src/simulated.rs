@@ -9,7 +9,7 @@ use tidelog::internal::{Commands, Node, Options};
 use tidelog::no_machines;
 use tidelog_io::Wait;
 use tidelog_net::internal::{NetOptions, NetTransport};
-use tidelog_sim::{SimIo, Step, World, WorldConfig};
+use tidelog_sim::{SimEvent, SimIo, World, WorldConfig};
 
 const SEED: u64 = 1;
 /// The client's machine. The nodes have the numbers from 1.
@@ -88,8 +88,10 @@ impl Cluster {
         }
     }
 
-    fn take(&mut self, step: Step) {
-        let Step::Node(id) = step else { unreachable!("the world has no faults and no alarms: {step:?}") };
+    fn take(&mut self, step: SimEvent) {
+        let SimEvent::Node(id) = step else {
+            unreachable!("the world has no faults and no alarms: {step:?}")
+        };
         let next = if id == CLIENT {
             self.client.turn(Wait::No)
         } else {

@@ -89,7 +89,7 @@ impl NetFaults {
 }
 
 /// The rates of faults that affect whole nodes. Each rate is the mean time in nanoseconds between two such faults over
-/// all nodes; 0 means never. The world injects them by itself. It reports a crash with [`crate::Step::Down`], and the
+/// all nodes; 0 means never. The world injects them by itself. It reports a crash with [`crate::SimEvent::Down`], and the
 /// driver decides when to boot the node again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Nemesis {

@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Step {
+    enum FileOp {
         Write { page: u64, fill: u8 },
         Durable { page: u64, fill: u8 },
         Sync,
@@ -479,9 +479,9 @@ mod tests {
         #[test]
         fn power_loss_keeps_what_was_promised(
             script in proptest::collection::vec(prop_oneof![
-                (0u64..4, 1u8..250).prop_map(|(page, fill)| Step::Write { page, fill }),
-                (0u64..4, 1u8..250).prop_map(|(page, fill)| Step::Durable { page, fill }),
-                Just(Step::Sync),
+                (0u64..4, 1u8..250).prop_map(|(page, fill)| FileOp::Write { page, fill }),
+                (0u64..4, 1u8..250).prop_map(|(page, fill)| FileOp::Durable { page, fill }),
+                Just(FileOp::Sync),
             ], 0..30),
             seed: u64,
         ) {
@@ -491,15 +491,15 @@ mod tests {
             for step in script {
                 seq += 1;
                 match step {
-                    Step::Write { page: at, fill } => {
+                    FileOp::Write { page: at, fill } => {
                         file.write(seq, at * PAGE, &page(fill), false, |_| 0xFF);
                         newest[at as usize] = fill;
                     }
-                    Step::Durable { page: at, fill } => {
+                    FileOp::Durable { page: at, fill } => {
                         file.write_durable(at * PAGE, &page(fill));
                         newest[at as usize] = fill;
                     }
-                    Step::Sync => {
+                    FileOp::Sync => {
                         file.sync(seq);
                     }
                 }

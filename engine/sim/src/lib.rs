@@ -69,4 +69,4 @@ pub use page::{SECTOR_BYTES, UNCERTAIN};
 pub use random::{Random, Rate};
 pub use sim_io::SimIo;
 pub use state::FrameLength;
-pub use world::{DiskImage, DurableRange, Step, World};
+pub use world::{DiskImage, DurableRange, SimEvent, World};

@@ -3,7 +3,7 @@
 
 use crate::fault;
 use crate::state::State;
-use crate::world::Step;
+use crate::world::SimEvent;
 use std::time::Duration;
 
 /// A year.
@@ -89,7 +89,7 @@ impl State {
         match event {
             WorldEvent::Alarm { tag } => {
                 self.trace.note(self.now, 0, "alarm", &[tag]);
-                self.reports.push_back(Step::Alarm(tag));
+                self.reports.push_back(SimEvent::Alarm(tag));
             }
             WorldEvent::Strike { plan, blow } if plan == self.plan_number => {
                 self.strike(blow);
@@ -118,7 +118,7 @@ impl State {
             Blow::Crash | Blow::Kill => {
                 if nodes.len() - up.len() < nemesis.down_max {
                     self.end_life(id, blow == Blow::Crash);
-                    self.reports.push_back(Step::Down(id));
+                    self.reports.push_back(SimEvent::Down(id));
                 }
             }
             Blow::Partition => self.draw_partition(&nodes),

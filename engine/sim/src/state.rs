@@ -12,7 +12,7 @@ use crate::node::{
 use crate::page::SECTOR_BYTES;
 use crate::random::Random;
 use crate::trace::Trace;
-use crate::world::Step;
+use crate::world::SimEvent;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_io::{Completion, FileId, IoErrorKind, IoTag, Op, OpenMode, Output, Wait};
@@ -48,7 +48,7 @@ pub(crate) struct State {
     pub(crate) trace: Trace,
     pub(crate) counts: FaultCounts,
     /// Steps that the driver gets before any other.
-    pub(crate) reports: VecDeque<Step>,
+    pub(crate) reports: VecDeque<SimEvent>,
 }
 
 impl State {
@@ -418,7 +418,7 @@ impl State {
                 }
                 if moment.is_some() {
                     self.end_life(id, true);
-                    self.reports.push_back(Step::Down(id));
+                    self.reports.push_back(SimEvent::Down(id));
                 }
             }
         }
@@ -497,7 +497,7 @@ impl State {
     }
 
     /// Runs the world until a node has a turn, a report is due, or the time reaches `limit`.
-    pub(crate) fn step(&mut self, limit: u64) -> Option<Step> {
+    pub(crate) fn step(&mut self, limit: u64) -> Option<SimEvent> {
         loop {
             if let Some(report) = self.reports.pop_front() {
                 return Some(report);
@@ -515,7 +515,7 @@ impl State {
                 node.offered = true;
                 node.deadline = None;
                 self.trace.note(now, id, "turn", &[]);
-                return Some(Step::Node(id));
+                return Some(SimEvent::Node(id));
             }
             let world = self.world_queue.first_key_value().map(|(key, _)| *key);
             let own = self

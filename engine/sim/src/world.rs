@@ -20,7 +20,7 @@ use tidelog_types::{Clock, Monotonic};
 
 /// The next event for the driver to handle.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Step {
+pub enum SimEvent {
     /// This node has a turn, because it has completions or its deadline came. Its code polls and acts, and sets its
     /// next deadline with [`World::sleep_until`].
     Node(u64),
@@ -50,7 +50,7 @@ pub struct DurableRange {
 ///
 /// # How a driver uses it
 /// ```
-/// use tidelog_sim::{Step, World};
+/// use tidelog_sim::{SimEvent, World};
 /// use tidelog_io::{Io, Op, IoTag, Wait};
 ///
 /// let world = World::new(7);
@@ -58,7 +58,7 @@ pub struct DurableRange {
 /// io.submit(IoTag::wal(1), Op::List { path: "/data".into() });
 /// let mut out = Vec::new();
 /// while let Some(step) = world.step() {
-///     if step == Step::Node(1) {
+///     if step == SimEvent::Node(1) {
 ///         io.poll(Wait::No, &mut out); // the node's turn: poll without waiting, act, return
 ///         if !out.is_empty() {
 ///             break;
@@ -149,7 +149,7 @@ impl World {
 
     /// Schedules a power loss at the `boundary`-th (from 0) disk-changing operation of the node's current process, or
     /// of its next one if the node is down. Writes, syncs, creations, renames, removals, directory creations and
-    /// directory syncs count, in order of submission. [`Step::Down`] reports the crash.
+    /// directory syncs count, in order of submission. [`SimEvent::Down`] reports the crash.
     pub fn crash_at(&self, id: u64, boundary: u64, moment: Moment) {
         self.with_state(|s| s.node_mut(id).crash_at = Some((boundary, moment)));
     }
@@ -165,12 +165,12 @@ impl World {
     // Turns and time.
 
     /// Runs the world up to the next event for the driver. Returns `None` if nothing will ever happen again.
-    pub fn step(&self) -> Option<Step> {
+    pub fn step(&self) -> Option<SimEvent> {
         self.with_state(|s| s.step(u64::MAX))
     }
 
     /// Like `step`, but stops at true time `limit_ns`. Returns `None` when that time is reached.
-    pub fn step_until(&self, limit_ns: u64) -> Option<Step> {
+    pub fn step_until(&self, limit_ns: u64) -> Option<SimEvent> {
         self.with_state(|s| s.step(limit_ns))
     }
 
@@ -194,7 +194,7 @@ impl World {
         });
     }
 
-    /// Schedules [`Step::Alarm`] for true time `at_ns`, or at once if that is past.
+    /// Schedules [`SimEvent::Alarm`] for true time `at_ns`, or at once if that is past.
     pub fn alarm(&self, at_ns: u64, tag: u64) {
         self.with_state(|s| s.schedule_world(at_ns, WorldEvent::Alarm { tag }));
     }

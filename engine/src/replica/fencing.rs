@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[derive(Clone, Copy, Debug)]
-    enum Step {
+    enum FenceAction {
         /// Another program gets a resource.
         Grant(u8),
         /// A past or present holder appends, at a node whose copy of the core lags by the given number of commands.
@@ -146,12 +146,12 @@ mod tests {
         Recover(usize),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn step() -> impl Strategy<Value = FenceAction> {
         prop_oneof![
-            3 => (0..3u8).prop_map(Step::Grant),
-            6 => (0..40usize, 0..6usize).prop_map(|(who, behind)| Step::Append(who, behind)),
-            1 => (0..40usize).prop_map(Step::Forget),
-            1 => (0..12usize).prop_map(Step::Recover),
+            3 => (0..3u8).prop_map(FenceAction::Grant),
+            6 => (0..40usize, 0..6usize).prop_map(|(who, behind)| FenceAction::Append(who, behind)),
+            1 => (0..40usize).prop_map(FenceAction::Forget),
+            1 => (0..12usize).prop_map(FenceAction::Recover),
         ]
     }
 
@@ -167,8 +167,8 @@ mod tests {
             let (mut tokens, mut floor, mut log) = (BTreeMap::new(), 0, BTreeMap::new());
             for step in steps {
                 match step {
-                    Step::Grant(resource) => granted.push(core.grant(resource, granted.len())),
-                    Step::Append(who, behind) => {
+                    FenceAction::Grant(resource) => granted.push(core.grant(resource, granted.len())),
+                    FenceAction::Append(who, behind) => {
                         let fence = granted[who % granted.len()];
                         let copy = &core.0[core.0.len().saturating_sub(1 + behind)];
                         let known = tokens.get(&fence.resource).copied().unwrap_or(0);
@@ -179,12 +179,12 @@ mod tests {
                             tokens.insert(fence.resource, fence.token);
                         }
                     }
-                    Step::Forget(who) => {
+                    FenceAction::Forget(who) => {
                         let limit = granted[who % granted.len()].token;
                         let goes = |_: &_, token: &mut u64| *token <= limit;
                         floor = tokens.extract_if(.., goes).map(|(_, token)| token).fold(floor, u64::max);
                     }
-                    Step::Recover(lost) => {
+                    FenceAction::Recover(lost) => {
                         core.0.truncate(core.0.len().saturating_sub(lost).max(1));
                         core.1 += 1 << 16;
                     }

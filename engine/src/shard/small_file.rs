@@ -50,7 +50,7 @@ pub(super) fn read(io: &mut dyn Io, options: &Options, stem: &str) -> Result<Opt
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Step {
+enum WriteStage {
     Idle,
     /// Removes the temporary file, which a killed process may have left.
     Clear,
@@ -72,7 +72,7 @@ pub(super) struct SmallFile {
     content: Vec<u8>,
     /// Whether the content has changed since the current write began.
     changed: bool,
-    step: Step,
+    step: WriteStage,
     file: Option<FileId>,
     failed: Option<IoError>,
     again_at: Option<Monotonic>,
@@ -86,7 +86,7 @@ impl SmallFile {
             tag,
             content: Vec::new(),
             changed: false,
-            step: Step::Idle,
+            step: WriteStage::Idle,
             file: None,
             failed: None,
             again_at: None,
@@ -96,7 +96,7 @@ impl SmallFile {
     /// Starts to write this content, at once or after the current write.
     pub(super) fn store(&mut self, io: &mut dyn Io, content: Vec<u8>) {
         (self.content, self.changed) = (content, true);
-        if self.step == Step::Idle {
+        if self.step == WriteStage::Idle {
             self.begin(io);
         }
     }
@@ -114,23 +114,23 @@ impl SmallFile {
 
     fn begin(&mut self, io: &mut dyn Io) {
         (self.changed, self.again_at) = (false, None);
-        self.go(io, Step::Clear);
+        self.go(io, WriteStage::Clear);
     }
 
-    fn go(&mut self, io: &mut dyn Io, step: Step) {
+    fn go(&mut self, io: &mut dyn Io, step: WriteStage) {
         let (path, tmp) = (self.data_dir.join(&self.name), self.data_dir.join(format!("{}.tmp", self.name)));
         let op = match (step, self.file) {
-            (Step::Clear, _) => Op::Remove { path: tmp },
-            (Step::Create, _) => Op::Open { path: tmp, mode: OpenMode::Create },
-            (Step::Write, Some(file)) => {
+            (WriteStage::Clear, _) => Op::Remove { path: tmp },
+            (WriteStage::Create, _) => Op::Open { path: tmp, mode: OpenMode::Create },
+            (WriteStage::Write, Some(file)) => {
                 let mut pages = io.buffers().take(self.content.len());
                 pages.copy_from_slice(&self.content);
                 Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] }
             }
-            (Step::Close, Some(file)) => Op::CloseFile { file },
-            (Step::Rename, _) => Op::Rename { from: tmp, to: path },
-            (Step::SyncDir, _) => Op::SyncDir { path: self.data_dir.clone() },
-            (Step::Idle | Step::Write | Step::Close, _) => return,
+            (WriteStage::Close, Some(file)) => Op::CloseFile { file },
+            (WriteStage::Rename, _) => Op::Rename { from: tmp, to: path },
+            (WriteStage::SyncDir, _) => Op::SyncDir { path: self.data_dir.clone() },
+            (WriteStage::Idle | WriteStage::Write | WriteStage::Close, _) => return,
         };
         self.step = step;
         io.submit(self.tag, op);
@@ -139,31 +139,33 @@ impl SmallFile {
     /// Handles a completed operation.
     pub(super) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         let next = match (self.step, result) {
-            (Step::Clear, Err(error)) if error.kind != IoErrorKind::NotFound => return self.fail(io, &error),
-            (Step::Clear, _) => Step::Create,
-            (Step::Create, Ok(Output::Opened { file, .. })) => {
+            (WriteStage::Clear, Err(error)) if error.kind != IoErrorKind::NotFound => {
+                return self.fail(io, &error);
+            }
+            (WriteStage::Clear, _) => WriteStage::Create,
+            (WriteStage::Create, Ok(Output::Opened { file, .. })) => {
                 self.file = Some(file);
-                Step::Write
+                WriteStage::Write
             }
-            (Step::Write, Ok(_)) => Step::Close,
-            (Step::Write, Err(error)) => {
+            (WriteStage::Write, Ok(_)) => WriteStage::Close,
+            (WriteStage::Write, Err(error)) => {
                 self.failed = Some(error);
-                Step::Close
+                WriteStage::Close
             }
-            (Step::Close, result) => {
+            (WriteStage::Close, result) => {
                 self.file = None;
                 match self.failed.take().map_or(result, Err) {
-                    Ok(_) => Step::Rename,
+                    Ok(_) => WriteStage::Rename,
                     Err(error) => return self.fail(io, &error),
                 }
             }
-            (Step::Rename, Ok(_)) => Step::SyncDir,
-            (Step::SyncDir, Ok(_)) => Step::Idle,
+            (WriteStage::Rename, Ok(_)) => WriteStage::SyncDir,
+            (WriteStage::SyncDir, Ok(_)) => WriteStage::Idle,
             (_, Err(error)) => return self.fail(io, &error),
-            (Step::Idle | Step::Create, Ok(_)) => Step::Idle,
+            (WriteStage::Idle | WriteStage::Create, Ok(_)) => WriteStage::Idle,
         };
-        self.step = Step::Idle;
-        if next != Step::Idle {
+        self.step = WriteStage::Idle;
+        if next != WriteStage::Idle {
             self.go(io, next);
         } else if self.changed {
             self.begin(io);
@@ -172,6 +174,6 @@ impl SmallFile {
 
     fn fail(&mut self, io: &dyn Io, error: &IoError) {
         tracing::warn!(%error, file = self.name, "the file could not be written. The node tries again later");
-        (self.step, self.again_at) = (Step::Idle, Some(io.clock().now.after(AGAIN_AFTER)));
+        (self.step, self.again_at) = (WriteStage::Idle, Some(io.clock().now.after(AGAIN_AFTER)));
     }
 }

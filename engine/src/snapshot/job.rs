@@ -23,7 +23,7 @@ use tidelog_io::{AlignedBuf, BufferPool, FileId, IoError, IoErrorKind, Op, OpenM
 use tidelog_types::{Monotonic, PartitionId, Position};
 
 #[derive(Debug)]
-enum Step {
+enum JobStage {
     MakeRoot,
     SyncData,
     MakeDir,
@@ -82,7 +82,7 @@ pub(super) struct Job {
     walk: Walk,
     expected: Header,
     file: Option<FileId>,
-    step: Step,
+    step: JobStage,
 }
 
 impl Job {
@@ -113,13 +113,13 @@ impl Job {
             walk: Walk::default(),
             expected: header,
             file: None,
-            step: Step::MakeRoot,
+            step: JobStage::MakeRoot,
         }
     }
 
     /// Whether the next operation moves bulk data, and so may be delayed in favour of other I/O.
     pub(super) fn is_bulk(&self) -> bool {
-        matches!(self.step, Step::Base { .. } | Step::State | Step::ReadBack)
+        matches!(self.step, JobStage::Base { .. } | JobStage::State | JobStage::ReadBack)
     }
 
     /// Bytes that were written or read back.
@@ -147,30 +147,30 @@ impl Job {
     ) -> Result<Option<Wants>, String> {
         let file = || self.file.ok_or_else(|| "its file is not open".to_owned());
         let op = match &mut self.step {
-            Step::MakeRoot => Op::CreateDir { path: files::root(&self.data_dir) },
-            Step::SyncData => Op::SyncDir { path: self.data_dir.clone() },
-            Step::MakeDir => Op::CreateDir { path: self.dir.clone() },
-            Step::SyncRoot => Op::SyncDir { path: files::root(&self.data_dir) },
-            Step::Clear => Op::Remove { path: self.tmp.clone() },
-            Step::Create => Op::Open { path: self.tmp.clone(), mode: OpenMode::Create },
-            Step::Header => {
+            JobStage::MakeRoot => Op::CreateDir { path: files::root(&self.data_dir) },
+            JobStage::SyncData => Op::SyncDir { path: self.data_dir.clone() },
+            JobStage::MakeDir => Op::CreateDir { path: self.dir.clone() },
+            JobStage::SyncRoot => Op::SyncDir { path: files::root(&self.data_dir) },
+            JobStage::Clear => Op::Remove { path: self.tmp.clone() },
+            JobStage::Create => Op::Open { path: self.tmp.clone(), mode: OpenMode::Create },
+            JobStage::Header => {
                 let file = file()?;
                 return Ok(Some(self.write(file, |writer| writer.header(buffers))));
             }
-            Step::Base { written } => {
+            JobStage::Base { written } => {
                 let (from, file) = (*written, file()?);
                 let piece = self.base.get(from..).unwrap_or_default();
                 let piece = piece.get(..CHUNK_PAYLOAD_MAX).unwrap_or(piece);
                 if piece.is_empty() {
                     self.base = Vec::new();
-                    self.step = Step::State;
+                    self.step = JobStage::State;
                     return Ok(None);
                 }
                 let (len, mut buffer) = (piece.len(), Writer::buffer(buffers));
                 payload_of(&mut buffer)[..len].copy_from_slice(piece);
                 return Ok(Some(self.write(file, |writer| writer.chunk(buffer, Part::Base, len))));
             }
-            Step::State => {
+            JobStage::State => {
                 let (file, offset, mut data) = (file()?, self.written, Vec::new());
                 while data.is_empty() || data.len() < chunks && !enough() {
                     let (mut buffer, mut len) =
@@ -184,7 +184,7 @@ impl Job {
                     if len == 0 {
                         self.view = Box::new(std::io::empty());
                         if data.is_empty() {
-                            self.step = Step::Trailer;
+                            self.step = JobStage::Trailer;
                             return Ok(None);
                         }
                         break;
@@ -197,29 +197,29 @@ impl Job {
                 self.written = self.writer.at();
                 Op::Write { file, offset, data }
             }
-            Step::Trailer => {
+            JobStage::Trailer => {
                 let file = file()?;
                 return Ok(Some(self.write(file, |writer| writer.trailer(buffers))));
             }
-            Step::Sync => Op::Sync { file: file()? },
-            Step::Close | Step::CloseAgain => Op::CloseFile { file: file()? },
-            Step::Reopen => Op::Open { path: self.tmp.clone(), mode: OpenMode::Read },
-            Step::ReadBack => {
+            JobStage::Sync => Op::Sync { file: file()? },
+            JobStage::Close | JobStage::CloseAgain => Op::CloseFile { file: file()? },
+            JobStage::Reopen => Op::Open { path: self.tmp.clone(), mode: OpenMode::Read },
+            JobStage::ReadBack => {
                 Op::Read { file: file()?, offset: self.walk.at(), buffer: buffers.take(chunks * CHUNK_BYTES) }
             }
-            Step::Rename => Op::Rename { from: self.tmp.clone(), to: self.path.clone() },
-            Step::SyncDir => Op::SyncDir { path: self.dir.clone() },
-            Step::Mark => return Ok(Some(Wants::Mark)),
-            Step::List => Op::List { path: self.dir.clone() },
-            Step::Remove(paths) => match paths.front() {
+            JobStage::Rename => Op::Rename { from: self.tmp.clone(), to: self.path.clone() },
+            JobStage::SyncDir => Op::SyncDir { path: self.dir.clone() },
+            JobStage::Mark => return Ok(Some(Wants::Mark)),
+            JobStage::List => Op::List { path: self.dir.clone() },
+            JobStage::Remove(paths) => match paths.front() {
                 Some(path) => Op::Remove { path: path.clone() },
                 None => {
-                    self.step = Step::Done;
+                    self.step = JobStage::Done;
                     return Ok(None);
                 }
             },
-            Step::Done => return Ok(Some(Wants::Nothing(Ok(self.writer.totals())))),
-            Step::GiveUp(ops, why) => match ops.pop_front() {
+            JobStage::Done => return Ok(Some(Wants::Nothing(Ok(self.writer.totals())))),
+            JobStage::GiveUp(ops, why) => match ops.pop_front() {
                 Some(op) => op,
                 None => return Ok(Some(Wants::Nothing(Err(why.clone())))),
             },
@@ -243,71 +243,71 @@ impl Job {
 
     fn advance(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
         let result = match (&self.step, result) {
-            (Step::GiveUp(..), _) => return Ok(()),
-            (Step::Clear, Err(error)) if error.kind == IoErrorKind::NotFound => Output::Done,
-            (Step::Remove(_), Err(error)) => {
+            (JobStage::GiveUp(..), _) => return Ok(()),
+            (JobStage::Clear, Err(error)) if error.kind == IoErrorKind::NotFound => Output::Done,
+            (JobStage::Remove(_), Err(error)) => {
                 tracing::warn!(%error, "an older snapshot could not be removed; the next opening tries again");
                 Output::Done
             }
-            (Step::List, Err(error)) => {
+            (JobStage::List, Err(error)) => {
                 tracing::warn!(%error, "older snapshots are not removed now; the next opening does it");
                 Output::Names(Vec::new())
             }
             (_, result) => result.map_err(|error| error.to_string())?,
         };
-        self.step = match std::mem::replace(&mut self.step, Step::Done) {
-            Step::MakeRoot => Step::SyncData,
-            Step::SyncData => Step::MakeDir,
-            Step::MakeDir => Step::SyncRoot,
-            Step::SyncRoot => Step::Clear,
-            Step::Clear => Step::Create,
-            Step::Create => {
+        self.step = match std::mem::replace(&mut self.step, JobStage::Done) {
+            JobStage::MakeRoot => JobStage::SyncData,
+            JobStage::SyncData => JobStage::MakeDir,
+            JobStage::MakeDir => JobStage::SyncRoot,
+            JobStage::SyncRoot => JobStage::Clear,
+            JobStage::Clear => JobStage::Create,
+            JobStage::Create => {
                 self.file = Some(opened(result)?.0);
-                Step::Header
+                JobStage::Header
             }
-            Step::Header => Step::Base { written: 0 },
-            Step::Base { written } => Step::Base { written: written + CHUNK_PAYLOAD_MAX },
-            Step::State => Step::State,
-            Step::Trailer => Step::Sync,
-            Step::Sync => Step::Close,
-            Step::Close => {
+            JobStage::Header => JobStage::Base { written: 0 },
+            JobStage::Base { written } => JobStage::Base { written: written + CHUNK_PAYLOAD_MAX },
+            JobStage::State => JobStage::State,
+            JobStage::Trailer => JobStage::Sync,
+            JobStage::Sync => JobStage::Close,
+            JobStage::Close => {
                 self.file = None;
-                Step::Reopen
+                JobStage::Reopen
             }
-            Step::Reopen => {
+            JobStage::Reopen => {
                 let (file, bytes) = opened(result)?;
                 self.file = Some(file);
                 if bytes != self.written {
                     return Err(format!("{bytes} bytes are there, {} were written", self.written));
                 }
-                Step::ReadBack
+                JobStage::ReadBack
             }
-            Step::ReadBack => self.verify(result)?,
-            Step::CloseAgain => {
+            JobStage::ReadBack => self.verify(result)?,
+            JobStage::CloseAgain => {
                 self.file = None;
-                Step::Rename
+                JobStage::Rename
             }
-            Step::Rename => Step::SyncDir,
-            Step::SyncDir => Step::Mark,
-            Step::List => {
+            JobStage::Rename => JobStage::SyncDir,
+            JobStage::SyncDir => JobStage::Mark,
+            JobStage::List => {
                 let Output::Names(names) = result else { return Err("listing gave no names".into()) };
                 let own = files::name(self.covered);
                 // Keep a later snapshot, which came or is coming from a peer.
                 let is_older = |name: &str| files::position_of(name).is_some_and(|at| at <= self.covered);
                 let older = names.iter().filter(|name| **name != own && is_older(name));
-                Step::Remove(older.map(|n| self.dir.join(n)).collect())
+                JobStage::Remove(older.map(|n| self.dir.join(n)).collect())
             }
-            Step::Remove(mut paths) => {
+            JobStage::Remove(mut paths) => {
                 paths.pop_front();
-                Step::Remove(paths)
+                JobStage::Remove(paths)
             }
-            step @ (Step::Mark | Step::Done | Step::GiveUp(..)) => step,
+            step @ (JobStage::Mark | JobStage::Done | JobStage::GiveUp(..)) => step,
         };
         Ok(())
     }
 
     /// Verifies by the checksums that the bytes read back are those that were written.
-    fn verify(&mut self, result: Output) -> Result<Step, String> {
+    fn verify(&mut self, result: Output) -> Result<JobStage, String> {
         let Output::Read { buffer, bytes } = result else { return Err("reading gave no bytes".into()) };
         let mut rest = buffer.get(..bytes).unwrap_or_default();
         // A chunk that the read cut off is read again, at the beginning of the next piece.
@@ -319,21 +319,21 @@ impl Job {
                 Piece::Header(header) if header == self.expected => {}
                 Piece::Chunk(..) => {}
                 Piece::End(totals) if totals == self.writer.totals() && self.walk.at() == self.written => {
-                    return Ok(Step::CloseAgain);
+                    return Ok(JobStage::CloseAgain);
                 }
                 Piece::Header(_) | Piece::End(_) => return Err("read back, it is another file".into()),
             }
             let taken = usize::try_from(self.walk.at() - before).unwrap_or(usize::MAX);
             rest = rest.get(taken..).unwrap_or_default();
             if rest.is_empty() || cut(rest) {
-                return Ok(Step::ReadBack);
+                return Ok(JobStage::ReadBack);
             }
         }
     }
 
     /// Continues after the mark is durable, by removing the older snapshots.
     pub(super) fn marked(&mut self) {
-        self.step = Step::List;
+        self.step = JobStage::List;
     }
 
     /// Ends without a snapshot.
@@ -345,7 +345,7 @@ impl Job {
         ops.push_back(Op::Remove { path: self.path.clone() });
         self.view = Box::new(std::io::empty());
         self.filling = None;
-        self.step = Step::GiveUp(ops, why);
+        self.step = JobStage::GiveUp(ops, why);
     }
 }
 

@@ -39,9 +39,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-enum Step {
+enum ReceiveStage {
     /// Runs these operations in order, and then the next step. A missing file is not an error.
-    Chores(VecDeque<Op>, Box<Step>),
+    Chores(VecDeque<Op>, Box<ReceiveStage>),
     List,
     OpenOld,
     Reread,
@@ -80,7 +80,7 @@ struct Job {
     file_bytes: u64,
     base: Vec<u8>,
     came: Option<Came>,
-    step: Step,
+    step: ReceiveStage,
     /// The deadline for the peer's answer.
     asked: Option<Monotonic>,
     /// The number of unsuccessful requests since the last piece.
@@ -222,26 +222,26 @@ impl Taking {
                     self.job = None;
                     continue;
                 };
-                job.step = Step::Over;
+                job.step = ReceiveStage::Over;
                 self.doing = Some((tags.submit(cx.io, Op::CloseFile { file }), now));
                 return;
             };
             match &job.step {
-                Step::Ask if job.asked.is_some_and(|until| now < until) => return,
+                ReceiveStage::Ask if job.asked.is_some_and(|until| now < until) => return,
                 // Let other partitions try, which may find a snapshot.
-                Step::Ask if job.in_vain >= GIVEN_UP && !self.wanted.is_empty() => {
+                ReceiveStage::Ask if job.in_vain >= GIVEN_UP && !self.wanted.is_empty() => {
                     let chores = job.file.take().map(|file| Op::CloseFile { file }).into_iter().collect();
-                    job.step = Step::Chores(chores, Box::new(Step::Over));
+                    job.step = ReceiveStage::Chores(chores, Box::new(ReceiveStage::Over));
                 }
-                Step::Ask => job.ask(cx, replica),
-                Step::Install if replica.replica().is_raising() || replica.replica().is_marking() => {
+                ReceiveStage::Ask => job.ask(cx, replica),
+                ReceiveStage::Install if replica.replica().is_raising() || replica.replica().is_marking() => {
                     self.resume = now.after(PAUSE);
                 }
-                Step::Install => {
+                ReceiveStage::Install => {
                     job.install(cx, replica);
                     touched(job.partition);
                 }
-                Step::Over => {
+                ReceiveStage::Over => {
                     let pause = if job.failed { RETRY_AFTER } else { PAUSE };
                     self.wanted.insert(job.partition, now.after(pause));
                     self.job = None;
@@ -283,7 +283,7 @@ impl Taking {
             file_bytes: 0,
             base: Vec::new(),
             came: None,
-            step: Step::Chores(chores.into(), Box::new(Step::List)),
+            step: ReceiveStage::Chores(chores.into(), Box::new(ReceiveStage::List)),
             asked: None,
             in_vain: 0,
             began: now,
@@ -329,7 +329,7 @@ impl Job {
         file_bytes: u64,
         bytes: &[u8],
     ) -> Result<(), FormatError> {
-        if !matches!(self.step, Step::Ask) {
+        if !matches!(self.step, ReceiveStage::Ask) {
             return Ok(());
         }
         let goes_on = self.source == Some(of) && at == self.walk.at();
@@ -349,14 +349,14 @@ impl Job {
         self.came = Some(write(buffer.freeze()));
         (self.asked, self.in_vain) = (None, 0);
         self.step = if goes_on {
-            Step::Write
+            ReceiveStage::Write
         } else {
             let mut chores: VecDeque<Op> =
                 self.file.take().map(|file| Op::CloseFile { file }).into_iter().collect();
             chores.extend(self.source.map(|_| Op::Remove { path: self.received() }));
             self.source = Some(of);
             chores.push_back(Op::Remove { path: self.received() });
-            Step::Chores(chores, Box::new(Step::Create))
+            ReceiveStage::Chores(chores, Box::new(ReceiveStage::Create))
         };
         (self.walk, self.file_bytes) = (walk, file_bytes);
         Ok(())
@@ -366,35 +366,35 @@ impl Job {
     fn next(&mut self, cx: &Context<'_>) -> Option<Op> {
         let file = self.file.unwrap_or(FileId(u64::MAX));
         Some(match &mut self.step {
-            Step::Chores(chores, then) => match chores.pop_front() {
+            ReceiveStage::Chores(chores, then) => match chores.pop_front() {
                 Some(op) => op,
                 None => {
-                    self.step = std::mem::replace(&mut **then, Step::Over);
+                    self.step = std::mem::replace(&mut **then, ReceiveStage::Over);
                     return None;
                 }
             },
-            Step::List => Op::List { path: self.dir.clone() },
-            Step::OpenOld => Op::Open { path: self.received(), mode: OpenMode::ReadWrite },
-            Step::Reread | Step::ReadBack => {
+            ReceiveStage::List => Op::List { path: self.dir.clone() },
+            ReceiveStage::OpenOld => Op::Open { path: self.received(), mode: OpenMode::ReadWrite },
+            ReceiveStage::Reread | ReceiveStage::ReadBack => {
                 Op::Read { file, offset: self.walk.at(), buffer: cx.io.buffers().take(CHUNK_BYTES) }
             }
-            Step::Create => Op::Open { path: self.received(), mode: OpenMode::Create },
-            Step::Write => match &self.came {
+            ReceiveStage::Create => Op::Open { path: self.received(), mode: OpenMode::Create },
+            ReceiveStage::Write => match &self.came {
                 Some(came) => Op::Write { file, offset: came.at, data: vec![came.data.clone()] },
                 None => {
-                    self.step = Step::Ask;
+                    self.step = ReceiveStage::Ask;
                     return None;
                 }
             },
-            Step::Sync => Op::Sync { file },
-            Step::Close | Step::CloseAgain => Op::CloseFile { file },
-            Step::Reopen => Op::Open { path: self.received(), mode: OpenMode::Read },
-            Step::Rename => {
+            ReceiveStage::Sync => Op::Sync { file },
+            ReceiveStage::Close | ReceiveStage::CloseAgain => Op::CloseFile { file },
+            ReceiveStage::Reopen => Op::Open { path: self.received(), mode: OpenMode::Read },
+            ReceiveStage::Rename => {
                 let covered = self.source.map_or(Position::ZERO, |(_, covered)| covered);
                 Op::Rename { from: self.received(), to: self.dir.join(files::name(covered)) }
             }
-            Step::SyncDir => Op::SyncDir { path: self.dir.clone() },
-            Step::Ask | Step::Install | Step::Over => return None,
+            ReceiveStage::SyncDir => Op::SyncDir { path: self.dir.clone() },
+            ReceiveStage::Ask | ReceiveStage::Install | ReceiveStage::Over => return None,
         })
     }
 
@@ -406,29 +406,29 @@ impl Job {
             let mut chores: VecDeque<Op> =
                 self.file.take().map(|file| Op::CloseFile { file }).into_iter().collect();
             chores.extend(self.source.map(|_| Op::Remove { path: self.received() }));
-            self.step = Step::Chores(chores, Box::new(Step::Over));
+            self.step = ReceiveStage::Chores(chores, Box::new(ReceiveStage::Over));
         }
     }
 
     fn advance(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
-        let step = std::mem::replace(&mut self.step, Step::Over);
+        let step = std::mem::replace(&mut self.step, ReceiveStage::Over);
         let output = match (&step, result) {
-            (Step::Chores(..), Err(error)) if error.kind == IoErrorKind::NotFound => Output::Done,
-            (Step::Chores(_, then), Err(_)) if matches!(**then, Step::Over) => Output::Done,
-            (Step::OpenOld, Err(_)) => {
-                (self.source, self.step) = (None, Step::Ask);
+            (ReceiveStage::Chores(..), Err(error)) if error.kind == IoErrorKind::NotFound => Output::Done,
+            (ReceiveStage::Chores(_, then), Err(_)) if matches!(**then, ReceiveStage::Over) => Output::Done,
+            (ReceiveStage::OpenOld, Err(_)) => {
+                (self.source, self.step) = (None, ReceiveStage::Ask);
                 return Ok(());
             }
             (_, result) => result.map_err(|error| error.to_string())?,
         };
         self.step = match (step, output) {
-            (step @ Step::Chores(..), _) => step,
-            (Step::List, Output::Names(names)) => self.sort_out(&names),
-            (Step::OpenOld, Output::Opened { file, bytes }) => {
+            (step @ ReceiveStage::Chores(..), _) => step,
+            (ReceiveStage::List, Output::Names(names)) => self.sort_out(&names),
+            (ReceiveStage::OpenOld, Output::Opened { file, bytes }) => {
                 (self.file, self.file_bytes) = (Some(file), bytes);
-                if bytes == 0 { Step::Ask } else { Step::Reread }
+                if bytes == 0 { ReceiveStage::Ask } else { ReceiveStage::Reread }
             }
-            (Step::Reread, Output::Read { buffer, bytes }) => {
+            (ReceiveStage::Reread, Output::Read { buffer, bytes }) => {
                 let expected = self.expected(self.source.map_or(Position::ZERO, |(_, covered)| covered));
                 let read = buffer.get(..bytes).unwrap_or_default();
                 let piece = self.walk.take(read);
@@ -436,34 +436,34 @@ impl Job {
                     Ok(Piece::Header(found)) if found != expected => {
                         return Err(FormatError::Other { found, expected }.to_string());
                     }
-                    Ok(Piece::End(_)) => Step::Sync,
-                    Ok(_) if self.walk.at() < self.file_bytes => Step::Reread,
+                    Ok(Piece::End(_)) => ReceiveStage::Sync,
+                    Ok(_) if self.walk.at() < self.file_bytes => ReceiveStage::Reread,
                     // The rest of the file was still being written when the node stopped.
-                    Ok(_) | Err(_) => Step::Ask,
+                    Ok(_) | Err(_) => ReceiveStage::Ask,
                 }
             }
-            (Step::Create, Output::Opened { file, .. }) => {
+            (ReceiveStage::Create, Output::Opened { file, .. }) => {
                 self.file = Some(file);
-                Step::Write
+                ReceiveStage::Write
             }
-            (Step::Write, _) => match self.came.take() {
-                Some(came) if came.ends => Step::Sync,
-                _ => Step::Ask,
+            (ReceiveStage::Write, _) => match self.came.take() {
+                Some(came) if came.ends => ReceiveStage::Sync,
+                _ => ReceiveStage::Ask,
             },
-            (Step::Sync, _) => Step::Close,
-            (Step::Close, _) => {
+            (ReceiveStage::Sync, _) => ReceiveStage::Close,
+            (ReceiveStage::Close, _) => {
                 self.file = None;
-                Step::Reopen
+                ReceiveStage::Reopen
             }
-            (Step::Reopen, Output::Opened { file, bytes, .. }) if bytes != self.walk.at() => {
+            (ReceiveStage::Reopen, Output::Opened { file, bytes, .. }) if bytes != self.walk.at() => {
                 self.file = Some(file); // it is closed with the job
                 return Err(format!("the file has {bytes} bytes, {} came", self.walk.at()));
             }
-            (Step::Reopen, Output::Opened { file, .. }) => {
+            (ReceiveStage::Reopen, Output::Opened { file, .. }) => {
                 (self.file, self.walk, self.base) = (Some(file), Walk::default(), Vec::new());
-                Step::ReadBack
+                ReceiveStage::ReadBack
             }
-            (Step::ReadBack, Output::Read { buffer, bytes }) => {
+            (ReceiveStage::ReadBack, Output::Read { buffer, bytes }) => {
                 match self.walk.take(buffer.get(..bytes).unwrap_or_default()) {
                     Err(error) => return Err(format!("read back: {error}")),
                     Ok(Piece::Chunk(Part::Base, bytes)) if self.base.len() + bytes.len() > BASE_BYTES_MAX => {
@@ -471,39 +471,42 @@ impl Job {
                     }
                     Ok(Piece::Chunk(Part::Base, bytes)) => {
                         self.base.extend_from_slice(bytes);
-                        Step::ReadBack
+                        ReceiveStage::ReadBack
                     }
-                    Ok(Piece::End(_)) => Step::CloseAgain,
-                    Ok(_) => Step::ReadBack,
+                    Ok(Piece::End(_)) => ReceiveStage::CloseAgain,
+                    Ok(_) => ReceiveStage::ReadBack,
                 }
             }
-            (Step::CloseAgain, _) => {
+            (ReceiveStage::CloseAgain, _) => {
                 self.file = None;
-                Step::Rename
+                ReceiveStage::Rename
             }
-            (Step::Rename, _) => Step::SyncDir,
-            (Step::SyncDir, _) => Step::Install,
-            (step @ (Step::Ask | Step::Install | Step::Over), _) => step,
+            (ReceiveStage::Rename, _) => ReceiveStage::SyncDir,
+            (ReceiveStage::SyncDir, _) => ReceiveStage::Install,
+            (step @ (ReceiveStage::Ask | ReceiveStage::Install | ReceiveStage::Over), _) => step,
             (step, _) => return Err(format!("{step:?}: the system answered with something else")),
         };
         Ok(())
     }
 
     /// Chooses the newest partial file of an earlier attempt, if there is one, and removes the others.
-    fn sort_out(&mut self, names: &[String]) -> Step {
+    fn sort_out(&mut self, names: &[String]) -> ReceiveStage {
         let mut found: Vec<_> = names.iter().filter_map(|name| files::received(name)).collect();
         found.sort_unstable();
         let newest = found.pop();
         let old = found.iter().map(|(covered, from)| self.dir.join(files::received_name(*covered, *from)));
         let chores = old.map(|path| Op::Remove { path }).collect();
         self.source = newest.map(|(covered, from)| (from, covered));
-        Step::Chores(chores, Box::new(if newest.is_some() { Step::OpenOld } else { Step::Ask }))
+        ReceiveStage::Chores(
+            chores,
+            Box::new(if newest.is_some() { ReceiveStage::OpenOld } else { ReceiveStage::Ask }),
+        )
     }
 
     /// Installs the complete, renamed file in the replica.
     fn install(&mut self, cx: &mut Context<'_>, replica: &mut PartitionReplica) {
         let (partition, base) = (self.partition, std::mem::take(&mut self.base));
-        let Some((from, covered)) = self.source else { return self.step = Step::Over };
+        let Some((from, covered)) = self.source else { return self.step = ReceiveStage::Over };
         let taken = match SnapshotMeta::decode(&base) {
             Ok(meta) if meta.position() == covered => replica.install(cx, &meta, from),
             _ => false,
@@ -511,11 +514,11 @@ impl Job {
         if taken {
             let ms = u64::try_from(cx.clock.now.since(self.began).as_millis()).unwrap_or(u64::MAX);
             tracing::info!(%partition, %from, covered = %covered.index, bytes = self.file_bytes, ms, "a peer's snapshot is installed: the log begins behind it");
-            self.step = Step::Over;
+            self.step = ReceiveStage::Over;
         } else {
             tracing::info!(%partition, %from, covered = %covered.index, "a peer's snapshot is of no use any more");
             let path = self.dir.join(files::name(covered));
-            self.step = Step::Chores([Op::Remove { path }].into(), Box::new(Step::Over));
+            self.step = ReceiveStage::Chores([Op::Remove { path }].into(), Box::new(ReceiveStage::Over));
         }
     }
 }

@@ -8,7 +8,7 @@ use tidelog_connection::{ByteLayer, Inbound, Key, NetOp, Pipe, io_tag, of_tag};
 use tidelog_io::{Io, IoError, Op, Output, Wait};
 use tidelog_net::internal::wire::FrameKind;
 use tidelog_net::internal::{LayerFactory, NetOptions};
-use tidelog_sim::Step;
+use tidelog_sim::SimEvent;
 use tidelog_types::NodeId;
 
 /// The most content of a record. It exceeds the first receive buffer of a connection, as in TLS.
@@ -145,8 +145,8 @@ fn greet(cluster: &mut Cluster, layer: Toy) -> Result<Option<(FrameKind, String)
     loop {
         let mut completions = Vec::new();
         match cluster.world.step_until(end).expect("the node answers or closes") {
-            Step::Node(CLIENT) => _ = io.poll(Wait::No, &mut completions),
-            Step::Node(node) => cluster.turn(node),
+            SimEvent::Node(CLIENT) => _ = io.poll(Wait::No, &mut completions),
+            SimEvent::Node(node) => cluster.turn(node),
             _ => {}
         }
         for completion in completions {

@@ -13,7 +13,7 @@ use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Command, Map};
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_net::{ClientCore, ClientOptions, ClientRequest};
-use tidelog_sim::{SimIo, Step, World};
+use tidelog_sim::{SimEvent, SimIo, World};
 use tidelog_types::NodeId;
 
 const PORT: u16 = 7000;
@@ -76,7 +76,7 @@ impl Cluster {
     fn until(&mut self, done: impl Fn(&Map) -> bool) -> Result<u64, Box<dyn Error>> {
         let began = self.world.now();
         for limit in (began..END).step_by(50 * MILLI as usize) {
-            while let Some(Step::Node(id)) = self.world.step_until(limit) {
+            while let Some(SimEvent::Node(id)) = self.world.step_until(limit) {
                 self.turn(id)?;
             }
             let (_, first, version) = &self.nodes[&1];

@@ -4,7 +4,7 @@
 use crate::checkers::{Checkers, GivenUp, Verdict};
 use crate::embedder::{Embedded, Embedder};
 use crate::foretold::Foretold;
-use crate::machine::{Journal, Step};
+use crate::machine::{AppliedEntry, Journal};
 use crate::platter;
 use crate::profile::{PORT, Profile};
 use crate::run::DISK_TROUBLE;
@@ -208,7 +208,7 @@ impl Node {
     }
 
     /// Takes the steps that the node's state machines applied since the last call.
-    pub(crate) fn take_applied(&self) -> Vec<Step> {
+    pub(crate) fn take_applied(&self) -> Vec<AppliedEntry> {
         self.journal.take()
     }
 

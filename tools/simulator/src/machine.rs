@@ -9,7 +9,7 @@ use tidelog_types::{Index, PartitionId};
 
 /// One applied entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Step {
+pub(crate) struct AppliedEntry {
     pub(crate) partition: u64,
     pub(crate) index: u64,
     pub(crate) generation: u64,
@@ -43,14 +43,14 @@ pub(crate) struct Journal(Arc<Mutex<Noted>>);
 #[derive(Debug, Default)]
 struct Noted {
     /// The steps applied since the last `take`.
-    steps: Vec<Step>,
+    steps: Vec<AppliedEntry>,
     /// The number of state machines that the node has requested, by partition.
     made: BTreeMap<PartitionId, u64>,
 }
 
 impl Journal {
     /// Takes the steps applied since the last call.
-    pub(crate) fn take(&self) -> Vec<Step> {
+    pub(crate) fn take(&self) -> Vec<AppliedEntry> {
         std::mem::take(&mut self.lock().steps)
     }
 
@@ -80,7 +80,7 @@ struct Reporter {
 impl StateMachine for Reporter {
     fn apply(&mut self, entry: Applied<'_>, result: &mut Vec<u8>) -> Result<(), Fatal> {
         self.last = entry.index;
-        let step = Step {
+        let step = AppliedEntry {
             partition: self.partition,
             index: entry.index.0,
             generation: entry.generation.0,
@@ -111,7 +111,7 @@ impl StateMachine for Reporter {
             return Err(std::io::Error::other("the snapshot holds more than it covers"));
         }
         let (partition, index) = (self.partition, covered.0);
-        let step = Step { partition, index, generation: 0, payload_crc: self.hash, restored: true };
+        let step = AppliedEntry { partition, index, generation: 0, payload_crc: self.hash, restored: true };
         self.journal.lock().steps.push(step);
         Ok(())
     }

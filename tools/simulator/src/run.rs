@@ -38,7 +38,7 @@ use ambush::Ambush;
 use focus::Focus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_sim::{DiskFault, Random, Step, World};
+use tidelog_sim::{DiskFault, Random, SimEvent, World};
 use tidelog_types::Branch;
 
 const SECOND: u64 = 1_000_000_000;
@@ -363,10 +363,10 @@ impl Run {
         Ok(false)
     }
 
-    fn step(&mut self, step: Step) -> Verdict {
+    fn step(&mut self, step: SimEvent) -> Verdict {
         self.checkers.history.now = self.world.now();
         match step {
-            Step::Node(id) if self.workload.is_client(id) => {
+            SimEvent::Node(id) if self.workload.is_client(id) => {
                 let verdict = self.workload.turn(id, &mut self.checkers);
                 if self.outlived.runs == 0 {
                     return verdict;
@@ -377,13 +377,13 @@ impl Run {
                 }
                 Ok(())
             }
-            Step::Node(id) if self.hostile.as_ref().is_some_and(|hostile| hostile.node().0 == id) => {
+            SimEvent::Node(id) if self.hostile.as_ref().is_some_and(|hostile| hostile.node().0 == id) => {
                 if let Some(hostile) = &mut self.hostile {
                     hostile.turn(&self.cluster);
                 }
                 Ok(())
             }
-            Step::Node(id) => {
+            SimEvent::Node(id) => {
                 self.turned.insert(id);
                 let end = self.cluster.turn(id);
                 self.check(id)?;
@@ -397,45 +397,45 @@ impl Run {
                 }
                 end.map_or(Ok(()), |end| self.ended(id, end))
             }
-            Step::Down(id) => {
+            SimEvent::Down(id) => {
                 if !self.world.is_up(id) {
                     self.lost(id);
                 }
                 Ok(())
             }
-            Step::Alarm(PLAN) if !self.calm => {
+            SimEvent::Alarm(PLAN) if !self.calm => {
                 self.world.set_plan(self.schedule.plan.clone());
                 Ok(())
             }
-            Step::Alarm(tag) if (HEAL..LOSE).contains(&tag) => {
+            SimEvent::Alarm(tag) if (HEAL..LOSE).contains(&tag) => {
                 let id = tag - HEAL;
                 for other in self.profile.nodes.iter().filter(|other| **other != id) {
                     self.world.heal(id, *other);
                 }
                 Ok(())
             }
-            Step::Alarm(tag) if (LOSE..PLAN).contains(&tag) => {
+            SimEvent::Alarm(tag) if (LOSE..PLAN).contains(&tag) => {
                 if !self.calm && self.world.is_up(tag - LOSE) {
                     self.end(tag - LOSE, true);
                 }
                 Ok(())
             }
-            Step::Alarm(MEMBERS) => {
+            SimEvent::Alarm(MEMBERS) => {
                 self.change_members();
                 Ok(())
             }
-            Step::Alarm(tag) if tag >= WIPE => self.wipe_alarm(tag - WIPE),
-            Step::Alarm(tag) if tag >= SPEED_UP => {
+            SimEvent::Alarm(tag) if tag >= WIPE => self.wipe_alarm(tag - WIPE),
+            SimEvent::Alarm(tag) if tag >= SPEED_UP => {
                 self.world.slow_disk(tag - SPEED_UP, 1);
                 Ok(())
             }
-            Step::Alarm(tag) if tag >= SPACE_BACK => {
+            SimEvent::Alarm(tag) if tag >= SPACE_BACK => {
                 if !self.calm {
                     self.world.set_capacity(tag - SPACE_BACK, self.profile.disk_bytes);
                 }
                 Ok(())
             }
-            Step::Alarm(tag) if tag >= SOME_SPACE => {
+            SimEvent::Alarm(tag) if tag >= SOME_SPACE => {
                 let (id, segment) = (tag - SOME_SPACE, self.profile.segment_bytes());
                 if !self.calm {
                     // Sometimes less than the next segment needs.
@@ -444,13 +444,14 @@ impl Run {
                 }
                 Ok(())
             }
-            Step::Alarm(tag) if tag >= TAIL && !self.calm => {
-                let step = usize::try_from(tag - TAIL).ok().and_then(|n| tail::Step::ALL.get(n)).copied();
+            SimEvent::Alarm(tag) if tag >= TAIL && !self.calm => {
+                let step =
+                    usize::try_from(tag - TAIL).ok().and_then(|n| tail::TailStage::ALL.get(n)).copied();
                 step.map_or(Ok(()), |step| self.go_on_with_tail(step))
             }
-            Step::Alarm(tag) if (BOOT..HEAL).contains(&tag) => self.boot(tag - BOOT),
-            Step::Alarm(n) if !self.calm => self.strike(n),
-            Step::Alarm(_) => Ok(()),
+            SimEvent::Alarm(tag) if (BOOT..HEAL).contains(&tag) => self.boot(tag - BOOT),
+            SimEvent::Alarm(n) if !self.calm => self.strike(n),
+            SimEvent::Alarm(_) => Ok(()),
         }
     }
 

@@ -18,7 +18,7 @@ pub(crate) const LOOK_NS: u64 = MILLI / 2;
 
 /// A step of the fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Step {
+pub(crate) enum TailStage {
     /// The leader loses power.
     Lead,
     /// The followers that stayed with the leader lose power.
@@ -29,8 +29,9 @@ pub(crate) enum Step {
     End,
 }
 
-impl Step {
-    pub(crate) const ALL: [Step; 4] = [Step::Lead, Step::Follow, Step::Meet, Step::End];
+impl TailStage {
+    pub(crate) const ALL: [TailStage; 4] =
+        [TailStage::Lead, TailStage::Follow, TailStage::Meet, TailStage::End];
 }
 
 /// A lone-tail fault in progress.
@@ -97,8 +98,8 @@ impl Tail {
     }
 
     /// The steps and when they come.
-    pub(crate) fn steps(&self) -> impl Iterator<Item = (Step, u64)> {
-        Step::ALL.into_iter().zip(self.at_ns)
+    pub(crate) fn steps(&self) -> impl Iterator<Item = (TailStage, u64)> {
+        TailStage::ALL.into_iter().zip(self.at_ns)
     }
 
     /// Returns the pairs of voters that are partitioned from the beginning.

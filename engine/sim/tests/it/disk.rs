@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog_io::{FileId, Foreground, Io, IoError, IoErrorKind, IoTag, Op, OpenMode, Output, Wait};
 use tidelog_sim::{
-    DiskFault, DiskFaults, Moment, Rate, SECTOR_BYTES, SimIo, Step, UNCERTAIN, World, WriteShape,
+    DiskFault, DiskFaults, Moment, Rate, SECTOR_BYTES, SimEvent, SimIo, UNCERTAIN, World, WriteShape,
 };
 use tidelog_types::limits::PAGE_BYTES;
 
@@ -145,7 +145,7 @@ fn a_crash_at_every_boundary() {
                 world.crash_at(1, boundary, moment);
                 assert_eq!(script(&mut io).unwrap_err().kind, IoErrorKind::Cancelled);
                 assert!(world.is_crashed(1));
-                assert_eq!(world.step(), Some(Step::Down(1)));
+                assert_eq!(world.step(), Some(SimEvent::Down(1)));
                 assert_eq!(world.disk_ops(1), boundary + 1);
                 let log = world.read_raw(1, "/data/log");
                 if (boundary, moment) >= (3, Moment::After) {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog_io::{Completion, ConnId, Io, IoErrorKind, IoTag, ListenerId, Op, Output, Wait};
-use tidelog_sim::{NetFaults, Rate, SimIo, Step, World, WorldConfig};
+use tidelog_sim::{NetFaults, Rate, SimEvent, SimIo, World, WorldConfig};
 use tidelog_types::limits::PAGE_BYTES;
 
 const SECOND: u64 = 1_000_000_000;
@@ -121,7 +121,7 @@ impl Net {
     fn run_for(&mut self, ns: u64) {
         let until = self.world.now() + ns;
         while let Some(step) = self.world.step_until(until) {
-            if let Step::Node(id) = step {
+            if let SimEvent::Node(id) = step {
                 self.peer(id).turn();
             }
         }

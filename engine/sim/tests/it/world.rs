@@ -4,7 +4,7 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_io::{Completion, ConnId, FileId, Foreground, Io, IoTag, Op, OpenMode, Output, Wait};
-use tidelog_sim::{FAULT_NAMES, FaultPlan, SimIo, Step, World};
+use tidelog_sim::{FAULT_NAMES, FaultPlan, SimEvent, SimIo, World};
 use tidelog_types::Monotonic;
 use tidelog_types::limits::PAGE_BYTES;
 
@@ -131,17 +131,17 @@ fn run(seed: u64, seconds: u64) -> Run {
     let mut recovered = 0;
     while let Some(step) = world.step_until(seconds * SECOND) {
         match step {
-            Step::Node(id) => {
+            SimEvent::Node(id) => {
                 if let Some(worker) = workers.get_mut(&id) {
                     let next = worker.turn();
                     world.sleep_until(id, Some(next));
                 }
             }
-            Step::Down(id) => {
+            SimEvent::Down(id) => {
                 workers.remove(&id);
                 world.alarm(world.now() + SECOND / 2, id);
             }
-            Step::Alarm(id) => {
+            SimEvent::Alarm(id) => {
                 let worker = Worker::boot(&world, id);
                 recovered += u64::from(worker.recovered > 0);
                 workers.insert(id, worker);
@@ -195,7 +195,7 @@ fn a_node_that_blocks_runs_ahead_and_the_others_do_not_stand_still() {
     busy.poll(Wait::Until(start.after(Duration::from_secs(1))), &mut out);
     assert!(world.now() < SECOND / 10, "the world has not moved");
     while let Some(step) = world.step_until(SECOND * 9 / 10) {
-        assert_eq!(step, Step::Node(2), "node 1 is still at it");
+        assert_eq!(step, SimEvent::Node(2), "node 1 is still at it");
         other.poll(Wait::No, &mut out);
         turns += 1;
         world.sleep_until(2, Some(other.clock().now.after(Duration::from_millis(10))));
@@ -203,7 +203,7 @@ fn a_node_that_blocks_runs_ahead_and_the_others_do_not_stand_still() {
     assert!((50..=100).contains(&turns), "{turns}");
     world.sleep_until(1, Some(busy.clock().now));
     world.sleep_until(2, None);
-    assert_eq!(world.step_until(2 * SECOND), Some(Step::Node(1)));
+    assert_eq!(world.step_until(2 * SECOND), Some(SimEvent::Node(1)));
     assert!(world.now() >= SECOND);
 }
 
@@ -212,19 +212,19 @@ fn deadlines_alarms_and_wakes_give_turns() {
     let world = World::new(4);
     let mut io = world.node(1);
     let mut out = Vec::new();
-    assert_eq!(world.step(), Some(Step::Node(1)), "a new process has a turn");
+    assert_eq!(world.step(), Some(SimEvent::Node(1)), "a new process has a turn");
     io.poll(Wait::No, &mut out);
     let deadline = io.clock().now.after(Duration::from_millis(5));
     world.sleep_until(1, Some(deadline));
     world.alarm(1_000_000, 77);
-    assert_eq!(world.step(), Some(Step::Alarm(77)));
+    assert_eq!(world.step(), Some(SimEvent::Alarm(77)));
     assert_eq!(world.now(), 1_000_000);
-    assert_eq!(world.step(), Some(Step::Node(1)));
+    assert_eq!(world.step(), Some(SimEvent::Node(1)));
     io.poll(Wait::No, &mut out);
     assert!(io.clock().now >= deadline);
     assert_eq!(world.step(), None, "nothing will ever happen");
     world.wake(1);
-    assert_eq!(world.step(), Some(Step::Node(1)));
+    assert_eq!(world.step(), Some(SimEvent::Node(1)));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::scan::disk::Disk;
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::salvage::{Piece as Part, What, damaged_copies_record, damaged_record};
 use crate::scan::scanner::{Source, records_of};
-use crate::segment::allocator::{RESERVED_SEGMENTS, SegmentAllocator, Spare, Step};
+use crate::segment::allocator::{JobOutcome, RESERVED_SEGMENTS, SegmentAllocator, Spare};
 use crate::segment::name;
 use crate::state::log_state::State;
 use crate::wal::Wal;
@@ -126,9 +126,9 @@ impl Opening<'_, '_> {
                 disk.adopt(*file);
             }
             match segments.done(result, now) {
-                Step::On => {}
-                Step::NoSpace(error) => full = Some(error),
-                Step::Failed(error) => return Err(OpenError::Io(error.error)),
+                JobOutcome::On => {}
+                JobOutcome::NoSpace(error) => full = Some(error),
+                JobOutcome::Failed(error) => return Err(OpenError::Io(error.error)),
             }
         }
         Ok(full.filter(|_| !(next_only && segments.next.is_some())))

@@ -155,7 +155,7 @@ enum Job {
 
 /// The outcome of a job's operation.
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum JobOutcome {
     /// Go on: there is a further operation, or the job is done.
     On,
     /// The disk is full. The partial file is being removed.
@@ -450,9 +450,9 @@ impl SegmentAllocator {
     }
 
     /// Advances the job with its operation's result.
-    pub(crate) fn done(&mut self, result: Result<Output, IoError>, now: Monotonic) -> Step {
+    pub(crate) fn done(&mut self, result: Result<Output, IoError>, now: Monotonic) -> JobOutcome {
         self.running = false;
-        let Some(job) = self.job.take() else { return Step::On };
+        let Some(job) = self.job.take() else { return JobOutcome::On };
         let output = match result {
             Ok(output) => output,
             Err(short) if short.kind == IoErrorKind::ShortWrite => match job {
@@ -460,7 +460,7 @@ impl SegmentAllocator {
                 Job::Fill { number, file, written } => {
                     let end = written + FILL_BYTES.min(self.upcoming.bytes - written);
                     self.job = Some(Job::Probe { number, file, at: end - PAGE_BYTES as u64, short });
-                    return Step::On;
+                    return JobOutcome::On;
                 }
                 job => return self.failed(&job, short, now),
             },
@@ -525,15 +525,15 @@ impl SegmentAllocator {
             Job::CloseDiscarded { path, .. } => Some(Job::RemoveDiscarded { path }),
             Job::RemoveDiscarded { .. } => None,
         };
-        Step::On
+        JobOutcome::On
     }
 
-    fn failed(&mut self, job: &Job, error: IoError, now: Monotonic) -> Step {
+    fn failed(&mut self, job: &Job, error: IoError, now: Monotonic) -> JobOutcome {
         let (path, file) = self.remains(job);
         let discarding = matches!(job, Job::CloseDiscarded { .. } | Job::RemoveDiscarded { .. });
         if discarding {
             // Nothing depends on it: opening removes what is left.
-            return Step::On;
+            return JobOutcome::On;
         }
         // A short write to a new spare that the probe does not explain most likely means a full disk.
         let short = error.kind == IoErrorKind::ShortWrite && matches!(job, Job::Probe { .. });
@@ -547,7 +547,7 @@ impl SegmentAllocator {
                 self.upcoming = SegmentHeader { recycled: false, ..*header };
             }
             self.job = file.map(|file| Job::CloseDiscarded { file, path });
-            return Step::NoSpace(error);
+            return JobOutcome::NoSpace(error);
         }
         let what = match job {
             Job::Fill { .. } | Job::Probe { .. } | Job::SyncFilled { .. } => "filling a spare segment",
@@ -560,6 +560,6 @@ impl SegmentAllocator {
             Job::SyncReturned { .. } | Job::SyncDropped { .. } => "syncing the directory",
             _ => "making a segment",
         };
-        Step::Failed(WalError { file: path, offset: 0, what, error })
+        JobOutcome::Failed(WalError { file: path, offset: 0, what, error })
     }
 }

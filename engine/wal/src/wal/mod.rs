@@ -28,7 +28,7 @@ use crate::error::WalError;
 use crate::event::{Closed, Stats, WalEvent};
 use crate::format::FLAG_SEAL;
 use crate::options::Options;
-use crate::segment::allocator::{Segment, SegmentAllocator, Step};
+use crate::segment::allocator::{JobOutcome, Segment, SegmentAllocator};
 use background::checkpoint::Checkpoints;
 use background::compaction::Compaction;
 use background::reclaim::{self, Reclaim};
@@ -466,13 +466,13 @@ impl Wal {
             return;
         }
         match core.segments.done(result, core.clock.now) {
-            Step::On => {}
-            Step::NoSpace(error) => {
+            JobOutcome::On => {}
+            JobOutcome::NoSpace(error) => {
                 if core.space.note_exhausted() {
                     tracing::warn!(dir = %core.options.dir.display(), %error, "no space for a spare segment");
                 }
             }
-            Step::Failed(error) => return self.fail(error),
+            JobOutcome::Failed(error) => return self.fail(error),
         }
         core.space.took(core.segments.taken());
         self.weigh_space();

@@ -17,7 +17,7 @@ use tidelog_consensus::{Append, Free, Message};
 use tidelog_io::{ConnId, Io, IoClass, IoTag, Op, Output, Wait};
 use tidelog_net::client::{ClientCore, ClientOptions, ClientRequest, Done};
 use tidelog_net::internal::{FrontEnd, Limits, NetOptions, NetTransport};
-use tidelog_sim::{SimIo, Step, World};
+use tidelog_sim::{SimEvent, SimIo, World};
 use tidelog_types::{
     ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, SessionId, SessionRef, ShardId,
     filled,
@@ -398,7 +398,7 @@ impl Cluster {
         let end = self.world.now() + limit_ns;
         while !met(self) {
             match self.world.step_until(end) {
-                Some(Step::Node(id)) => self.turn(id),
+                Some(SimEvent::Node(id)) => self.turn(id),
                 Some(_) => {}
                 None => return false,
             }

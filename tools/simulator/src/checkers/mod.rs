@@ -47,7 +47,7 @@ use watches::Watches;
 
 use crate::cluster::Node;
 use crate::key_history::KeyHistories;
-use crate::machine::Step;
+use crate::machine::AppliedEntry;
 use crate::members::{Added, Members, number};
 use crate::platter::{self, Item, Segment};
 use crate::profile::{Profile, with_core};
@@ -444,7 +444,7 @@ impl Checkers {
     /// Checks invariant 5 on the entries given to state machines.
     fn applied(&mut self, node: &Node, life: (u64, u64)) -> Verdict {
         for step in node.take_applied() {
-            let Step { partition, index, generation, payload_crc, restored } = step;
+            let AppliedEntry { partition, index, generation, payload_crc, restored } = step;
             let key = (node.id, partition);
             let previous =
                 self.applied.get(&key).filter(|(boot, _)| *boot == life.0).map_or(0, |(_, last)| *last);

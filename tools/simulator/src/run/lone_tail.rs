@@ -41,11 +41,11 @@ impl Run {
         disk.and_then(|disk| disk.places().get(disk.tail()?)).is_some_and(|place| place.plain)
     }
 
-    pub(super) fn go_on_with_tail(&mut self, step: tail::Step) -> Verdict {
+    pub(super) fn go_on_with_tail(&mut self, step: tail::TailStage) -> Verdict {
         let Some(tail) = self.tail.clone() else { return Ok(()) };
         let leader = tail.leader;
         match step {
-            tail::Step::Lead => match tail.torn_within {
+            tail::TailStage::Lead => match tail.torn_within {
                 _ if !self.world.is_up(leader) => {}
                 // The WAL may end with a plain batch a moment later.
                 None if !self.has_plain_tail(leader) && self.world.now() < tail.lead_until() => {
@@ -63,19 +63,19 @@ impl Run {
                     }
                 }
             },
-            tail::Step::Follow => {
+            tail::TailStage::Follow => {
                 for id in tail.with_it.iter().chain([&leader]) {
                     if self.world.is_up(*id) {
                         self.end(*id, true);
                     }
                 }
             }
-            tail::Step::Meet => {
+            tail::TailStage::Meet => {
                 for other in &tail.others {
                     self.world.heal(leader, *other);
                 }
             }
-            tail::Step::End => {
+            tail::TailStage::End => {
                 for (one, other) in tail.cuts() {
                     self.world.heal(one, other);
                 }

@@ -37,7 +37,7 @@ use std::time::Duration;
 use tidelog_metadata::Map;
 use tidelog_net::client::{NodeStatus, Reply, RequestError, TransferReason};
 use tidelog_net::{ClientError, ClientOptions, ClientRequest};
-use tidelog_sim::{Random, Step, World};
+use tidelog_sim::{Random, SimEvent, World};
 use tidelog_types::{NodeId, PartitionId};
 
 /// The first partition.
@@ -185,7 +185,7 @@ impl Scenario {
             let mut programs = self.programs.borrow_mut();
             programs.values().for_each(Program::set_time);
             match step {
-                Some(Step::Node(id)) if let Some(program) = programs.get_mut(&id) => program.turn(),
+                Some(SimEvent::Node(id)) if let Some(program) = programs.get_mut(&id) => program.turn(),
                 Some(step) => self.checked(|run| run.step(step)),
                 None => return false,
             }

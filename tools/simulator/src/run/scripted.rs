@@ -84,7 +84,7 @@ impl Stage {
     fn until(&mut self, ms: u64, mut done: impl FnMut(&Stage) -> bool) -> bool {
         let limit = self.run.world.now() + ms * MILLI;
         while let Some(step) = self.run.world.step_until(limit) {
-            if let Step::Node(id) = step
+            if let SimEvent::Node(id) = step
                 && !self.run.workload.is_client(id)
             {
                 self.turns += 1;

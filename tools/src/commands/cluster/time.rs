@@ -29,7 +29,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Step {
+struct ClockStep {
     node: u64,
     /// The step in milliseconds. If it is negative, the node's time goes back, but timestamps do not.
     step_ms: i64,
@@ -56,7 +56,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         let (seconds, verb) =
             (step_ms as f64 / 1000.0, if args.dry_run { "would step" } else { "has stepped" });
         match args.output.output {
-            Output::Json => out.object(&Step { node, step_ms, accepted: !args.dry_run })?,
+            Output::Json => out.object(&ClockStep { node, step_ms, accepted: !args.dry_run })?,
             Output::Text if step_ms == 0 => {
                 out.line(format!("node {node} uses the time of its wall clock"))?
             }

@@ -86,7 +86,7 @@ struct Plan {
     /// `sound` if there is nothing to do, `planned` or `applied` for the steps, and `damaged` if something is left that
     /// this command cannot repair.
     outcome: &'static str,
-    steps: Vec<Step>,
+    steps: Vec<RepairStep>,
     /// The problems that are not repaired.
     left: Vec<Left>,
     /// The backup directory with the original files, or null if nothing was changed.
@@ -98,7 +98,7 @@ struct Plan {
 /// One repair step. Each leaves a sound WAL.
 #[derive(Serialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
-enum Step {
+enum RepairStep {
     /// The copy of a header that is damaged is written again from the good one.
     RewriteHeader { copy: BadCopy },
     /// A file that is not part of the WAL is removed.
@@ -145,7 +145,7 @@ impl Plan {
             recovery: None,
         };
         let copies = bad_copies(io, dir);
-        plan.steps.extend(copies.into_iter().map(|copy| Step::RewriteHeader { copy }));
+        plan.steps.extend(copies.into_iter().map(|copy| RepairStep::RewriteHeader { copy }));
         let identity = match identity {
             Some(Ok(found)) => {
                 if let Some(why) = damaged_copy(found) {
@@ -201,12 +201,12 @@ impl Plan {
     ) -> Result<(), Failure> {
         for file in &looked.report.left_over {
             let why = "a segment left by an interrupted start, or behind the end of the log";
-            self.steps.push(Step::RemoveFile { file: file.display().to_string(), why });
+            self.steps.push(RepairStep::RemoveFile { file: file.display().to_string(), why });
         }
         let names = list(&mut Foreground::new(io), dir).map_err(Failure::failed)?;
         for name in names.iter().filter(|name| is_unfinished(name)) {
             let file = dir.join(name).display().to_string();
-            self.steps.push(Step::RemoveFile { file, why: "a segment whose creation was interrupted" });
+            self.steps.push(RepairStep::RemoveFile { file, why: "a segment whose creation was interrupted" });
         }
         let tail = |finding: &&Finding| matches!(finding.verdict, Verdict::Torn | Verdict::Suspect);
         let Some(finding) = looked.report.findings.iter().find(tail) else { return Ok(()) };
@@ -220,7 +220,7 @@ impl Plan {
         let spares = names.iter().filter(|name| name.starts_with("free-") && name.ends_with(".wal")).count();
         let shard = dir.file_name().and_then(|name| name.to_str()?.strip_prefix("shard-")?.parse().ok());
         let Some((shard, bootstrapped)) = shard.zip(identity.bootstrapped.as_ref()) else { return Ok(()) };
-        self.steps.push(Step::TruncateTail {
+        self.steps.push(RepairStep::TruncateTail {
             file: finding.file.display().to_string(),
             offset: finding.offset,
             verdict: finding.verdict.to_string(),
@@ -251,9 +251,9 @@ impl Plan {
         let mut touched: BTreeSet<PathBuf> = BTreeSet::new();
         for step in &self.steps {
             match step {
-                Step::RewriteHeader { copy } => drop(touched.insert(copy.file.clone())),
-                Step::RemoveFile { file, .. } => drop(touched.insert(file.into())),
-                Step::TruncateTail { .. } => {}
+                RepairStep::RewriteHeader { copy } => drop(touched.insert(copy.file.clone())),
+                RepairStep::RemoveFile { file, .. } => drop(touched.insert(file.into())),
+                RepairStep::TruncateTail { .. } => {}
             }
         }
         touched.extend(self.recovery.iter().flat_map(|recovery| recovery.touched.clone()));
@@ -266,13 +266,13 @@ impl Plan {
         };
         for step in &self.steps {
             match step {
-                Step::RewriteHeader { copy } => rewrite(io, copy).map_err(failed)?,
-                Step::RemoveFile { file, .. } => {
+                RepairStep::RewriteHeader { copy } => rewrite(io, copy).map_err(failed)?,
+                RepairStep::RemoveFile { file, .. } => {
                     let mut fg = Foreground::new(io);
                     fg.run(Op::Remove { path: file.into() }).map_err(failed)?;
                     fg.run(Op::SyncDir { path: dir.to_owned() }).map_err(failed)?;
                 }
-                Step::TruncateTail { .. } => {}
+                RepairStep::TruncateTail { .. } => {}
             }
         }
         if let Some(recovery) = &self.recovery {
@@ -314,10 +314,10 @@ impl Plan {
     }
 }
 
-impl std::fmt::Display for Step {
+impl std::fmt::Display for RepairStep {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Step::RewriteHeader { copy } => {
+            RepairStep::RewriteHeader { copy } => {
                 write!(
                     f,
                     "write the header at byte {} of {} again: {}",
@@ -326,8 +326,10 @@ impl std::fmt::Display for Step {
                     copy.why
                 )
             }
-            Step::RemoveFile { file, why } => write!(f, "remove {file}: {why}"),
-            Step::TruncateTail { text, .. } => write!(f, "cut the tail, as the next start would: {text}"),
+            RepairStep::RemoveFile { file, why } => write!(f, "remove {file}: {why}"),
+            RepairStep::TruncateTail { text, .. } => {
+                write!(f, "cut the tail, as the next start would: {text}")
+            }
         }
     }
 }
