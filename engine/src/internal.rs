@@ -30,7 +30,7 @@ pub mod directory {
 
 /// The engine on the caller's transport, and handles of a node that the caller drives itself.
 pub mod engine {
-    pub use crate::api::engine::{Handing, Handles, commands, connect_shards};
+    pub use crate::api::engine::{CommandSender, Handles, commands, connect_shards};
     pub use crate::runtime::MakeTransport;
 }
 

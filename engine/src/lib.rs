@@ -62,7 +62,7 @@ pub use runtime::Ready;
 pub use shard::MachineFactory;
 pub use tidelog_config as config;
 pub use tidelog_consensus::Role;
-pub use tidelog_protocol::tail::{From, TailError, Tailed};
+pub use tidelog_protocol::tail::{From, TailError, TailEvent};
 pub use tidelog_protocol::{
     Appended, BoundStatus, BusyReason, DamageStatus, FollowerStatus, InvalidReadToken, InvalidReason, Level,
     NodeStatus, Outcome, PartitionStatus, Read, ReadToken, Record, RequestError, ScrubStatus, SessionScope,

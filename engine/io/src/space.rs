@@ -36,12 +36,12 @@ pub fn space(path: &Path) -> Result<Space, IoError> {
 
 /// A space query on a background thread, and its result. Only one runs at a time.
 #[derive(Default)]
-pub(crate) struct Asking {
+pub(crate) struct SpaceQuery {
     answers: Arc<Mutex<Vec<Completion>>>,
     under_way: bool,
 }
 
-impl Asking {
+impl SpaceQuery {
     /// Starts a query. After `waker` fires, [`Self::answers`] returns the result.
     pub(crate) fn begin(&mut self, tag: IoTag, path: PathBuf, waker: Waker) -> Result<(), IoError> {
         if self.under_way {

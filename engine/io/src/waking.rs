@@ -12,7 +12,7 @@ mod atomic {
 }
 
 /// The polling thread's side of the wake-up mechanism.
-pub(crate) struct Bell {
+pub(crate) struct WakeFd {
     shared: Arc<Shared>,
 }
 
@@ -21,14 +21,14 @@ struct Shared {
     event: OwnedFd,
 }
 
-impl Bell {
+impl WakeFd {
     /// `flags` is 0 or `EFD_NONBLOCK`.
-    pub(crate) fn new(flags: libc::c_int) -> Result<Bell, Errno> {
+    pub(crate) fn new(flags: libc::c_int) -> Result<WakeFd, Errno> {
         // SAFETY: no memory is passed.
         let fd = sys::check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | flags) })?;
         // SAFETY: the descriptor is new and has no other owner.
         let event = unsafe { OwnedFd::from_raw_fd(fd) };
-        Ok(Bell { shared: Arc::new(Shared { rest: rest::Rest::new(), event }) })
+        Ok(WakeFd { shared: Arc::new(Shared { rest: rest::Rest::new(), event }) })
     }
 
     /// The eventfd, which becomes readable when the sleeping thread is woken.
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn a_wake_up_is_seen_once_and_never_lost() {
-        let bell = Bell::new(libc::EFD_NONBLOCK).unwrap();
+        let bell = WakeFd::new(libc::EFD_NONBLOCK).unwrap();
         let waker = bell.waker();
         assert!(!bell.rang());
         waker.wake();

@@ -35,7 +35,7 @@ pub enum From {
 /// An item that a tail returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub enum Tailed {
+pub enum TailEvent {
     /// The next record.
     Record(Record),
     /// The tail has returned every record that was acknowledged before it was first polled, even if the answering node
@@ -112,7 +112,7 @@ enum Search {
 
 /// The progress towards reporting that the tail has caught up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Catching {
+enum CatchUpState {
     /// The known commit indexes may be stale. The tail asks for the true one when it has no more to read.
     Unconfirmed,
     /// That request has failed. The tail reads once before it asks again.
@@ -139,7 +139,7 @@ struct Cursor {
     high_water: Index,
     /// Whether the node has no more records, so that the next request waits for one.
     waits: bool,
-    catching: Catching,
+    catching: CatchUpState,
     /// Whether a node reported a commit index below `high_water`. It is behind, or the log has lost its end.
     doubts: bool,
     read: VecDeque<Record>,
@@ -163,27 +163,27 @@ impl Cursor {
             last: Position::ZERO,
             high_water: Index::ZERO,
             waits: false,
-            catching: Catching::Unconfirmed,
+            catching: CatchUpState::Unconfirmed,
             doubts: false,
             read: VecDeque::new(),
         }
     }
 
     /// Returns the next item that needs no request.
-    fn pop(&mut self) -> Option<Tailed> {
+    fn pop(&mut self) -> Option<TailEvent> {
         if let Some(record) = self.read.pop_front() {
-            return Some(Tailed::Record(record));
+            return Some(TailEvent::Record(record));
         }
         let caught_up = self.search.is_none() && self.waits && self.next > self.high_water;
-        (caught_up && self.catching == Catching::Confirmed).then(|| {
-            self.catching = Catching::Told;
-            Tailed::CaughtUp { high_water: self.high_water }
+        (caught_up && self.catching == CatchUpState::Confirmed).then(|| {
+            self.catching = CatchUpState::Told;
+            TailEvent::CaughtUp { high_water: self.high_water }
         })
     }
 
     /// Whether its next request only confirms the end of the log.
     fn confirms(&self) -> bool {
-        self.search.is_none() && self.waits && (self.catching == Catching::Unconfirmed || self.doubts)
+        self.search.is_none() && self.waits && (self.catching == CatchUpState::Unconfirmed || self.doubts)
     }
 
     fn request(&self) -> Request {
@@ -196,7 +196,7 @@ impl Cursor {
             None => (self.next, self.bytes_max, Level::Local),
         };
         let waits = self.waits && self.search.is_none() && !self.confirms();
-        let time = if self.catching == Catching::Postponed { WAIT_UNCONFIRMED } else { WAIT };
+        let time = if self.catching == CatchUpState::Postponed { WAIT_UNCONFIRMED } else { WAIT };
         let wait_policy =
             if waits { WaitPolicy { time, until: Until::FirstRecord } } else { WaitPolicy::NONE };
         Request::Read { partition: self.partition, from, to: None, bytes_max, level, wait_policy }
@@ -207,8 +207,8 @@ impl Cursor {
     fn confirm(&mut self, refusal: Option<&RequestError>) -> bool {
         self.doubts = false;
         let Some(&RequestError::Ahead { high_water, .. }) = refusal else {
-            if self.catching == Catching::Unconfirmed {
-                self.catching = Catching::Postponed;
+            if self.catching == CatchUpState::Unconfirmed {
+                self.catching = CatchUpState::Postponed;
             }
             return true;
         };
@@ -217,7 +217,7 @@ impl Cursor {
             (self.high_water, self.last) = (high_water, Position::ZERO);
             self.next = self.next.min(high_water.next());
         }
-        if !is_whole || self.catching == Catching::Unconfirmed {
+        if !is_whole || self.catching == CatchUpState::Unconfirmed {
             self.ends_at(high_water);
         }
         is_whole
@@ -232,8 +232,8 @@ impl Cursor {
     /// Records the last committed index, as reported by a linearizable read.
     fn ends_at(&mut self, high_water: Index) {
         self.high_water = self.high_water.max(high_water);
-        if self.catching != Catching::Told {
-            self.catching = Catching::Confirmed;
+        if self.catching != CatchUpState::Told {
+            self.catching = CatchUpState::Confirmed;
         }
     }
 
@@ -346,7 +346,7 @@ impl<A: Ask> Tail<A> {
     }
 
     /// Polls for the next item. Nothing is lost if the caller stops polling.
-    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Tailed, TailError<A::Error>>> {
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<TailEvent, TailError<A::Error>>> {
         loop {
             if let Some(tailed) = self.cursor.pop() {
                 return Poll::Ready(Ok(tailed));
@@ -362,8 +362,8 @@ impl<A: Ask> Tail<A> {
                 }
                 return Poll::Ready(Err(TailError::Replaced { next: cursor.next }));
             }
-            if cursor.catching == Catching::Postponed {
-                cursor.catching = Catching::Unconfirmed;
+            if cursor.catching == CatchUpState::Postponed {
+                cursor.catching = CatchUpState::Unconfirmed;
             }
             let failed = match answer {
                 Ok(Reply::Records(records)) => match cursor.take(&records) {
@@ -458,7 +458,7 @@ mod tests {
         }
     }
 
-    fn next(tail: &mut Tail<Log>) -> Result<Tailed, TailError<RequestError>> {
+    fn next(tail: &mut Tail<Log>) -> Result<TailEvent, TailError<RequestError>> {
         match tail.poll_next(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(next) => next,
             Poll::Pending => panic!("every answer is there at once"),
@@ -468,7 +468,7 @@ mod tests {
     #[test]
     fn a_tail_says_once_that_it_has_caught_up_and_then_waits() {
         let mut tail = Tail::new(Log { first: 5, last: 9, ..Log::default() }, PartitionId(0), From::First, 1);
-        assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
+        assert_eq!(next(&mut tail), Ok(TailEvent::CaughtUp { high_water: Index(9) }));
         assert_eq!(tail.ask.asked, [(1, false), (5, false), END], "what was never there is not missed");
         assert_eq!(tail.position(), Index(10));
         tail.ask.first = 20;
@@ -482,7 +482,7 @@ mod tests {
     #[test]
     fn a_tail_has_not_caught_up_before_it_has_given_what_was_acknowledged() {
         let mut tail = Tail::new(Log { last: 9, lacks: 2, ..Log::default() }, PartitionId(0), From::First, 1);
-        assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
+        assert_eq!(next(&mut tail), Ok(TailEvent::CaughtUp { high_water: Index(9) }));
         assert_eq!(tail.ask.asked, [(1, false), END, (8, true)]);
     }
 
@@ -490,7 +490,7 @@ mod tests {
     fn a_tail_reads_on_while_no_leader_confirms_the_end() {
         let log = Log { last: 9, leaderless: 2, ..Log::default() };
         let mut tail = Tail::new(log, PartitionId(0), From::First, 1);
-        assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
+        assert_eq!(next(&mut tail), Ok(TailEvent::CaughtUp { high_water: Index(9) }));
         assert_eq!(tail.ask.asked, [(1, false), END, (10, true), END, (10, true), END]);
     }
 
@@ -498,7 +498,7 @@ mod tests {
     #[test]
     fn a_tail_that_is_ahead_of_a_shorter_log_is_told() {
         let mut tail = Tail::new(Log { last: 9, ..Log::default() }, PartitionId(0), From::First, 1);
-        assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
+        assert_eq!(next(&mut tail), Ok(TailEvent::CaughtUp { high_water: Index(9) }));
         tail.ask.last = 4;
         assert_eq!(next(&mut tail), Err(TailError::Replaced { next: Index(5) }));
         assert_eq!(tail.ask.asked[2..], [(10, true), END]);
@@ -534,7 +534,7 @@ mod tests {
     #[test]
     fn a_replica_that_is_behind_does_not_make_it_caught_up() {
         let mut tail = Tail::new(Log { first: 1, last: 9, ..Log::default() }, PartitionId(0), From::Now, 1);
-        assert_eq!(next(&mut tail), Ok(Tailed::CaughtUp { high_water: Index(9) }));
+        assert_eq!(next(&mut tail), Ok(TailEvent::CaughtUp { high_water: Index(9) }));
         assert_eq!(tail.position(), Index(10));
         let mut cursor = Cursor::new(PartitionId(0), From::Index(Index(5)), 1);
         cursor.ends_at(Index(9));

@@ -135,7 +135,7 @@ pub(crate) struct OpenFile {
 
 /// A process.
 #[derive(Debug)]
-pub(crate) struct Life {
+pub(crate) struct Process {
     pub(crate) number: u64,
     /// Completions for the next poll.
     pub(crate) ready: VecDeque<Completion>,
@@ -148,9 +148,9 @@ pub(crate) struct Life {
     pub(crate) disk_ops: u64,
 }
 
-impl Life {
-    pub(crate) const fn new(number: u64) -> Life {
-        Life {
+impl Process {
+    pub(crate) const fn new(number: u64) -> Process {
+        Process {
             number,
             ready: VecDeque::new(),
             slots: BTreeMap::new(),
@@ -209,7 +209,7 @@ pub(crate) struct Node {
     pub(crate) crash_at: Option<(u64, Moment)>,
     pub(crate) clock: NodeClock,
     pub(crate) lives: u64,
-    pub(crate) life: Option<Life>,
+    pub(crate) life: Option<Process>,
     /// The last process's count of disk-changing operations. Used while the node is down.
     pub(crate) disk_ops_last: u64,
     /// Whether the machine answers packets. False from a power loss until the next boot.
@@ -306,7 +306,7 @@ impl Node {
     }
 
     /// Ends a process and cancels all its pending operations.
-    pub(crate) fn bury(&mut self, life: &Life) {
+    pub(crate) fn bury(&mut self, life: &Process) {
         let grave = self.graves.entry(life.number).or_default();
         grave.extend(life.tags().into_iter().map(|tag| cancelled(tag, "the process is gone")));
         self.disk_ops_last = life.disk_ops;

@@ -7,7 +7,7 @@ use crate::file::total;
 use crate::nemesis::WorldEvent;
 use crate::network::Body;
 use crate::node::{
-    DiskOp, DiskWork, Event, InFlight, Life, Moment, Node, OpenFile, WriteShape, cancelled, failed,
+    DiskOp, DiskWork, Event, InFlight, Moment, Node, OpenFile, Process, WriteShape, cancelled, failed,
 };
 use crate::page::SECTOR_BYTES;
 use crate::random::Random;
@@ -164,7 +164,7 @@ impl State {
         node.offered = false;
         node.deadline = Some(now);
         node.paused_until = 0;
-        node.life = Some(Life::new(node.lives));
+        node.life = Some(Process::new(node.lives));
         let lives = node.lives;
         self.trace.note(now, id, "boot", &[lives]);
         lives

@@ -281,26 +281,31 @@ impl Drop for Owner {
 /// Creates the command queue of a node that the caller drives itself, as the simulator does, without a thread of its
 /// own. Returns the sending end and the receiving end for [`Node::open`].
 #[doc(hidden)]
-pub fn commands(capacity: usize, waker: Waker) -> (Handing, Commands) {
+pub fn commands(capacity: usize, waker: Waker) -> (CommandSender, Commands) {
     let (inbox, commands) = inbox(capacity, waker, Arc::default());
-    (Handing { inbox }, commands)
+    (CommandSender { inbox }, commands)
 }
 
 /// See [`commands`].
 #[doc(hidden)]
 #[derive(Debug)]
-pub struct Handing {
+pub struct CommandSender {
     inbox: Inbox,
 }
 
-impl Handing {
+impl CommandSender {
     /// Returns the handles of the node that was opened with the other end. `partitions` is the cluster's count.
     pub fn handles(self, node: &Node, partitions: u64) -> Handles {
         self.handles_with(Vec::new(), node, partitions)
     }
 
     /// Returns the handles of a node with several shards. `others` lists the shards after shard 0, in order.
-    pub fn handles_with(self, others: Vec<(Handing, &Sibling)>, node: &Node, partitions: u64) -> Handles {
+    pub fn handles_with(
+        self,
+        others: Vec<(CommandSender, &Sibling)>,
+        node: &Node,
+        partitions: u64,
+    ) -> Handles {
         let ready = Ready { address: node.address(), recovery: String::new() };
         let mut marks = node.shared_marks();
         let mut inboxes = Vec::new();
@@ -316,7 +321,7 @@ impl Handing {
 
 /// Connects the shards of a node before they are opened with these queue ends. The first end belongs to shard 0.
 #[doc(hidden)]
-pub fn connect_shards(ends: &mut [(Handing, Commands)]) -> Arc<SharedView> {
+pub fn connect_shards(ends: &mut [(CommandSender, Commands)]) -> Arc<SharedView> {
     let shared_view = Arc::<SharedView>::default();
     shared_view.set_inboxes(ends.iter().map(|(handing, _)| handing.inbox.clone()).collect());
     ends.iter_mut().for_each(|(_, commands)| commands.shared_view = Some(Arc::clone(&shared_view)));

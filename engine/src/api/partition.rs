@@ -264,11 +264,11 @@ impl Partition {
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// # let orders = engine.partition(b"orders");
-    /// use tidelog::{From, Tailed};
+    /// use tidelog::{From, TailEvent};
     /// orders.append("two apples").wait()?;
     /// for next in orders.tail(From::First) { // a task: tail.next().await
     ///     match next? {
-    ///         Tailed::Record(record) => println!("{}: {:?}", record.index, record.payload),
+    ///         TailEvent::Record(record) => println!("{}: {:?}", record.index, record.payload),
     ///         _ => break, // it has caught up, and would wait for the next record now
     ///     }
     /// }

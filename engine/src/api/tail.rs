@@ -2,7 +2,7 @@
 
 use crate::api::partition::{Partition, READ_TIME};
 use crate::mailbox::pending::Pending;
-use crate::request::tail::{self, Ask, From, TailError, Tailed};
+use crate::request::tail::{self, Ask, From, TailError, TailEvent};
 use crate::request::{Reply, Request, RequestError, WaitPolicy};
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -44,18 +44,18 @@ impl Tail {
     /// # Errors
     /// [`TailError::Lagged`] if the log does not have the next record any more; [`TailError::Failed`] if the node
     /// cannot serve it now. The tail can be asked again after both.
-    pub async fn next(&mut self) -> Result<Tailed, TailError<RequestError>> {
+    pub async fn next(&mut self) -> Result<TailEvent, TailError<RequestError>> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
     /// Polls for the next item.
-    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Tailed, TailError<RequestError>>> {
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<TailEvent, TailError<RequestError>>> {
         self.0.poll_next(cx)
     }
 }
 
 impl IntoIterator for Tail {
-    type Item = Result<Tailed, TailError<RequestError>>;
+    type Item = Result<TailEvent, TailError<RequestError>>;
     type IntoIter = BlockingTail;
 
     /// Returns an endless iterator that blocks its thread until the next item is available.
@@ -69,7 +69,7 @@ impl IntoIterator for Tail {
 pub struct BlockingTail(Tail);
 
 impl Iterator for BlockingTail {
-    type Item = Result<Tailed, TailError<RequestError>>;
+    type Item = Result<TailEvent, TailError<RequestError>>;
 
     /// # Panics
     /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.

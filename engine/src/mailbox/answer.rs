@@ -5,7 +5,7 @@
 //! and be woken again for the next. A caller with many requests can have its answers put into a queue, and is
 //! then woken once for all of them.
 //!
-//! An `Asker` that is dropped without an answer answers `Unknown`, so no caller waits for ever.
+//! A `Responder` that is dropped without an answer answers `Unknown`, so no caller waits for ever.
 
 use crate::request::{RequestError, Response};
 use atomic_waker::AtomicWaker;
@@ -17,7 +17,7 @@ use tidelog_io::wait_on_this_thread;
 
 /// The shard's handle for answering one request.
 #[derive(Debug)]
-pub(crate) struct Asker {
+pub(crate) struct Responder {
     /// `None` once the request is answered.
     to: Option<To>,
 }
@@ -41,7 +41,7 @@ struct Queue {
     waiting: AtomicWaker,
 }
 
-impl Asker {
+impl Responder {
     /// Stores the answer. Returns the waker of the waiting task, which the caller must wake.
     #[must_use = "somebody waits"]
     pub(crate) fn answer(mut self, response: Response) -> Option<Waker> {
@@ -49,7 +49,7 @@ impl Asker {
     }
 }
 
-impl Asker {
+impl Responder {
     /// Whether the receiver of the answer still exists.
     pub(crate) fn is_awaited(&self) -> bool {
         match &self.to {
@@ -60,7 +60,7 @@ impl Asker {
     }
 }
 
-impl Drop for Asker {
+impl Drop for Responder {
     fn drop(&mut self) {
         // Whether the record is in the log is not known.
         if let Some(waker) = self.to.take().and_then(|to| to.put(Err(RequestError::Unknown))) {
@@ -92,9 +92,9 @@ pub(crate) struct Answer {
     one: Arc<One>,
 }
 
-pub(crate) fn channel() -> (Asker, Answer) {
+pub(crate) fn channel() -> (Responder, Answer) {
     let one = Arc::<One>::default();
-    (Asker { to: Some(To::One(Arc::clone(&one))) }, Answer { one })
+    (Responder { to: Some(To::One(Arc::clone(&one))) }, Answer { one })
 }
 
 impl Answer {
@@ -130,7 +130,7 @@ impl Answer {
 
     fn take(&mut self) -> Option<Response> {
         match Arc::get_mut(&mut self.one) {
-            // The `Asker` has dropped its reference.
+            // The `Responder` has dropped its reference.
             Some(one) => one.response.take(),
             None => self.one.response.get().cloned(),
         }
@@ -151,9 +151,9 @@ pub(crate) fn queue(unanswered_max: usize) -> Answers {
 }
 
 impl Answers {
-    /// Returns an `Asker` that puts its answer into this queue under `tag`.
-    pub(crate) fn asker(&self, tag: u64) -> Asker {
-        Asker { to: Some(To::Queue { tag, queue: Arc::clone(&self.queue) }) }
+    /// Returns a `Responder` that puts its answer into this queue under `tag`.
+    pub(crate) fn asker(&self, tag: u64) -> Responder {
+        Responder { to: Some(To::Queue { tag, queue: Arc::clone(&self.queue) }) }
     }
 
     /// The number of queued answers.

@@ -5,7 +5,7 @@
 //! its request, then looks for the announcement, and if it is there, answers the queue's requests itself.
 //! Each request is found by one of the two, because both orders are sequentially consistent.
 
-use crate::mailbox::answer::{self, Answer, Asker};
+use crate::mailbox::answer::{self, Answer, Responder};
 use crate::mailbox::door::Door;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::mailbox::machine::{MachineOrder, ORDERS_MAX};
@@ -23,7 +23,7 @@ use tidelog_io::Waker;
 #[derive(Debug)]
 pub(crate) struct Command {
     pub(crate) request: Request,
-    pub(crate) asker: Asker,
+    pub(crate) asker: Responder,
 }
 
 /// The shard's side of the queue. Dropping it answers what is queued.
@@ -100,7 +100,7 @@ fn refuse_reserved(lane: &Lane, life_cycle: &LifeCycle) {
     }
 }
 
-fn refuse(asker: Asker, life_cycle: &LifeCycle) {
+fn refuse(asker: Responder, life_cycle: &LifeCycle) {
     if let Some(waker) = asker.answer(Err(ended(life_cycle))) {
         waker.wake();
     }
@@ -162,7 +162,7 @@ impl Inbox {
     }
 
     /// Queues a request without waking the shard. Returns `false` if the request is already answered.
-    pub(crate) fn hand_over(&self, request: Request, asker: Asker) -> bool {
+    pub(crate) fn hand_over(&self, request: Request, asker: Responder) -> bool {
         let (asker, error) = match self.queue.try_send(Command { request, asker }) {
             Ok(()) => {
                 let closed = self.door.is_shut_behind_it();

@@ -1,6 +1,6 @@
 //! The sender of a request, to which the answer goes.
 
-use crate::mailbox::answer::Asker;
+use crate::mailbox::answer::Responder;
 use crate::model::transport::ClientRef;
 
 /// The sender of a request.
@@ -9,7 +9,7 @@ pub(crate) enum Origin {
     /// A client of the network.
     Client(ClientRef),
     /// A handle of this process.
-    Local(Asker),
+    Local(Responder),
     /// The node itself. It gets no answer and watches the state instead.
     Node,
 }

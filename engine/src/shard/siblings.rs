@@ -36,9 +36,9 @@ const TELLS_AGAIN: Duration = Duration::from_secs(60);
 const TOLD_MAX: usize = 1 << 16;
 
 /// Wakes the shard when an answer comes.
-struct Bell(tidelog_io::Waker);
+struct ShardWaker(tidelog_io::Waker);
 
-impl Wake for Bell {
+impl Wake for ShardWaker {
     fn wake(self: Arc<Self>) {
         self.0.wake();
     }
@@ -88,7 +88,7 @@ impl Siblings {
         Siblings {
             shared_view,
             answers: queue(ASKED_MAX),
-            bell: Waker::from(Arc::new(Bell(waker))),
+            bell: Waker::from(Arc::new(ShardWaker(waker))),
             asked: BTreeMap::new(),
             patient: 0,
             last: 0,
@@ -103,7 +103,7 @@ impl Siblings {
         self.last += 1;
         self.asked.insert(self.last, asked);
         let asker = self.answers.asker(self.last);
-        // Dropping the `Asker` answers *unknown*.
+        // Dropping the `Responder` answers *unknown*.
         if let Some(inbox) = self.shared_view.inbox(shard)
             && inbox.hand_over(request, asker)
         {

@@ -4,7 +4,7 @@ use crate::model::keep::Keep;
 use crate::model::options::Options;
 use crate::request::{Level, Reply, Request};
 use crate::services::TURN_BYTES_MAX;
-use crate::snapshot::tests::{Life, P, keep, options};
+use crate::snapshot::tests::{P, Process, keep, options};
 use bytes::Bytes;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -20,7 +20,7 @@ const MIB: usize = 1 << 20;
 fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     let world = World::new(1);
     let in_memory = Options { cache_bytes_max: 64 * MIB, ..options(keep()) };
-    let mut life = Life::open_with(&world, in_memory, false).unwrap().unwrap();
+    let mut life = Process::open_with(&world, in_memory, false).unwrap().unwrap();
     for _ in 0..3 {
         life.append(&vec![7; MIB]).unwrap();
     }
@@ -71,7 +71,7 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
 fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
     let world = World::new(1);
     for start in 0..3 {
-        let mut life = Life::open_with(&world, options(keep()), true).unwrap().unwrap();
+        let mut life = Process::open_with(&world, options(keep()), true).unwrap().unwrap();
         let up = Duration::from_nanos(life.io.clock().now.0);
         assert!(up > Duration::from_secs(60), "the host was up for {up:?}, too short to be noticed");
         life.append(b"one").unwrap();
@@ -107,12 +107,12 @@ fn a_node_in_steady_state_writes_little_more_than_its_payload() {
         seal_after: Duration::from_millis(50),
         ..options(Keep { retention, ..keep() })
     };
-    let mut life = Life::open_with(&world, options, false).unwrap().unwrap();
+    let mut life = Process::open_with(&world, options, false).unwrap().unwrap();
     let payload = Bytes::from(vec![7; PAYLOAD]);
     let payload_crc = crc32c::crc32c(&payload);
     let cx = &mut Context::from_waker(Waker::noop());
     // 256 clients, each of which appends again when it has its answer.
-    let mut append = |life: &mut Life, mut count: usize| {
+    let mut append = |life: &mut Process, mut count: usize| {
         let mut appends = Vec::new();
         while count > 0 || !appends.is_empty() {
             while count > 0 && appends.len() < 256 {

@@ -5,10 +5,10 @@
 //! told the reason.
 
 use super::format::Header;
-use super::give::Giving;
+use super::give::SnapshotSender;
 use super::job::{Job, Wants};
 use super::pace::Pace;
-use super::take::{Progress, Taking};
+use super::take::{Progress, SnapshotReceiver};
 use crate::mailbox::inbox;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::SnapshotMessage;
@@ -57,15 +57,15 @@ pub(crate) struct Snapshots {
     pace: Pace,
     tags: IoTags,
     resume: Monotonic,
-    giving: Giving,
-    taking: Taking,
+    giving: SnapshotSender,
+    taking: SnapshotReceiver,
 }
 
 impl Snapshots {
     pub(crate) fn new(data_dir: PathBuf) -> Snapshots {
         Snapshots {
-            giving: Giving::new(data_dir.clone()),
-            taking: Taking::new(data_dir.clone()),
+            giving: SnapshotSender::new(data_dir.clone()),
+            taking: SnapshotReceiver::new(data_dir.clone()),
             data_dir,
             wanted: BTreeMap::new(),
             not_before: BTreeMap::new(),

@@ -30,7 +30,7 @@ const LATER: Duration = Duration::from_millis(10);
 
 /// A piece that a peer wants.
 #[derive(Debug)]
-struct Wanted {
+struct WantedPiece {
     partition: PartitionId,
     to: Member,
     covered: Position,
@@ -48,15 +48,15 @@ struct Open {
 
 #[derive(Debug)]
 enum Doing {
-    Open(Wanted),
-    Read(Wanted),
+    Open(WantedPiece),
+    Read(WantedPiece),
     Close,
 }
 
 /// The sender of this shard's snapshots to peers.
-pub(super) struct Giving {
+pub(super) struct SnapshotSender {
     data_dir: PathBuf,
-    waiting: VecDeque<Wanted>,
+    waiting: VecDeque<WantedPiece>,
     open: Option<Open>,
     /// The operation in flight, with its token.
     doing: Option<(u64, Doing)>,
@@ -66,9 +66,9 @@ pub(super) struct Giving {
     resume: Monotonic,
 }
 
-impl Giving {
-    pub(super) fn new(data_dir: PathBuf) -> Giving {
-        Giving {
+impl SnapshotSender {
+    pub(super) fn new(data_dir: PathBuf) -> SnapshotSender {
+        SnapshotSender {
             data_dir,
             waiting: VecDeque::new(),
             open: None,
@@ -96,7 +96,7 @@ impl Giving {
         self.asked = now;
         self.waiting.retain(|wanted| (wanted.partition, wanted.to.node) != (partition, to.node));
         if self.waiting.len() < WAITING_MAX {
-            self.waiting.push_back(Wanted { partition, to, covered, at });
+            self.waiting.push_back(WantedPiece { partition, to, covered, at });
         }
     }
 
@@ -206,7 +206,7 @@ impl Giving {
     ) {
         match (doing, result) {
             (Doing::Open(wanted), Ok(Output::Opened { file, bytes })) => {
-                let Wanted { partition, covered, .. } = wanted;
+                let WantedPiece { partition, covered, .. } = wanted;
                 self.open = Some(Open { partition, covered, file, bytes });
                 self.waiting.push_front(wanted);
             }
@@ -228,7 +228,7 @@ impl Giving {
     }
 }
 
-fn tell(cx: &mut Context<'_>, partitions: &Partitions, wanted: &Wanted, message: SnapshotMessage) {
+fn tell(cx: &mut Context<'_>, partitions: &Partitions, wanted: &WantedPiece, message: SnapshotMessage) {
     if let Some(partition) = partitions.get(wanted.partition) {
         partition.tell_of_snapshot(cx, wanted.to, message, Vec::new());
     }

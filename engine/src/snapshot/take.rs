@@ -61,7 +61,7 @@ enum ReceiveStage {
 
 /// A received piece, verified up to its last complete part.
 #[derive(Debug)]
-struct Came {
+struct ReceivedPiece {
     data: Bytes,
     at: u64,
     ends: bool,
@@ -79,7 +79,7 @@ struct Job {
     walk: Walk,
     file_bytes: u64,
     base: Vec<u8>,
-    came: Option<Came>,
+    came: Option<ReceivedPiece>,
     step: ReceiveStage,
     /// The deadline for the peer's answer.
     asked: Option<Monotonic>,
@@ -99,7 +99,7 @@ pub(crate) struct Progress {
 }
 
 /// The receiver of peers' snapshots for a shard.
-pub(super) struct Taking {
+pub(super) struct SnapshotReceiver {
     data_dir: PathBuf,
     /// The replicas that need a snapshot, each with the earliest time of its next attempt.
     wanted: BTreeMap<PartitionId, Monotonic>,
@@ -110,9 +110,16 @@ pub(super) struct Taking {
     resume: Monotonic,
 }
 
-impl Taking {
-    pub(super) fn new(data_dir: PathBuf) -> Taking {
-        Taking { data_dir, wanted: BTreeMap::new(), job: None, doing: None, done: None, resume: Monotonic(0) }
+impl SnapshotReceiver {
+    pub(super) fn new(data_dir: PathBuf) -> SnapshotReceiver {
+        SnapshotReceiver {
+            data_dir,
+            wanted: BTreeMap::new(),
+            job: None,
+            doing: None,
+            done: None,
+            resume: Monotonic(0),
+        }
     }
 
     /// Records that a replica needs a snapshot.
@@ -345,7 +352,7 @@ impl Job {
         }
         let mut buffer = cx.io.buffers().take(taken);
         buffer.copy_from_slice(bytes.get(..taken).unwrap_or_default());
-        let write = |buffer: Bytes| Came { data: buffer, at, ends };
+        let write = |buffer: Bytes| ReceivedPiece { data: buffer, at, ends };
         self.came = Some(write(buffer.freeze()));
         (self.asked, self.in_vain) = (None, 0);
         self.step = if goes_on {

@@ -94,7 +94,7 @@ pub(crate) fn keep() -> Keep {
 }
 
 /// One process of the node.
-pub(crate) struct Life {
+pub(crate) struct Process {
     pub(crate) io: SimIo,
     pub(crate) node: Node,
     pub(crate) inbox: Inbox,
@@ -102,13 +102,17 @@ pub(crate) struct Life {
     pub(crate) wait: Wait,
 }
 
-impl Life {
+impl Process {
     /// Opens the node, and waits until everything is applied. Returns `None` if the machine lost power meanwhile.
-    fn open(world: &World, keep: Keep, machines: bool) -> Option<Result<Life, Error>> {
-        Life::open_with(world, options(keep), machines)
+    fn open(world: &World, keep: Keep, machines: bool) -> Option<Result<Process, Error>> {
+        Process::open_with(world, options(keep), machines)
     }
 
-    pub(crate) fn open_with(world: &World, options: Options, machines: bool) -> Option<Result<Life, Error>> {
+    pub(crate) fn open_with(
+        world: &World,
+        options: Options,
+        machines: bool,
+    ) -> Option<Result<Process, Error>> {
         let mut io = world.node(1);
         let (inbox, commands) = inbox(256, tidelog_io::Io::waker(&io), Arc::default());
         let machine = Machine::default();
@@ -119,7 +123,7 @@ impl Life {
             return None;
         }
         let mut life = match node {
-            Ok(node) => Life { io, node, inbox, machine, wait: Wait::No },
+            Ok(node) => Process { io, node, inbox, machine, wait: Wait::No },
             Err(error) => return Some(Err(error)),
         };
         while !life.node.shard().is_settled() {
@@ -220,7 +224,7 @@ fn payload(number: usize) -> Vec<u8> {
     bytes
 }
 
-fn append_all(life: &mut Life, acked: &mut Vec<u64>, count: usize) -> Option<()> {
+fn append_all(life: &mut Process, acked: &mut Vec<u64>, count: usize) -> Option<()> {
     for _ in 0..count {
         let at = life.append(&payload(acked.len()))?;
         acked.push(at.0);
@@ -234,19 +238,19 @@ fn snapshots(world: &World) -> Vec<String> {
     world.files(1).into_iter().filter_map(of).collect()
 }
 
-fn opened(world: &World, keep: Keep) -> Life {
-    Life::open(world, keep, true).expect("it has power").expect("it opens")
+fn opened(world: &World, keep: Keep) -> Process {
+    Process::open(world, keep, true).expect("it has power").expect("it opens")
 }
 
 fn refused(world: &World) -> String {
-    match Life::open(world, keep(), true).expect("it has power") {
+    match Process::open(world, keep(), true).expect("it has power") {
         Ok(_) => panic!("it opens"),
         Err(error) => error.to_string(),
     }
 }
 
 /// Checks what must hold after any restart: all acknowledged entries are there, once, in order.
-fn whole(life: &Life, acked: &[u64]) {
+fn whole(life: &Process, acked: &[u64]) {
     let kept = life.machine.0.lock().unwrap();
     for (number, (at, entry)) in acked.iter().zip(&kept.entries).enumerate() {
         assert_eq!((*at, &payload(number)), (entry.0, &entry.1), "record {number}");
@@ -321,7 +325,7 @@ struct Script {
 }
 
 impl Script {
-    fn run(&mut self, world: &World, life: &mut Life) -> Option<()> {
+    fn run(&mut self, world: &World, life: &mut Process) -> Option<()> {
         append_all(life, &mut self.acked, 40)?;
         self.covered = life.snapshot(&mut self.acked)?.0;
         append_all(life, &mut self.acked, 20)?;
@@ -362,7 +366,7 @@ fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
             drop(life);
             // Crash once more during the recovery, then recover fully.
             world.crash_at(1, boundary % 7, moment);
-            let again = Life::open(&world, keep(), true);
+            let again = Process::open(&world, keep(), true);
             if let Some(life) = again {
                 let mut life = life.expect("it opens");
                 while life.append(b"until the power goes").is_some() {}
@@ -424,7 +428,7 @@ fn damage_to_the_marked_file_is_named_and_never_served() {
 fn a_plain_log_has_no_snapshot_and_is_shortened_by_size() {
     let world = World::new(4);
     let keep = Keep { retention: Retention { age: None, bytes: Some(50_000) }, ..keep() };
-    let mut life = Life::open(&world, keep, false).unwrap().unwrap();
+    let mut life = Process::open(&world, keep, false).unwrap().unwrap();
     match life.ask(Request::Snapshot { partition: P }).unwrap() {
         Err(RequestError::Invalid { reason: InvalidReason::NoStateMachine, why }) => {
             assert!(why.contains("has no state machine"), "{why}")
@@ -444,7 +448,7 @@ fn a_plain_log_has_no_snapshot_and_is_shortened_by_size() {
     let low = life.low_water();
     world.crash(1);
     drop(life);
-    let mut life = Life::open(&world, keep, false).unwrap().unwrap();
+    let mut life = Process::open(&world, keep, false).unwrap().unwrap();
     assert_eq!(life.low_water(), low);
     assert_eq!(life.read(1).unwrap().unwrap_err(), RequestError::Truncated { first: Index(low) });
     assert!(life.read(low).unwrap().is_ok());
@@ -455,7 +459,7 @@ fn an_idle_log_expires_by_age() {
     let world = World::new(6);
     let age = Some(Duration::from_secs(60));
     let keep = Keep { retention: Retention { age, bytes: None }, ..keep() };
-    let mut life = Life::open(&world, keep, false).unwrap().unwrap();
+    let mut life = Process::open(&world, keep, false).unwrap().unwrap();
     append_all(&mut life, &mut Vec::new(), 10).unwrap();
     life.run_for(Duration::from_secs(50)).unwrap();
     assert_eq!(life.low_water(), 1, "not yet");

@@ -1,6 +1,6 @@
 //! [`Driver`]: a [`Client`] whose threads are replaced by calls, so that the simulator can run the handles.
 
-use crate::leases::{Keeper, Said};
+use crate::leases::{Keeper, PendingRenewal};
 use crate::worker::Worker;
 use crate::{Client, ClientOptions};
 use core::sync::atomic::{AtomicU64, Ordering};
@@ -54,7 +54,7 @@ pub struct Driver {
     client: Client,
     driven: Arc<Driven>,
     keeper: Arc<Keeper>,
-    said: Vec<Said>,
+    said: Vec<PendingRenewal>,
 }
 
 impl Driver {

@@ -407,11 +407,11 @@ impl Client {
     /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
     /// # let address = node.ready().address.expect("it listens");
     /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// use tidelog_client::{From, PartitionId, Tailed, Target};
+    /// use tidelog_client::{From, PartitionId, TailEvent, Target};
     /// client.append(PartitionId(0), "two apples").wait()?;
     /// for next in client.tail(PartitionId(0), From::First, Target::Leader) { // a task: tail.next().await
     ///     match next? {
-    ///         Tailed::Record(record) => println!("{}: {:?}", record.index, record.payload),
+    ///         TailEvent::Record(record) => println!("{}: {:?}", record.index, record.payload),
     ///         _ => break, // it has caught up, and would wait for the next record now
     ///     }
     /// }

@@ -39,7 +39,7 @@ pub struct Held {
 
 /// The keeper's state of one lease.
 #[derive(Debug)]
-struct Keeping {
+struct LeaseState {
     time: Duration,
     /// The expiry time, by this host's clock.
     until: Monotonic,
@@ -58,7 +58,7 @@ fn lasts(sent: Monotonic, time: Duration) -> (Monotonic, Monotonic) {
 /// Renews leases on its own thread, until there are none.
 #[derive(Debug, Default)]
 pub(crate) struct Keeper {
-    leases: Mutex<BTreeMap<u64, Keeping>>,
+    leases: Mutex<BTreeMap<u64, LeaseState>>,
     thread: OnceLock<Thread>,
     /// Tells the thread to check the leases again.
     changed: AtomicBool,
@@ -66,7 +66,7 @@ pub(crate) struct Keeper {
 }
 
 /// A renewal or revocation in flight.
-pub(crate) struct Said {
+pub(crate) struct PendingRenewal {
     leases: Vec<u64>,
     sent: Monotonic,
     answer: Pending<Reply>,
@@ -81,7 +81,7 @@ impl Keeper {
         self.changed.load(Ordering::Acquire)
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Keeping>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, LeaseState>> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -97,7 +97,7 @@ impl Keeper {
 
     /// Runs the keeper's thread. It ends when there is no lease and no handle that could add one.
     fn run(keeper: Arc<Keeper>, core: &ConsistentCore) {
-        let mut said: Vec<Said> = Vec::new();
+        let mut said: Vec<PendingRenewal> = Vec::new();
         keeper.thread.get_or_init(std::thread::current);
         loop {
             let wait = match keeper.turn(core, &mut said) {
@@ -125,7 +125,7 @@ impl Keeper {
     }
 
     /// Handles the answers that have arrived. Returns whether there were any, or the leases have changed.
-    pub(crate) fn take_news(&self, said: &mut Vec<Said>, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn take_news(&self, said: &mut Vec<PendingRenewal>, cx: &mut Context<'_>) -> bool {
         let before = said.len();
         said.retain_mut(|said| {
             let answer = Pin::new(&mut said.answer).poll(cx);
@@ -136,7 +136,7 @@ impl Keeper {
 
     /// Sends the renewals and revocations that are due. Returns the time until the next turn, or `None` if there are no
     /// leases.
-    pub(crate) fn turn(&self, core: &ConsistentCore, said: &mut Vec<Said>) -> Option<Duration> {
+    pub(crate) fn turn(&self, core: &ConsistentCore, said: &mut Vec<PendingRenewal>) -> Option<Duration> {
         let mut leases = self.lock();
         let now = self.host.now();
         // The holder learns of the expiry before another program can get the lease.
@@ -144,21 +144,22 @@ impl Keeper {
         for (id, lease) in leases.iter_mut().filter(|(_, lease)| lease.released && lease.next <= now) {
             lease.next = now.after(REVOKED_AGAIN_AFTER);
             let answer = core.client.request(ClientRequest::command(&Command::Revoke(*id)));
-            said.push(Said { leases: vec![*id], sent: now, answer });
+            said.push(PendingRenewal { leases: vec![*id], sent: now, answer });
         }
         if leases.values().any(|lease| !lease.released && lease.next <= now) {
             let mut due = Vec::new();
             let ends = leases.values().map(|lease| lease.until).min().unwrap_or(now);
             // Leases that are due soon join the same request.
-            let soon =
-                |lease: &Keeping| !lease.released && lease.next <= now.after(lease.time / (2 * KEPT_AFTER));
+            let soon = |lease: &LeaseState| {
+                !lease.released && lease.next <= now.after(lease.time / (2 * KEPT_AFTER))
+            };
             for (id, lease) in leases.iter_mut().filter(|(_, lease)| soon(lease)).take(ITEMS_MAX) {
                 due.push(*id);
                 lease.next = now.after(AGAIN_AFTER.max(lease.time / 10));
             }
             let keep =
                 ClientRequest::command(&Command::Keep(due.clone())).within(ends.since(now).max(AGAIN_AFTER));
-            said.push(Said { leases: due, sent: now, answer: core.client.request(keep) });
+            said.push(PendingRenewal { leases: due, sent: now, answer: core.client.request(keep) });
         }
         let next = leases.values().map(|lease| lease.next.min(lease.until)).min();
         next.map(|next| next.since(now).max(Duration::from_millis(1)))
@@ -166,7 +167,7 @@ impl Keeper {
 
     /// Handles the answer to a renewal or revocation. With `None` the outcome is unknown, and the request is repeated
     /// later.
-    fn hear(&self, said: &Said, answer: Option<Reply>) {
+    fn hear(&self, said: &PendingRenewal, answer: Option<Reply>) {
         let result = match answer {
             Some(Reply::Appended { result, .. }) => result,
             _ => None,
@@ -269,7 +270,9 @@ impl ConsistentCore {
         };
         let (until, next) = lasts(sent, time);
         let keeper = self.keeper()?;
-        keeper.lock().insert(fence.token, Keeping { time, until, next, ended: Vec::new(), released: false });
+        keeper
+            .lock()
+            .insert(fence.token, LeaseState { time, until, next, ended: Vec::new(), released: false });
         keeper.wake();
         Ok(Ok(Lease { core: self.clone(), keeper, fence }))
     }
@@ -449,7 +452,7 @@ mod tests {
         let keeper = Arc::new(Keeper::default());
         assert!(keeper.is_finished());
         let (time, until, next) = (Duration::from_secs(3600), Monotonic(u64::MAX), Monotonic(0));
-        keeper.lock().insert(7, Keeping { time, until, next, ended: Vec::new(), released: true });
+        keeper.lock().insert(7, LeaseState { time, until, next, ended: Vec::new(), released: true });
         assert!(!keeper.is_finished());
     }
 }

@@ -77,7 +77,7 @@ pub use tidelog_metadata::{
     Change, Claim, GroupView, KeyView, LeaseView, Members, NodeProgress, NodeView, Order, PartitionView,
     Reason, Task,
 };
-pub use tidelog_protocol::tail::{From, TailError, Tailed};
+pub use tidelog_protocol::tail::{From, TailError, TailEvent};
 pub use tidelog_protocol::{
     Appended, BusyReason, DamageStatus, InvalidReadToken, InvalidReason, Level, NodeStatus, Outcome,
     PartitionStatus, Read, ReadToken, Record, Records, Reply, Request, RequestError, TransferReason,

@@ -5,7 +5,7 @@ use core::future::poll_fn;
 use core::task::{Context, Poll};
 use core::time::Duration;
 use tidelog_io::wait_on_this_thread;
-use tidelog_protocol::tail::{self, AsRefusal, Ask, From, TailError, Tailed};
+use tidelog_protocol::tail::{self, AsRefusal, Ask, From, TailError, TailEvent};
 use tidelog_protocol::{InvalidReason, Level, Reply, Request, RequestError, Until};
 use tidelog_types::{Index, PartitionId};
 
@@ -84,18 +84,18 @@ impl Tail {
     /// # Errors
     /// [`TailError::Lagged`] if the log does not have the next record any more; [`TailError::Failed`] if no node
     /// has answered in time. The tail can be asked again after both.
-    pub async fn next(&mut self) -> Result<Tailed, TailError<ClientError>> {
+    pub async fn next(&mut self) -> Result<TailEvent, TailError<ClientError>> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
     /// Polls for the next item.
-    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Tailed, TailError<ClientError>>> {
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<TailEvent, TailError<ClientError>>> {
         self.0.poll_next(cx)
     }
 }
 
 impl IntoIterator for Tail {
-    type Item = Result<Tailed, TailError<ClientError>>;
+    type Item = Result<TailEvent, TailError<ClientError>>;
     type IntoIter = BlockingTail;
 
     /// Returns an endless iterator that blocks its thread until the next item arrives.
@@ -109,7 +109,7 @@ impl IntoIterator for Tail {
 pub struct BlockingTail(Tail);
 
 impl Iterator for BlockingTail {
-    type Item = Result<Tailed, TailError<ClientError>>;
+    type Item = Result<TailEvent, TailError<ClientError>>;
 
     fn next(&mut self) -> Option<Self::Item> {
         wait_on_this_thread(None, |cx| self.0.poll_next(cx))

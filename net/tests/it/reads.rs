@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::Level as Own;
 use tidelog_client::{
-    ClientError, ClientRequest, From, InvalidReason, Level, ReadToken, Request, RequestError, Tailed, Target,
-    Until, WaitPolicy,
+    ClientError, ClientRequest, From, InvalidReason, Level, ReadToken, Request, RequestError, TailEvent,
+    Target, Until, WaitPolicy,
 };
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 
@@ -118,13 +118,13 @@ fn a_bound_on_the_staleness_is_kept() {
 
 /// Collects the records of a tail, up to the one with the payload `last`.
 fn follow(
-    tail: impl Iterator<Item = Result<Tailed, impl std::fmt::Debug>>,
+    tail: impl Iterator<Item = Result<TailEvent, impl std::fmt::Debug>>,
     last: &str,
 ) -> Vec<(u64, String)> {
     let (mut got, mut caught_up) = (Vec::new(), 0);
     for next in tail {
         match next {
-            Ok(Tailed::Record(record)) => {
+            Ok(TailEvent::Record(record)) => {
                 let payload = String::from_utf8(record.payload.to_vec()).unwrap();
                 let ends = payload == last;
                 got.push((record.index.get(), payload));
@@ -191,8 +191,8 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
     let leader = nodes.leader();
     let first = client.append(P, "first").wait().unwrap();
     let mut tail = client.tail(P, From::Index(first.index), Target::Leader).into_iter();
-    assert!(matches!(tail.next(), Some(Ok(Tailed::Record(_)))));
-    assert!(matches!(tail.next(), Some(Ok(Tailed::CaughtUp { .. }))));
+    assert!(matches!(tail.next(), Some(Ok(TailEvent::Record(_)))));
+    assert!(matches!(tail.next(), Some(Ok(TailEvent::CaughtUp { .. }))));
     let reader = std::thread::spawn(move || follow(tail, "last"));
     let next = Request::Read {
         partition: P,
@@ -228,7 +228,9 @@ fn a_thousand_tails_wait_for_one_record() {
     let mut tails: Vec<_> =
         (0..1000).map(|_| partition.tail(From::Index(at.index.next())).into_iter()).collect();
     for tail in &mut tails {
-        assert!(matches!(tail.next(), Some(Ok(Tailed::CaughtUp { high_water })) if high_water == at.index));
+        assert!(
+            matches!(tail.next(), Some(Ok(TailEvent::CaughtUp { high_water })) if high_water == at.index)
+        );
     }
     // Each tail asks for its next record, and waits.
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
@@ -243,8 +245,8 @@ fn a_thousand_tails_wait_for_one_record() {
     let next = partition.append("after").wait().unwrap();
     let mut places = BTreeSet::new();
     for tail in tails {
-        let Some(Ok(Tailed::Record(record))) =
-            tail.into_iter().find(|next| matches!(next, Ok(Tailed::Record(_))))
+        let Some(Ok(TailEvent::Record(record))) =
+            tail.into_iter().find(|next| matches!(next, Ok(TailEvent::Record(_))))
         else {
             panic!("it comes")
         };
@@ -269,7 +271,7 @@ fn a_tail_begins_at_a_time() {
     for (time, _) in times.iter().step_by(7) {
         let expected = times.iter().find(|(at, _)| at >= time).unwrap().1;
         let first = partition.tail(From::Time(*time)).into_iter().next().unwrap().unwrap();
-        assert!(matches!(first, Tailed::Record(record) if record.index == expected), "{time}");
+        assert!(matches!(first, TailEvent::Record(record) if record.index == expected), "{time}");
     }
     nodes.close();
 }

@@ -3,7 +3,7 @@
 
 use crate::checkers::{Checkers, Violation, broken, ensure};
 use crate::payload::Ident;
-use tidelog::{From, TailError, Tailed};
+use tidelog::{From, TailError, TailEvent};
 
 /// The checker of one tail.
 #[derive(Debug)]
@@ -26,12 +26,12 @@ impl Following {
     /// Checks one item of the tail. Returns whether it was a record.
     pub(crate) fn said<E>(
         &mut self,
-        said: Result<Tailed, TailError<E>>,
+        said: Result<TailEvent, TailError<E>>,
         checkers: &mut Checkers,
     ) -> Result<bool, Violation> {
         let partition = self.partition;
         match said {
-            Ok(Tailed::Record(record)) => {
+            Ok(TailEvent::Record(record)) => {
                 let index = record.index.0;
                 if let Some(next) = self.next {
                     let missed = checkers.commits_mut().data_between(partition, next, index);
@@ -57,7 +57,7 @@ impl Following {
                     format!("a tail of partition {partition} said twice that it has caught up"),
                 );
             }
-            Ok(Tailed::CaughtUp { high_water }) => {
+            Ok(TailEvent::CaughtUp { high_water }) => {
                 // A recovery from a lost quorum may have discarded records since.
                 let acknowledged = self.acknowledged.min(checkers.history.floor(partition));
                 ensure(14, high_water.0 >= acknowledged, || {

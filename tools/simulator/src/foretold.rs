@@ -6,7 +6,7 @@ use tidelog::{Error, RecoveryReason};
 use tidelog_io::Io;
 use tidelog_types::{PartitionId, ShardId};
 use tidelog_wal::OpenError;
-use tidelog_wal::inspect::{self, Eyes, PartitionEnd};
+use tidelog_wal::inspect::{self, InspectOptions, PartitionEnd};
 
 /// The tools' prediction for the opening of a node's WAL.
 pub(crate) enum Foretold {
@@ -22,7 +22,8 @@ impl Foretold {
     /// `epoch_min` is the WAL epoch recorded in the directory's identity.
     pub(crate) fn of(io: &mut dyn Io, options: &Options, epoch_min: u64) -> Foretold {
         let dir = tidelog::internal::wal_dir(&options.data_dir, ShardId(0));
-        let eyes = Eyes { single_voter: options.nodes.len() == 1, epoch_min, ..Eyes::default() };
+        let eyes =
+            InspectOptions { single_voter: options.nodes.len() == 1, epoch_min, ..InspectOptions::default() };
         match inspect::verify(io, &dir, eyes) {
             Ok(report) => match report.stopped {
                 None => Foretold::Opens(report.partitions),

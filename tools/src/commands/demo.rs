@@ -76,11 +76,11 @@ pub(crate) struct Args {
 }
 
 /// Prints human-readable progress, unless the output is JSON.
-pub(crate) struct Talk {
+pub(crate) struct ProgressPrinter {
     quiet: bool,
 }
 
-impl Talk {
+impl ProgressPrinter {
     pub(crate) fn say(&self, line: impl AsRef<str>) {
         use std::io::Write;
         if !self.quiet {
@@ -97,7 +97,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
     // Read the input first, so that a missing file starts no nodes.
     let source = args.input.as_deref().map(lines::Source::read).transpose()?;
-    let talk = Talk { quiet: args.output.output == Output::Json };
+    let talk = ProgressPrinter { quiet: args.output.output == Output::Json };
     let base = std::env::temp_dir().join(format!("tidelog-demo-{}", std::process::id()));
     let dir = args.dir.clone().unwrap_or_else(|| base.join("data"));
     let report_dir = args.report.clone().unwrap_or_else(|| base.join("report"));

@@ -9,7 +9,7 @@ use crate::{flag, framing, interrupted, logging};
 use serde::Serialize;
 use std::task::Poll;
 use std::time::Duration;
-use tidelog::{From, RequestError, TailError, Tailed};
+use tidelog::{From, RequestError, TailError, TailEvent};
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientError, Target};
 use tidelog_types::{Index, NodeId, PartitionId, ReplicatedMs};
@@ -110,11 +110,11 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
             }
         };
         match next {
-            Ok(Tailed::Record(record)) if json => out.object(&Line::of(&record))?,
-            Ok(Tailed::Record(record)) => {
+            Ok(TailEvent::Record(record)) if json => out.object(&Line::of(&record))?,
+            Ok(TailEvent::Record(record)) => {
                 framing::write(out.writer(), args.records.framing, &record.payload)?;
             }
-            Ok(Tailed::CaughtUp { high_water }) if json => {
+            Ok(TailEvent::CaughtUp { high_water }) if json => {
                 out.object(&CaughtUp { event: "caught_up", high_water: high_water.get() })?;
             }
             Ok(_) => {}

@@ -19,7 +19,7 @@ use tidelog::Error;
 use tidelog::internal::identity::{Flaw, Found, Identity};
 use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
 use tidelog_types::{RecordKind, ShardId};
-use tidelog_wal::inspect::Eyes;
+use tidelog_wal::inspect::InspectOptions;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog wal verify data/n1
@@ -180,9 +180,9 @@ fn last_epoch(io: &mut dyn Io, log: &Path, identity: Option<&Identity>) -> u64 {
 }
 
 /// Returns the settings for inspecting a WAL whose data directory has this identity.
-fn eyes(io: &mut dyn Io, log: &Path, found: Option<&Found>) -> Eyes {
+fn eyes(io: &mut dyn Io, log: &Path, found: Option<&Found>) -> InspectOptions {
     let identity = found.map(|found| &found.identity);
-    Eyes {
+    InspectOptions {
         single_voter: identity.is_some_and(|identity| identity.replication == 1),
         cluster_tag: identity
             .and_then(|identity| identity.bootstrapped.as_ref())

@@ -101,7 +101,7 @@ impl Replica {
         }
         match &self.state {
             // The previous hard state is not durable yet. Another one would only queue behind it.
-            State::Candidate { ticket, .. } | State::GoesOnAlone(ticket, _)
+            State::Candidate { ticket, .. } | State::Recovering(ticket, _)
                 if !self.tickets.is_durable(*ticket) =>
             {
                 return;

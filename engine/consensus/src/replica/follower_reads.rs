@@ -1,7 +1,7 @@
 //! Linearizable reads at a replica that does not lead.
 //!
 //! The replica asks the leader for a read index, which covers everything acknowledged before the request was sent. The
-//! local log serves the read once it is committed up to that index. One request (a `Question`) serves all reads that
+//! local log serves the read once it is committed up to that index. One request (a `ReadIndexRequest`) serves all reads that
 //! arrived before it was sent. While a request is in flight, the next one waits for its answer, but only briefly,
 //! because the answer may be lost.
 //!
@@ -28,7 +28,7 @@ const ASKS_IN_TIMEOUT: u32 = 4;
 const ASKS_IN_HEARTBEAT: u32 = 8;
 
 #[derive(Clone, Copy, Debug)]
-struct Question {
+struct ReadIndexRequest {
     number: u64,
     to: NodeId,
     sent: Monotonic,
@@ -44,7 +44,7 @@ pub(super) struct FollowerReads {
     /// Reads with an answer: the index that must be committed here, the caller's number, and the request's sending
     /// time.
     answered: BTreeSet<(Index, u64, Monotonic)>,
-    questions: VecDeque<Question>,
+    questions: VecDeque<ReadIndexRequest>,
     /// The leadership that was asked last.
     leadership: (Option<NodeId>, Generation),
     /// The time of the next request, if a read still waits then.
@@ -129,7 +129,7 @@ impl FollowerReads {
         if self.questions.len() >= QUESTIONS_MAX {
             self.questions.pop_front();
         }
-        self.questions.push_back(Question { number: self.asked, to: leader, sent: now });
+        self.questions.push_back(ReadIndexRequest { number: self.asked, to: leader, sent: now });
         self.free_at = now.after(heartbeat / ASKS_IN_HEARTBEAT);
         Some(self.asked)
     }
@@ -143,7 +143,7 @@ impl FollowerReads {
         index: Index,
         heartbeat: Duration,
     ) -> bool {
-        let known = |question: &&Question| question.number == number && question.to == from;
+        let known = |question: &&ReadIndexRequest| question.number == number && question.to == from;
         let Some(question) = self.questions.iter().find(known).copied() else { return false };
         if index == Index::ZERO {
             // The responder is not the leader. The new leader will be known soon.

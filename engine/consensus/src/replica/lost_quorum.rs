@@ -127,7 +127,7 @@ impl Replica {
     /// Whether a recovery is in progress here, and `message` is from before it. An answer would reveal the new
     /// generation to the lost majority. A removal notice from that majority would delete a log that the recovery needs.
     pub(super) fn ignores_for_recovery(&self, message: &Message) -> bool {
-        (self.awaits_recovery() || matches!(self.state, State::GoesOnAlone(..)))
+        (self.awaits_recovery() || matches!(self.state, State::Recovering(..)))
             && is_before_recovery(message.generation(), self.generation)
     }
 
@@ -159,7 +159,7 @@ impl Replica {
         if !members.recovered(entry, self.config.node, kept).is_readable() {
             return Err(NoRecovery::TooMany);
         }
-        if !matches!(self.state, State::GoesOnAlone(..)) || self.generation != generation {
+        if !matches!(self.state, State::Recovering(..)) || self.generation != generation {
             if self.generation != prepared || !is_before_recovery(self.log.last().generation, prepared) {
                 return Err(NoRecovery::Unprepared(self.generation));
             }
@@ -167,7 +167,7 @@ impl Replica {
             if end != self.log.last() {
                 self.truncate(clock, end.index, effects);
             }
-            self.state = State::GoesOnAlone(self.hard_state_ticket, kept.to_vec());
+            self.state = State::Recovering(self.hard_state_ticket, kept.to_vec());
             self.await_leader(clock);
         }
         Ok(entry)

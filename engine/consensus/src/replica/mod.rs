@@ -114,7 +114,7 @@ enum State {
     },
     /// Recovering from a lost quorum: leads alone once the ticket of its hard state is durable. The listed nodes stay
     /// as learners.
-    GoesOnAlone(Ticket, Vec<NodeId>),
+    Recovering(Ticket, Vec<NodeId>),
     Leader(Box<Leader>),
 }
 
@@ -302,7 +302,7 @@ impl Replica {
             State::Candidate { ticket, .. } if self.tickets.is_durable(*ticket) => {
                 self.count_vote(clock, self.config.node, None, effects);
             }
-            State::GoesOnAlone(ticket, kept) if self.tickets.is_durable(*ticket) => {
+            State::Recovering(ticket, kept) if self.tickets.is_durable(*ticket) => {
                 self.lead_alone(clock, &kept.clone(), effects)
             }
             State::Leader(_) => {
@@ -388,7 +388,7 @@ impl Replica {
     pub fn role(&self) -> Role {
         match self.state {
             State::Follower => Role::Follower,
-            State::PreCandidate(_) | State::Candidate { .. } | State::GoesOnAlone(..) => Role::Candidate,
+            State::PreCandidate(_) | State::Candidate { .. } | State::Recovering(..) => Role::Candidate,
             State::Leader(_) => Role::Leader,
         }
     }
@@ -598,7 +598,7 @@ impl Replica {
                 self.contact.forget_leader();
                 self.await_leader(clock);
             }
-            State::PreCandidate(_) | State::Candidate { .. } | State::GoesOnAlone(..) => {}
+            State::PreCandidate(_) | State::Candidate { .. } | State::Recovering(..) => {}
         }
         effects.role_changed = true;
     }

@@ -12,7 +12,7 @@ use crate::resolver::Resolver;
 use crate::space::outlive_the_file_size_limit;
 use crate::sys::{self, Entropy};
 use crate::table::Table;
-use crate::waking::Bell;
+use crate::waking::WakeFd;
 use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoOptions, Op, Output, SyncMode,
 };
@@ -34,7 +34,7 @@ pub struct BlockingIo {
     hopeful: VecDeque<u64>,
     /// Connects and accepts in flight.
     dials: usize,
-    bell: Bell,
+    bell: WakeFd,
     ready: Vec<Completion>,
     clock: Clock,
     entropy: Entropy,
@@ -60,7 +60,7 @@ impl BlockingIo {
             tracing::debug!(errno, "the limit on descriptors stays as it is");
         }
         outlive_the_file_size_limit();
-        let bell = Bell::new(libc::EFD_NONBLOCK).map_err(system("eventfd"))?;
+        let bell = WakeFd::new(libc::EFD_NONBLOCK).map_err(system("eventfd"))?;
         let poller = Poller::new(&bell).map_err(system("epoll"))?;
         let sync = options.sync.resolved();
         let (back_end, switched_off) = (BackEnd::Blocking, Vec::new());

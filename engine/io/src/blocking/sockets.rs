@@ -7,7 +7,7 @@ use super::BlockingIo;
 use crate::sys::{
     self, Errno, RawAddress, cancelled, check, misuse, pending_error, socket_error, uninterrupted,
 };
-use crate::waking::Bell;
+use crate::waking::WakeFd;
 use crate::{AlignedBuf, ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX};
 use bytes::Bytes;
 use core::time::Duration;
@@ -28,7 +28,7 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    pub(super) fn new(bell: &Bell) -> Result<Poller, Errno> {
+    pub(super) fn new(bell: &WakeFd) -> Result<Poller, Errno> {
         // SAFETY: no memory is passed.
         let fd = check(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })?;
         // SAFETY: the descriptor is new and has no other owner.

@@ -24,11 +24,11 @@ const SCORE_MAX: u8 = 8;
 
 /// A score of recent waits, which decides whether the next wait polls before it sleeps.
 #[derive(Debug, Default)]
-pub(super) struct Lookout {
+pub(super) struct SpinPolicy {
     score: u8,
 }
 
-impl Lookout {
+impl SpinPolicy {
     /// Returns the end of polling for a wait that begins now, or `None` to sleep at once.
     pub(super) fn until(&self, now: Monotonic) -> Option<Monotonic> {
         (self.score >= WORTH_IT).then(|| now.after(LOOK))
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn short_sleeps_lead_to_looks_and_looks_in_vain_end_them() {
-        let mut lookout = Lookout::default();
+        let mut lookout = SpinPolicy::default();
         for _ in 0..WORTH_IT {
             assert_eq!(lookout.until(NOW), None);
             lookout.slept(SHORT_SLEEP, true);
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn long_sleeps_and_sleeps_that_something_else_ended_do_not() {
-        let mut lookout = Lookout::default();
+        let mut lookout = SpinPolicy::default();
         for round in 0..100 {
             lookout.slept(SHORT_SLEEP * 2, true);
             lookout.slept(Duration::ZERO, round % 2 == 0);

@@ -20,10 +20,10 @@ mod sockets;
 
 use crate::capabilities::Capabilities;
 use crate::resolver::Resolver;
-use crate::space::{Asking, outlive_the_file_size_limit};
+use crate::space::{SpaceQuery, outlive_the_file_size_limit};
 use crate::sys::{self, Entropy};
 use crate::table::Table;
-use crate::waking::Bell;
+use crate::waking::WakeFd;
 use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoErrorKind, IoOptions, Op, Output,
 };
@@ -31,7 +31,7 @@ use crate::{IoClass, IoTag, SyncMode, Wait, Waker};
 use core::time::Duration;
 use files::File;
 use io_uring::{opcode, types};
-use lookout::Lookout;
+use lookout::SpinPolicy;
 use ring::{Ring, Stay};
 use slots::{Slots, Work};
 use sockets::{Conn, Listener};
@@ -74,10 +74,10 @@ pub struct UringIo {
     /// Eight bytes that the wake-up read fills. Never read.
     bell_word: Box<u64>,
     bell_armed: bool,
-    bell: Bell,
+    bell: WakeFd,
     /// The polling scores for waits without and with file operations in flight.
-    idle: Lookout,
-    writing: Lookout,
+    idle: SpinPolicy,
+    writing: SpinPolicy,
     options: IoOptions,
     sync: SyncMode,
     files: Table<File>,
@@ -100,7 +100,7 @@ pub struct UringIo {
     /// Addresses of the registered memory.
     registered: Range<usize>,
     capabilities: Capabilities,
-    asking: Asking,
+    asking: SpaceQuery,
     resolver: Resolver,
     told_of_buffering: bool,
     leaving: bool,
@@ -132,7 +132,7 @@ impl UringIo {
             }
             None => BufferPool::new(options.pool_idle_bytes),
         };
-        let bell = Bell::new(0).map_err(|errno| BackEndError::System {
+        let bell = WakeFd::new(0).map_err(|errno| BackEndError::System {
             what: "eventfd",
             message: std::io::Error::from_raw_os_error(errno).to_string(),
         })?;
@@ -146,8 +146,8 @@ impl UringIo {
             bell_word: Box::new(0),
             bell_armed: false,
             bell,
-            idle: Lookout::default(),
-            writing: Lookout::default(),
+            idle: SpinPolicy::default(),
+            writing: SpinPolicy::default(),
             sync,
             files: Table::new(options.files_max),
             conns: Table::new(options.connections_max),
@@ -164,7 +164,7 @@ impl UringIo {
             pool,
             registered,
             capabilities: Capabilities { back_end: BackEnd::Uring, ring: Some(features), sync, switched_off },
-            asking: Asking::default(),
+            asking: SpaceQuery::default(),
             resolver: Resolver::default(),
             told_of_buffering: false,
             leaving: false,
@@ -348,7 +348,7 @@ impl UringIo {
         woken
     }
 
-    fn lookout(&mut self, writing: bool) -> &mut Lookout {
+    fn lookout(&mut self, writing: bool) -> &mut SpinPolicy {
         if writing { &mut self.writing } else { &mut self.idle }
     }
 

@@ -7,7 +7,7 @@
 mod delivery;
 
 use crate::fault;
-use crate::node::{Event, Life, cancelled, failed};
+use crate::node::{Event, Process, cancelled, failed};
 use crate::state::State;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -120,7 +120,7 @@ fn node_of(address: SocketAddr, own: u64) -> Option<u64> {
 }
 
 impl State {
-    fn life(&mut self, id: u64) -> Option<&mut Life> {
+    fn life(&mut self, id: u64) -> Option<&mut Process> {
         self.nodes.get_mut(&id)?.life.as_mut()
     }
 
@@ -243,7 +243,7 @@ impl State {
 
     fn try_accept(&mut self, id: u64, listener: ListenerId) {
         let Some(life) = self.life(id) else { return };
-        let Life { listeners, conns, ready, .. } = life;
+        let Process { listeners, conns, ready, .. } = life;
         let Some(l) = listeners.get_mut(&listener) else { return };
         while let (Some(conn), Some(tag)) = (l.backlog.front().copied(), l.accepting.front().copied()) {
             l.backlog.pop_front();

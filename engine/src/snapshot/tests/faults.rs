@@ -44,7 +44,7 @@ fn owners(world: &World, from: u64) -> Vec<(u64, IoClass)> {
 }
 
 /// A node with a snapshot, and entries after it.
-fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Life {
+fn with_a_snapshot(world: &World, acked: &mut Vec<u64>) -> Process {
     let mut life = opened(world, keep());
     append_all(&mut life, acked, 40).unwrap();
     assert!(life.ask(Request::Snapshot { partition: P }).unwrap().is_ok());
@@ -173,7 +173,7 @@ fn a_disk_without_room_for_a_snapshot() {
 
 /// Appends until the requested snapshot is answered, or the WAL fails. Returns whether the snapshot was taken.
 /// `counted` is the expected number of disk failures; a batch that finds no space is not one.
-fn snapshot_beside_appends(life: &mut Life, acked: &mut Vec<u64>, counted: usize) -> bool {
+fn snapshot_beside_appends(life: &mut Process, acked: &mut Vec<u64>, counted: usize) -> bool {
     let mut answer = life.inbox.request(Request::Snapshot { partition: P });
     loop {
         match answer.poll(&mut Context::from_waker(Waker::noop())) {
@@ -334,11 +334,11 @@ fn a_failed_log_whose_disk_hangs_does_not_hold_up_the_node() {
     for seed in 0..20 {
         let world = World::new(seed);
         let options = Options { batches_in_flight_max: 2, ..options(keep()) };
-        let mut life = Life::open_with(&world, options, true).unwrap().unwrap();
+        let mut life = Process::open_with(&world, options, true).unwrap().unwrap();
         let mut acked = Vec::new();
         append_all(&mut life, &mut acked, 3).unwrap();
         world.fail_next(1, DiskFault::WriteError);
-        let append = |life: &Life, payload: &'static [u8]| {
+        let append = |life: &Process, payload: &'static [u8]| {
             let payload_crc = crc32c::crc32c(payload);
             let payload = Bytes::from_static(payload);
             life.inbox.request(Request::Append {

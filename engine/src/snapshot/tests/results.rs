@@ -12,9 +12,9 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
     for seed in 0..40 {
         let world = World::new(seed);
         let options = Options { batches_in_flight_max: 4, ..options(keep()) };
-        let mut life = Life::open_with(&world, options, true).unwrap().unwrap();
+        let mut life = Process::open_with(&world, options, true).unwrap().unwrap();
         append_all(&mut life, &mut Vec::new(), 3).unwrap();
-        let append = |life: &mut Life| {
+        let append = |life: &mut Process| {
             let payload = Bytes::from(vec![7; PAYLOAD_BYTES_MAX]);
             let payload_crc = crc32c::crc32c(&payload);
             let request =

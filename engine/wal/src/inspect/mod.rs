@@ -15,7 +15,7 @@ use crate::error::{BadWhy, Finding, OpenError, Verdict};
 use crate::format::{BatchHeader, Footer, SegmentHeader, Span};
 use crate::inspect::before_checkpoint::OldDamage;
 use crate::options::Options;
-use crate::recovery::open::{Judged, Opening, RecoveryReport};
+use crate::recovery::open::{Opening, RecoveryReport, ScanResult};
 use crate::scan::directory::{finding, newest_in_use, sources_as_they_are, survey};
 use crate::scan::disk::Disk;
 use crate::scan::epochs::{From, chain};
@@ -140,7 +140,7 @@ impl Report {
 
 /// The node's settings that affect what an opening would do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Eyes {
+pub struct InspectOptions {
     /// Whether its partitions have no other voter ([`Options::single_voter`]).
     pub single_voter: bool,
     /// The cluster's tag. If `None`, the tag of the first record is used.
@@ -153,7 +153,7 @@ pub struct Eyes {
 ///
 /// # Errors
 /// If the files cannot be read, or a segment's header is not valid.
-pub fn verify(io: &mut dyn Io, dir: &Path, eyes: Eyes) -> Result<Report, OpenError> {
+pub fn verify(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Result<Report, OpenError> {
     for _ in 1..VERIFY_TRIES {
         match walk(io, dir, eyes, &mut |_| {}) {
             // A running node reclaimed a segment meanwhile.
@@ -174,7 +174,7 @@ const VERIFY_TRIES: usize = 3;
 pub fn walk(
     io: &mut dyn Io,
     dir: &Path,
-    eyes: Eyes,
+    eyes: InspectOptions,
     visit: &mut dyn FnMut(Item<'_>),
 ) -> Result<Report, OpenError> {
     let mut disk = Disk::new(io);
@@ -247,7 +247,7 @@ struct Walk<'v> {
 }
 
 impl Walk<'_> {
-    fn run(&mut self, disk: &mut Disk<'_>, dir: &Path, eyes: Eyes) -> Result<(), OpenError> {
+    fn run(&mut self, disk: &mut Disk<'_>, dir: &Path, eyes: InspectOptions) -> Result<(), OpenError> {
         let directory = survey(disk, dir)?;
         let (sources, headers_bad) = sources_as_they_are(disk, &directory.names)?;
         self.report.spares = directory.spares.len();
@@ -257,7 +257,7 @@ impl Walk<'_> {
         let report = RecoveryReport::default();
         let mut damaged = DamagedEntries::default();
         let mut opening = Opening { options: &options, replay: &mut damaged, report, looks_only: true };
-        let mut judged = Judged::default();
+        let mut judged = ScanResult::default();
         let read = opening.read(disk, &mut judged);
         let RecoveryReport { checkpoint, bad_checkpoints, findings, .. } = opening.report;
         (self.report.checkpoint, self.report.bad_checkpoints) = (checkpoint, bad_checkpoints);
@@ -420,11 +420,11 @@ impl Walk<'_> {
 }
 
 /// The options for an opening, as far as the files reveal them.
-fn options(dir: &Path, sources: &[Source], cluster_tag: u32, eyes: Eyes) -> Options {
+fn options(dir: &Path, sources: &[Source], cluster_tag: u32, eyes: InspectOptions) -> Options {
     let header = sources.last().map(|source| source.header);
     let (node, shard, store) =
         header.map_or((NodeId(1), ShardId(0), Incarnation(0)), |h| (h.node, h.shard, h.store));
-    let Eyes { single_voter, epoch_min, .. } = eyes;
+    let InspectOptions { single_voter, epoch_min, .. } = eyes;
     Options { cluster_tag, single_voter, epoch_min, ..Options::new(dir, node, shard, store) }
 }
 

@@ -3,10 +3,10 @@
 use crate::batch::builder::Growing;
 use crate::error::{Finding, OpenError, Verdict};
 use crate::format::{BatchHeader, FLAG_DONE, FLAG_OPEN, SegmentHeader};
-use crate::recovery::open::{Judged, Opening, Tail};
+use crate::recovery::open::{Opening, ScanResult, Tail};
 use crate::scan::disk::Disk;
 use crate::scan::read_ahead::ReadAhead;
-use crate::scan::salvage::{Piece as Part, What, damaged_copies_record, damaged_record};
+use crate::scan::salvage::{Piece as Part, PieceKind, damaged_copies_record, damaged_record};
 use crate::scan::scanner::{Source, records_of};
 use crate::segment::allocator::{JobOutcome, RESERVED_SEGMENTS, SegmentAllocator, Spare};
 use crate::segment::name;
@@ -18,25 +18,25 @@ use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, RecordHeader, RecordKind};
 
 /// A batch whose content is written again.
-enum Again {
+enum Rewrite {
     Good(BatchHeader),
     Invalid(Vec<Part>),
 }
 
 /// For each partition, the position (batch, record) of its last record of one of these kinds.
-fn last_of(batches: &[(Vec<u8>, Again)], kinds: &[RecordKind]) -> BTreeMap<PartitionId, (usize, usize)> {
+fn last_of(batches: &[(Vec<u8>, Rewrite)], kinds: &[RecordKind]) -> BTreeMap<PartitionId, (usize, usize)> {
     let is_reset = |kind| kinds.contains(&kind);
     let mut resets = BTreeMap::new();
     for (at, (bytes, again)) in batches.iter().enumerate() {
         match again {
-            Again::Good(header) => {
+            Rewrite::Good(header) => {
                 let records = records_of(bytes, header).enumerate();
                 let found = records.filter(|(_, (_, record, _, _))| is_reset(record.kind));
                 resets.extend(found.map(|(nth, (_, record, _, _))| (record.partition, (at, nth))));
             }
-            Again::Invalid(parts) => {
+            Rewrite::Invalid(parts) => {
                 let found = parts.iter().enumerate().filter(|(_, part)| {
-                    matches!(&part.what, What::Control(record) | What::Base { record, .. } if is_reset(record.kind))
+                    matches!(&part.what, PieceKind::Control(record) | PieceKind::Base { record, .. } if is_reset(record.kind))
                 });
                 resets.extend(found.map(|(nth, part)| (part.partition, (at, nth))));
             }
@@ -52,7 +52,7 @@ impl Opening<'_, '_> {
         disk: &mut Disk<'_>,
         spares: &[u64],
         sources: &[Source],
-        judged: &Judged,
+        judged: &ScanResult,
         state: &State,
     ) -> Result<Wal, OpenError> {
         // A checkpoint's segments are older than those that were read.
@@ -139,13 +139,13 @@ impl Opening<'_, '_> {
         &mut self,
         disk: &mut Disk<'_>,
         wal: &mut Wal,
-        judged: &mut Judged,
+        judged: &mut ScanResult,
     ) -> Result<(), OpenError> {
         let mut batches = Vec::new();
         for held in std::mem::take(&mut judged.window) {
             let (source, header) = match held.what {
                 Tail::Invalid { bytes, parts, .. } => {
-                    batches.push((bytes, Again::Invalid(parts)));
+                    batches.push((bytes, Rewrite::Invalid(parts)));
                     continue;
                 }
                 Tail::Good(source, header) => (source, header),
@@ -168,7 +168,7 @@ impl Opening<'_, '_> {
                     quarantined: None,
                 })));
             }
-            batches.push((bytes, Again::Good(header)));
+            batches.push((bytes, Rewrite::Good(header)));
         }
         // If a replica was replaced within the unproven tail, only its hard state is rewritten. A base restarts the
         // log, but the replica remains the one that had joined.
@@ -193,7 +193,7 @@ impl Opening<'_, '_> {
                     }
                 };
             match again {
-                Again::Good(header) => {
+                Rewrite::Good(header) => {
                     let mut moved = 0;
                     for (nth, (_, record, _, _)) in records_of(bytes, header).enumerate() {
                         match record.kind {
@@ -217,11 +217,11 @@ impl Opening<'_, '_> {
                         }
                     }
                 }
-                Again::Invalid(parts) => {
+                Rewrite::Invalid(parts) => {
                     for (nth, part) in parts.iter().enumerate() {
                         match &part.what {
                             _ if is_past(at, nth, part.partition) => {}
-                            What::Control(record) | What::Base { record, .. }
+                            PieceKind::Control(record) | PieceKind::Base { record, .. }
                                 if matches!(
                                     record.kind,
                                     RecordKind::Joined | RecordKind::Left | RecordKind::Base
@@ -229,17 +229,17 @@ impl Opening<'_, '_> {
                             {
                                 rewind(part.partition, Index::ZERO, Some(Generation::ZERO), wal);
                             }
-                            What::Entry { record, moved: false, .. } => {
+                            PieceKind::Entry { record, moved: false, .. } => {
                                 let before = Some(record.prev_generation);
                                 rewind(part.partition, record.index.prev(), before, wal);
                             }
-                            What::Damaged { first, moved: false, .. } => {
+                            PieceKind::Damaged { first, moved: false, .. } => {
                                 rewind(part.partition, first.prev(), None, wal);
                             }
-                            What::Control(record) if record.kind == RecordKind::Truncate => {
+                            PieceKind::Control(record) if record.kind == RecordKind::Truncate => {
                                 rewind(part.partition, record.index, Some(record.generation), wal);
                             }
-                            What::Control(record)
+                            PieceKind::Control(record)
                                 if matches!(
                                     record.kind,
                                     RecordKind::Lost | RecordKind::LostConfiguration
@@ -255,9 +255,9 @@ impl Opening<'_, '_> {
         }
         for (at, (bytes, again)) in batches.iter().enumerate() {
             let header = match again {
-                Again::Invalid(parts) => {
+                Rewrite::Invalid(parts) => {
                     for (nth, part) in parts.iter().enumerate() {
-                        let hard_state = matches!(&part.what, What::Control(record) if record.kind == RecordKind::HardState);
+                        let hard_state = matches!(&part.what, PieceKind::Control(record) if record.kind == RecordKind::HardState);
                         if is_past(at, nth, part.partition) && !hard_state {
                             continue;
                         }
@@ -266,7 +266,7 @@ impl Opening<'_, '_> {
                     }
                     continue;
                 }
-                Again::Good(header) => header,
+                Rewrite::Good(header) => header,
             };
             let mut moved = Vec::new();
             let mut left = 0;
@@ -346,7 +346,7 @@ impl Opening<'_, '_> {
     ) -> Result<(), OpenError> {
         match &part.what {
             // Copies get their own markers. Checkpoints and summaries are written afresh when they are next due.
-            What::Control(record)
+            PieceKind::Control(record)
                 if matches!(
                     record.kind,
                     RecordKind::Moved
@@ -357,21 +357,21 @@ impl Opening<'_, '_> {
             {
                 Ok(())
             }
-            What::Control(record) => self.put_control(disk, wal, record),
+            PieceKind::Control(record) => self.put_control(disk, wal, record),
             // If the payload is damaged, the record carries only its position.
-            What::Base { offset, record } if record.payload_len > 0 => {
+            PieceKind::Base { offset, record } if record.payload_len > 0 => {
                 let whole = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
                 self.put_again(disk, wal, record, whole)
             }
-            What::Base { record, .. } => self.put_control(disk, wal, record),
-            What::Entry { offset, record, moved } => {
+            PieceKind::Base { record, .. } => self.put_control(disk, wal, record),
+            PieceKind::Entry { offset, record, moved } => {
                 let whole = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
                 match moved {
                     true => self.move_again(disk, wal, &[(*record, whole)]),
                     false => self.put_again(disk, wal, record, whole),
                 }
             }
-            What::Damaged { first, last, generation, moved: false, changes } => {
+            PieceKind::Damaged { first, last, generation, moved: false, changes } => {
                 let cluster = self.options.cluster_tag;
                 let mut record = damaged_record(part.partition, *first, *last, *generation, cluster);
                 if *changes {
@@ -380,7 +380,7 @@ impl Opening<'_, '_> {
                 self.put_control(disk, wal, &record)
             }
             // A damaged copy falls back to an older copy. Without one, record the damage for the next opening too.
-            What::Damaged { first, last, generation, moved: true, .. } => {
+            PieceKind::Damaged { first, last, generation, moved: true, .. } => {
                 for index in first.0..=last.0 {
                     let index = Index(index);
                     if wal.is_damaged(part.partition, index) {

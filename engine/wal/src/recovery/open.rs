@@ -82,7 +82,7 @@ const FOLD_BYTES_MAX: u64 = 1 << 20;
 
 /// The result of reading the WAL.
 #[derive(Default)]
-pub(crate) struct Judged {
+pub(crate) struct ScanResult {
     pub(crate) state: State,
     /// The new end of the earlier epochs.
     pub(crate) end: Lsn,
@@ -190,7 +190,7 @@ pub(crate) fn open(
 impl Opening<'_, '_> {
     /// Reads and judges the WAL, and writes nothing except quarantine copies. `judged` holds the result, which is
     /// partial after an error.
-    pub(crate) fn read(&mut self, disk: &mut Disk<'_>, judged: &mut Judged) -> Result<Read, OpenError> {
+    pub(crate) fn read(&mut self, disk: &mut Disk<'_>, judged: &mut ScanResult) -> Result<Read, OpenError> {
         let dir = self.options.dir.clone();
         let gone = || OpenError::Gone { dir: dir.clone() };
         let directory = survey(disk, &dir).map_err(|e| match e {
@@ -247,7 +247,7 @@ impl Opening<'_, '_> {
                 disk.run(Op::SyncDir { path: parent.to_path_buf() })?;
             }
         }
-        let mut judged = Judged::default();
+        let mut judged = ScanResult::default();
         let Read { directory, sources, chain, newest, invalid, unknown } = self.read(disk, &mut judged)?;
         // From here on files change. Leftovers are removed first, because they may be what fills the disk.
         for path in &directory.unfinished {
@@ -307,7 +307,7 @@ impl Opening<'_, '_> {
     /// the WAL.
     fn begin(
         &mut self,
-        judged: &mut Judged,
+        judged: &mut ScanResult,
         old: &[Named],
         sources: &[Source],
         chain: &Chain,
@@ -424,7 +424,7 @@ impl Opening<'_, '_> {
         disk: &mut Disk<'_>,
         sources: &[Source],
         chain: &Chain,
-        judged: &mut Judged,
+        judged: &mut ScanResult,
     ) -> Result<(), OpenError> {
         // The previous batch is known unless it is invalid.
         let mut link = Some(judged.link);

@@ -32,11 +32,11 @@ pub struct Lost {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Piece {
     pub(crate) partition: PartitionId,
-    pub(crate) what: What,
+    pub(crate) what: PieceKind,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum What {
+pub(crate) enum PieceKind {
     /// A control record, rebuilt from its span.
     Control(RecordHeader),
     /// A log's base, at `offset` in the batch. The record has no payload if the payload is damaged.
@@ -47,10 +47,10 @@ pub(crate) enum What {
     Damaged { first: Index, last: Index, generation: Generation, moved: bool, changes: bool },
 }
 
-impl What {
+impl PieceKind {
     /// The payload of a base in the batch `bytes`. It is empty if it is damaged, or if the piece is not a base.
     pub(crate) fn payload<'b>(&self, bytes: &'b [u8]) -> &'b [u8] {
-        let What::Base { offset, record } = self else { return &[] };
+        let PieceKind::Base { offset, record } = self else { return &[] };
         let from = offset + record.head_bytes();
         bytes.get(from..from + record.payload_len as usize).unwrap_or_default()
     }
@@ -84,9 +84,9 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
                         && cluster.is_none_or(|cluster| found.cluster == cluster)
                 };
                 let record = whole.map(|(found, _)| found).filter(same).unwrap_or(control);
-                What::Base { offset, record }
+                PieceKind::Base { offset, record }
             } else {
-                What::Control(control)
+                PieceKind::Control(control)
             };
             pieces.push(Piece { partition, what });
             continue;
@@ -97,19 +97,19 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
             let moved = moving > 0;
             moving -= u64::from(moved);
             if let Some(&(offset, record)) = found.get(&(at, index)) {
-                pieces.push(Piece { partition, what: What::Entry { offset, record, moved } });
+                pieces.push(Piece { partition, what: PieceKind::Entry { offset, record, moved } });
                 continue;
             }
             if let Some(Piece {
                 partition: of,
-                what: What::Damaged { last, generation: g, moved: m, changes: false, .. },
+                what: PieceKind::Damaged { last, generation: g, moved: m, changes: false, .. },
             }) = pieces.last_mut()
                 && (*of, *g, *m, changes) == (partition, generation, moved, false)
                 && last.next() == index
             {
                 *last = index;
             } else {
-                let what = What::Damaged { first: index, last: index, generation, moved, changes };
+                let what = PieceKind::Damaged { first: index, last: index, generation, moved, changes };
                 pieces.push(Piece { partition, what });
             }
         }
@@ -248,7 +248,7 @@ mod tests {
 
     fn lost(bytes: &[u8], spans: &[Span]) -> Vec<(u64, u64, u64)> {
         let lost = |piece: &Piece| match piece.what {
-            What::Damaged { first, last, .. } => Some((piece.partition.0, first.0, last.0)),
+            PieceKind::Damaged { first, last, .. } => Some((piece.partition.0, first.0, last.0)),
             _ => None,
         };
         salvaged(bytes, spans, Some(TAG)).iter().filter_map(lost).collect()
@@ -260,7 +260,9 @@ mod tests {
         let order: Vec<_> = salvaged(&bytes, &spans, Some(TAG))
             .iter()
             .map(|p| match &p.what {
-                What::Entry { offset, record, moved: false } => (*offset, record.partition.0, record.index.0),
+                PieceKind::Entry { offset, record, moved: false } => {
+                    (*offset, record.partition.0, record.index.0)
+                }
                 other => panic!("{other:?}"),
             })
             .collect();
@@ -308,7 +310,7 @@ mod tests {
         let moved: Vec<_> = salvaged(&bytes, &spans, Some(TAG))
             .iter()
             .filter_map(|p| match p.what {
-                What::Entry { moved, .. } => Some(moved),
+                PieceKind::Entry { moved, .. } => Some(moved),
                 _ => None,
             })
             .collect();

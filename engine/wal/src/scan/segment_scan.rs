@@ -7,7 +7,7 @@
 use crate::format::{BATCHES_START, BatchHeader};
 use crate::index::partition::{Holds, PartitionLog};
 use crate::index::summary_cache::SegmentSpans;
-use crate::scan::salvage::{What, salvaged};
+use crate::scan::salvage::{PieceKind, salvaged};
 use crate::scan::scanner::{check_records, footer_of, records_of};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{FixedMap, Incarnation, Lsn, PartitionId, Position, RecordHeader, RecordKind};
@@ -138,19 +138,23 @@ impl SegmentScan {
         let bytes = bytes.get(..batch.footer_offset as usize).unwrap_or_default();
         for piece in salvaged(bytes, &footer.own, Some(self.cluster)) {
             match piece.what {
-                What::Entry { offset, record, moved } => {
+                PieceKind::Entry { offset, record, moved } => {
                     let lsn = batch.lsn.plus(offset as u64);
                     let len = record.record_bytes() as u32; // within a batch
                     // The bytes between two salvaged records may not be records, so each gets its own span.
                     self.entry(&record, lsn, len, Lsn(u64::MAX), moved);
                     self.found.entry(record.partition).or_default().close();
                 }
-                What::Control(record) if record.kind == RecordKind::Truncate => self.truncate(&record),
-                What::Control(record) if matches!(record.kind, RecordKind::Joined | RecordKind::Left) => {
+                PieceKind::Control(record) if record.kind == RecordKind::Truncate => self.truncate(&record),
+                PieceKind::Control(record)
+                    if matches!(record.kind, RecordKind::Joined | RecordKind::Left) =>
+                {
                     self.clear(record.partition);
                 }
-                What::Base { record, .. } if record.kind == RecordKind::Base => self.clear(record.partition),
-                What::Control(_) | What::Base { .. } | What::Damaged { .. } => {}
+                PieceKind::Base { record, .. } if record.kind == RecordKind::Base => {
+                    self.clear(record.partition)
+                }
+                PieceKind::Control(_) | PieceKind::Base { .. } | PieceKind::Damaged { .. } => {}
             }
         }
     }

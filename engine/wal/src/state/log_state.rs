@@ -8,7 +8,7 @@ use crate::format::{BatchHeader, CheckpointEnd, SummaryHead, visit_summary};
 use crate::index::partition::Holds;
 use crate::index::partitions::Partitions;
 use crate::index::span::Place;
-use crate::scan::salvage::{Lost, Piece as Part, What, damaged_range};
+use crate::scan::salvage::{Lost, Piece as Part, PieceKind, damaged_range};
 use crate::scan::scanner::{Source, records_of};
 use crate::segment::table::{Piece, SegmentTable};
 use crate::state::checkpoint::Content;
@@ -308,7 +308,7 @@ impl State {
             };
             let log = self.partitions.of(partition);
             match &part.what {
-                What::Entry { offset, record, moved } => {
+                PieceKind::Entry { offset, record, moved } => {
                     let lsn = at.plus(*offset as u64);
                     let bytes = record.record_bytes() as u32; // within a batch
                     let payload = batch.bytes.get(offset + record.head_bytes()..).unwrap_or_default();
@@ -340,7 +340,7 @@ impl State {
                 }
                 // Fall back to the older copy if it still exists. Its segment is reclaimed only some time after the
                 // newer copy is durable. Without an older copy the entry is damaged.
-                What::Damaged { first, last, generation, moved: true, changes } => {
+                PieceKind::Damaged { first, last, generation, moved: true, changes } => {
                     let (first, last, generation, changes) = (*first, *last, *generation, *changes);
                     for index in first.0..=last.0 {
                         let index = Index(index);
@@ -360,7 +360,7 @@ impl State {
                         }
                     }
                 }
-                What::Damaged { first, last, generation, moved: false, changes } => {
+                PieceKind::Damaged { first, last, generation, moved: false, changes } => {
                     let (first, last, generation) = (*first, *last, *generation);
                     let follows =
                         first == log.last.index.next() && generation >= log.last.generation && first <= last;
@@ -374,8 +374,8 @@ impl State {
                     replay.damaged(partition, lost);
                 }
                 // Checkpoints and summaries are written again later. Losing one only costs more reading.
-                What::Control(record) if is_local(record.kind) => {}
-                What::Control(record) | What::Base { record, .. } => {
+                PieceKind::Control(record) if is_local(record.kind) => {}
+                PieceKind::Control(record) | PieceKind::Base { record, .. } => {
                     if record.kind != RecordKind::HighWater && record.kind != RecordKind::Moved {
                         self.adopted.insert(partition);
                     }

@@ -44,7 +44,7 @@ fn wal_files(rig: &Rig) -> Vec<(String, u64)> {
 fn batches(rig: &mut Rig) -> Vec<(String, u64, u64, usize)> {
     let mut found = Vec::new();
     let mut io = boot(rig);
-    inspect::walk(&mut io, Path::new(DIR), inspect::Eyes::default(), &mut |item| {
+    inspect::walk(&mut io, Path::new(DIR), inspect::InspectOptions::default(), &mut |item| {
         if let Item::Batch { file, offset, header, footer } = item {
             let own = footer.map_or(0, |f| f.own.iter().filter(|s| s.kind != RecordKind::HighWater).count());
             found.push((file.display().to_string(), offset, u64::from(header.total_len), own));
@@ -73,7 +73,8 @@ enum Outcome {
 /// Opens a damaged WAL, returns the outcome, and checks that `verify` agrees.
 fn outcome(rig: &mut Rig, what: &str) -> Outcome {
     let before = rig.world.files(NODE);
-    let verify = |rig: &mut Rig| inspect::verify(&mut boot(rig), Path::new(DIR), inspect::Eyes::default());
+    let verify =
+        |rig: &mut Rig| inspect::verify(&mut boot(rig), Path::new(DIR), inspect::InspectOptions::default());
     let report = verify(rig);
     let result = rig.open(); // compares with the model if it opens
     match &result {
@@ -215,7 +216,7 @@ fn lost_and_misdirected_batches_are_noticed() {
             rig.world.write_raw(NODE, file, *offset, &image);
             let result = {
                 let mut io = boot(&mut rig);
-                inspect::verify(&mut io, Path::new(DIR), inspect::Eyes::default()).unwrap()
+                inspect::verify(&mut io, Path::new(DIR), inspect::InspectOptions::default()).unwrap()
             };
             let verdicts: Vec<_> = result.findings.iter().map(|f| f.verdict).collect();
             if *records > 0 {
@@ -446,7 +447,9 @@ fn a_suspect_tail_of_a_quorum_member_is_kept_as_lost() {
     rig.drain();
     rig.close();
     assert!(
-        !inspect::verify(&mut boot(&mut rig), Path::new(DIR), inspect::Eyes::default()).unwrap().is_damaged()
+        !inspect::verify(&mut boot(&mut rig), Path::new(DIR), inspect::InspectOptions::default())
+            .unwrap()
+            .is_damaged()
     );
     rig.open().unwrap();
     assert!(rig.lost.is_empty());
@@ -560,19 +563,20 @@ fn a_walk_shows_what_is_there() {
     let mut rig = closed_wal(14);
     let (mut segments, mut records, mut ends) = (0, Vec::new(), Vec::new());
     let mut io = boot(&mut rig);
-    let report = inspect::walk(&mut io, Path::new(DIR), inspect::Eyes::default(), &mut |item| match item {
-        Item::Segment { .. } => segments += 1,
-        Item::Batch { header, footer, .. } => {
-            ends.push(header.end());
-            assert_eq!(footer.map(|f| f.batch_seq), Some(header.batch_seq));
-        }
-        Item::Record { header, payload, lsn, .. } => {
-            assert_eq!(header.payload_len as usize, payload.len());
-            records.push((lsn, header.partition, header.index));
-        }
-        Item::Bad(f) => panic!("{f}"),
-    })
-    .unwrap();
+    let report =
+        inspect::walk(&mut io, Path::new(DIR), inspect::InspectOptions::default(), &mut |item| match item {
+            Item::Segment { .. } => segments += 1,
+            Item::Batch { header, footer, .. } => {
+                ends.push(header.end());
+                assert_eq!(footer.map(|f| f.batch_seq), Some(header.batch_seq));
+            }
+            Item::Record { header, payload, lsn, .. } => {
+                assert_eq!(header.payload_len as usize, payload.len());
+                records.push((lsn, header.partition, header.index));
+            }
+            Item::Bad(f) => panic!("{f}"),
+        })
+        .unwrap();
     drop(io);
     assert_eq!(report.segments, segments);
     assert_eq!(report.epoch, 2);

@@ -38,7 +38,8 @@ fn a_log_that_is_let_go_stays_short() {
     rig.close();
     rig.io = None;
     let report =
-        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default()).unwrap();
+        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::InspectOptions::default())
+            .unwrap();
     assert!(!report.is_damaged(), "{report:?}");
 }
 
@@ -77,13 +78,18 @@ fn a_bad_summary_is_done_without() {
     rig.close();
     let mut places = Vec::new();
     rig.io = None;
-    inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default(), &mut |item| {
-        if let inspect::Item::Record { file, offset, header, .. } = item
-            && header.kind == tidelog_types::RecordKind::Summary
-        {
-            places.push((file.display().to_string(), offset));
-        }
-    })
+    inspect::walk(
+        &mut rig.world.node(NODE),
+        Path::new(DIR),
+        inspect::InspectOptions::default(),
+        &mut |item| {
+            if let inspect::Item::Record { file, offset, header, .. } = item
+                && header.kind == tidelog_types::RecordKind::Summary
+            {
+                places.push((file.display().to_string(), offset));
+            }
+        },
+    )
     .unwrap();
     assert!(places.len() > 2);
     rig.open().unwrap();
@@ -104,8 +110,11 @@ fn a_bad_checkpoint_is_replaced_by_the_one_before_it() {
         let mut ends = Vec::new();
         let mut named = (0, 0);
         rig.io = None;
-        inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default(), &mut |item| {
-            match item {
+        inspect::walk(
+            &mut rig.world.node(NODE),
+            Path::new(DIR),
+            inspect::InspectOptions::default(),
+            &mut |item| match item {
                 inspect::Item::Record { file, offset, header, .. }
                     if header.kind == tidelog_types::RecordKind::CheckpointChunk =>
                 {
@@ -115,8 +124,8 @@ fn a_bad_checkpoint_is_replaced_by_the_one_before_it() {
                     named = (header.checkpoint.0, header.older_checkpoint.0)
                 }
                 _ => {}
-            }
-        })
+            },
+        )
         .unwrap();
         assert!(named.0 > named.1 && named.1 > 0);
         // The chunks of the newest checkpoints, identified by their positions.
@@ -148,7 +157,7 @@ fn checkpoints(rig: &mut Rig) -> (Vec<(u64, String, u64)>, Option<u64>) {
     inspect::walk(
         &mut rig.world.node(NODE),
         Path::new(DIR),
-        inspect::Eyes::default(),
+        inspect::InspectOptions::default(),
         &mut |item| match item {
             inspect::Item::Record { file, offset, header, .. } => match header.kind {
                 RecordKind::CheckpointChunk => {
@@ -239,7 +248,8 @@ fn quiet_partitions_pin_no_segments() {
     rig.io = None;
     rig.wal = None;
     let report =
-        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default()).unwrap();
+        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::InspectOptions::default())
+            .unwrap();
     assert!(!report.is_damaged(), "{report:?}");
 }
 
@@ -550,13 +560,18 @@ fn what_comes_back_is_not_lost_any_more() {
 fn summed_up(rig: &mut Rig, segment: &str) -> bool {
     rig.io = None;
     let mut found = false;
-    inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default(), &mut |item| {
-        if let inspect::Item::Record { header, .. } = item {
-            let of =
-                header.kind == RecordKind::Summary && segment.contains(&format!("{:016x}", header.index.0));
-            found |= of;
-        }
-    })
+    inspect::walk(
+        &mut rig.world.node(NODE),
+        Path::new(DIR),
+        inspect::InspectOptions::default(),
+        &mut |item| {
+            if let inspect::Item::Record { header, .. } = item {
+                let of = header.kind == RecordKind::Summary
+                    && segment.contains(&format!("{:016x}", header.index.0));
+                found |= of;
+            }
+        },
+    )
     .unwrap();
     found
 }

@@ -47,13 +47,18 @@ fn put_durably(rig: &mut Rig) -> bool {
 fn places(rig: &mut Rig, partition: u64, index: u64) -> Vec<(String, u64)> {
     rig.io = None;
     let mut found = Vec::new();
-    inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default(), &mut |item| {
-        if let inspect::Item::Record { file, offset, header, .. } = item
-            && (header.kind, header.partition.0, header.index.0) == (RecordKind::Data, partition, index)
-        {
-            found.push((file.display().to_string(), offset));
-        }
-    })
+    inspect::walk(
+        &mut rig.world.node(NODE),
+        Path::new(DIR),
+        inspect::InspectOptions::default(),
+        &mut |item| {
+            if let inspect::Item::Record { file, offset, header, .. } = item
+                && (header.kind, header.partition.0, header.index.0) == (RecordKind::Data, partition, index)
+            {
+                found.push((file.display().to_string(), offset));
+            }
+        },
+    )
     .unwrap();
     found
 }

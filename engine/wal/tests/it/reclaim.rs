@@ -40,7 +40,7 @@ fn named(rig: &mut Rig) -> Named {
     inspect::walk(
         &mut rig.world.node(NODE),
         Path::new(DIR),
-        inspect::Eyes::default(),
+        inspect::InspectOptions::default(),
         &mut |item| match item {
             inspect::Item::Batch { header, offset, .. } => {
                 batch = header.lsn.0;
@@ -225,11 +225,16 @@ fn until_one_goes(rig: &mut Rig, most: Duration, busy: bool) -> bool {
 /// Whether there is room for one more batch, after the last one or in a later segment.
 fn has_room(rig: &mut Rig) -> bool {
     let (mut end, mut newest) = (0, 0);
-    inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default(), &mut |item| {
-        if let inspect::Item::Batch { header, offset, .. } = item {
-            (end, newest) = (header.end().0, header.lsn.0 - offset);
-        }
-    })
+    inspect::walk(
+        &mut rig.world.node(NODE),
+        Path::new(DIR),
+        inspect::InspectOptions::default(),
+        &mut |item| {
+            if let inspect::Item::Batch { header, offset, .. } = item {
+                (end, newest) = (header.end().0, header.lsn.0 - offset);
+            }
+        },
+    )
     .unwrap();
     end + 8192 <= newest + tiny().segment_bytes || segments(rig).iter().any(|base| *base > newest)
 }

@@ -69,7 +69,7 @@ fn batches(rig: &mut Rig) -> Vec<Batch> {
     rig.io = None;
     let mut io = rig.world.node(NODE);
     let mut batches = Vec::new();
-    inspect::walk(&mut io, Path::new(DIR), inspect::Eyes::default(), &mut |item| {
+    inspect::walk(&mut io, Path::new(DIR), inspect::InspectOptions::default(), &mut |item| {
         if let Item::Batch { file, offset, header, footer } = item {
             batches.push(Batch {
                 file: file.display().to_string(),
@@ -112,7 +112,8 @@ fn whole_again(rig: &mut Rig, what: &str) {
     rig.close();
     rig.io = None;
     let report =
-        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default()).unwrap();
+        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::InspectOptions::default())
+            .unwrap();
     assert!(!report.is_damaged(), "{what}: {} {:?}", report.lost, report.findings);
     rig.open().unwrap_or_else(|e| panic!("{what}: {e}"));
     assert!(rig.lost.is_empty(), "{what}: {:?}", rig.lost);
@@ -314,13 +315,18 @@ fn a_copy_of_a_header_that_could_not_be_written() {
 fn summaries(rig: &mut Rig) -> BTreeMap<u64, Vec<(String, u64)>> {
     let mut found: BTreeMap<u64, Vec<(String, u64)>> = BTreeMap::new();
     rig.io = None;
-    inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default(), &mut |item| {
-        if let Item::Record { file, offset, header, .. } = item
-            && header.kind == RecordKind::Summary
-        {
-            found.entry(header.index.0).or_default().push((file.display().to_string(), offset));
-        }
-    })
+    inspect::walk(
+        &mut rig.world.node(NODE),
+        Path::new(DIR),
+        inspect::InspectOptions::default(),
+        &mut |item| {
+            if let Item::Record { file, offset, header, .. } = item
+                && header.kind == RecordKind::Summary
+            {
+                found.entry(header.index.0).or_default().push((file.display().to_string(), offset));
+            }
+        },
+    )
     .unwrap();
     found
 }
@@ -522,14 +528,19 @@ fn a_promise_in_a_bad_batch_is_written_again() {
     rig.close();
     rig.io = None;
     let mut hard_states = Vec::new();
-    inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default(), &mut |item| {
-        if let Item::Record { header, .. } = item
-            && header.kind == RecordKind::HardState
-            && header.partition.0 == 1
-        {
-            hard_states.push(header.generation.0);
-        }
-    })
+    inspect::walk(
+        &mut rig.world.node(NODE),
+        Path::new(DIR),
+        inspect::InspectOptions::default(),
+        &mut |item| {
+            if let Item::Record { header, .. } = item
+                && header.kind == RecordKind::HardState
+                && header.partition.0 == 1
+            {
+                hard_states.push(header.generation.0);
+            }
+        },
+    )
     .unwrap();
     assert_eq!(hard_states.last(), Some(&5));
     rig.open().unwrap();

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 use tidelog_sim::Moment;
 use tidelog_types::{Index, PartitionId, RecordKind, record};
-use tidelog_wal::inspect::{self, Eyes};
+use tidelog_wal::inspect::{self, InspectOptions};
 use tidelog_wal::{Options, ReadError};
 
 /// Idle partitions whose entries are moved, and that append again after the moves.
@@ -48,7 +48,8 @@ fn a_moved_copy_does_not_say_where_a_log_ends() {
         rig.drain();
         rig.close();
         rig.io = None;
-        let report = inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), Eyes::default()).unwrap();
+        let report =
+            inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), InspectOptions::default()).unwrap();
         assert!(
             report.stopped.is_none() && !report.is_damaged(),
             "seed {seed}: {:?} {:?}",
@@ -65,21 +66,23 @@ fn batches(rig: &mut Rig) -> Vec<(String, u64, u64, u64, u64, bool)> {
     rig.io = None;
     let mut found: Vec<(String, u64, u64, u64, u64, bool)> = Vec::new();
     let _ =
-        inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), Eyes::default(), &mut |item| match item {
-            inspect::Item::Batch { file, offset, header, footer } => {
-                found.push((
-                    file.display().to_string(),
-                    offset,
-                    u64::from(header.total_len),
-                    0,
-                    header.epoch,
-                    footer.is_some(),
-                ));
+        inspect::walk(&mut rig.world.node(NODE), Path::new(DIR), InspectOptions::default(), &mut |item| {
+            match item {
+                inspect::Item::Batch { file, offset, header, footer } => {
+                    found.push((
+                        file.display().to_string(),
+                        offset,
+                        u64::from(header.total_len),
+                        0,
+                        header.epoch,
+                        footer.is_some(),
+                    ));
+                }
+                inspect::Item::Record { header, .. } if header.kind == RecordKind::Moved => {
+                    found.last_mut().unwrap().3 += header.index.0;
+                }
+                _ => {}
             }
-            inspect::Item::Record { header, .. } if header.kind == RecordKind::Moved => {
-                found.last_mut().unwrap().3 += header.index.0;
-            }
-            _ => {}
         });
     found
 }

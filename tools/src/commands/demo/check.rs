@@ -1,6 +1,6 @@
 //! Reading replicas back: from each node's own log, and from the files after the nodes have stopped.
 
-use super::{Talk, pause};
+use super::{ProgressPrinter, pause};
 use crate::commands::read::{Reading, read_all};
 use crate::failure::Failure;
 use crate::local_cluster::LocalCluster;
@@ -81,7 +81,7 @@ pub(super) fn from_node(
 pub(super) fn from_files<T>(
     cluster: &LocalCluster,
     node: u64,
-    talk: &Talk,
+    talk: &ProgressPrinter,
     mut keep: impl FnMut(&[u8]) -> T,
 ) -> Result<BTreeMap<u64, BTreeMap<u64, T>>, Failure> {
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
@@ -98,11 +98,11 @@ fn from_log<T>(
     io: &mut dyn Io,
     dir: &Path,
     node: u64,
-    talk: &Talk,
+    talk: &ProgressPrinter,
     keep: &mut impl FnMut(&[u8]) -> T,
     logs: &mut BTreeMap<u64, BTreeMap<u64, T>>,
 ) -> Result<(), Failure> {
-    let report = inspect::walk(io, dir, inspect::Eyes::default(), &mut |item| {
+    let report = inspect::walk(io, dir, inspect::InspectOptions::default(), &mut |item| {
         let Item::Record { header, payload, .. } = item else { return };
         let log = logs.entry(header.partition.get()).or_default();
         match header.kind {

@@ -3,7 +3,7 @@
 use super::check;
 use super::ledger::{Findings, Ledger, Outcome as Ending, number_of, payload};
 use super::report::{Copy, Kill, Outcome};
-use super::{Args, Talk};
+use super::{Args, ProgressPrinter};
 use crate::failure::Failure;
 use crate::local_cluster::LocalCluster;
 use std::collections::BTreeMap;
@@ -61,7 +61,7 @@ pub(super) fn run(
     rate: u64,
     partitions: u64,
     cluster: &mut LocalCluster,
-    talk: &Talk,
+    talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
     let client = client(cluster)?;
     let leaders = check::leaders(&client, cluster, partitions)?;
@@ -206,7 +206,7 @@ impl Load {
     }
 
     /// Runs the load for a further `time`.
-    pub(super) fn go_on(&mut self, time: Duration, bulk: &mut RequestQueue, talk: &Talk) {
+    pub(super) fn go_on(&mut self, time: Duration, bulk: &mut RequestQueue, talk: &ProgressPrinter) {
         self.until(clock::now().since(self.begun) + time, bulk, talk);
     }
 
@@ -216,7 +216,7 @@ impl Load {
     }
 
     /// Waits for the records in flight.
-    pub(super) fn end(&mut self, mut bulk: RequestQueue, talk: &Talk) {
+    pub(super) fn end(&mut self, mut bulk: RequestQueue, talk: &ProgressPrinter) {
         while bulk.in_flight() > 0 {
             self.take(&mut bulk, Duration::from_millis(100));
             self.tell(talk, bulk.in_flight());
@@ -224,7 +224,7 @@ impl Load {
     }
 
     /// Offers due records and takes results, until the load's time reaches `end`.
-    fn until(&mut self, end: Duration, bulk: &mut RequestQueue, talk: &Talk) {
+    fn until(&mut self, end: Duration, bulk: &mut RequestQueue, talk: &ProgressPrinter) {
         loop {
             let now = clock::now().since(self.begun);
             loop {
@@ -290,7 +290,7 @@ impl Load {
     }
 
     /// Prints a progress line at the end of each second.
-    fn tell(&mut self, talk: &Talk, in_flight: usize) {
+    fn tell(&mut self, talk: &ProgressPrinter, in_flight: usize) {
         let second = clock::now().since(self.begun).as_secs();
         if second <= self.second.number {
             return;

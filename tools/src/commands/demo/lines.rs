@@ -3,7 +3,7 @@
 use super::check;
 use super::ledger::Findings;
 use super::report::{Copy, Kill, Outcome};
-use super::{Args, Talk};
+use super::{Args, ProgressPrinter};
 use crate::commands::Framing;
 use crate::commands::append::open_session;
 use crate::failure::Failure;
@@ -105,7 +105,7 @@ pub(super) fn run(
     args: &Args,
     source: &Source,
     cluster: &mut LocalCluster,
-    talk: &Talk,
+    talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
     let Source { path, lines, newline, file_hash, records_hash } = source;
     let (path, lines, newline) = (path.as_path(), *lines, *newline);

@@ -1,6 +1,6 @@
 //! The result of a demo: for people, for programs, and as a file.
 
-use super::Talk;
+use super::ProgressPrinter;
 use super::ledger::Findings;
 use crate::failure::Failure;
 use crate::output::{Output, Printer};
@@ -122,7 +122,12 @@ pub(super) fn write(
 }
 
 /// Prints the final summary.
-pub(super) fn show(outcome: &Outcome, written: &Written, output: Output, talk: &Talk) -> Result<(), Failure> {
+pub(super) fn show(
+    outcome: &Outcome,
+    written: &Written,
+    output: Output,
+    talk: &ProgressPrinter,
+) -> Result<(), Failure> {
     if output == Output::Json {
         let mut out = Printer::new();
         out.line(&written.json)?;

@@ -6,14 +6,14 @@
 use super::drive::{Load, client, read_back};
 use super::ledger::{Findings, number_of};
 use super::report::{Copy, Outcome};
-use super::{Args, Talk, check};
+use super::{Args, ProgressPrinter, check};
 use crate::failure::Failure;
 use crate::local_cluster::LocalCluster;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tidelog_io::wait_on_this_thread;
-use tidelog_net::client::{From, PartitionView, Tailed};
+use tidelog_net::client::{From, PartitionView, TailEvent};
 use tidelog_net::{Client, RequestQueue, Target};
 use tidelog_types::{NodeId, PartitionId};
 
@@ -30,7 +30,7 @@ const GOES_ON: u64 = u64::MAX;
 struct Tour<'a> {
     load: Load,
     bulk: RequestQueue,
-    talk: &'a Talk,
+    talk: &'a ProgressPrinter,
     client: Client,
     contact: String,
     pause: Duration,
@@ -89,7 +89,7 @@ pub(super) fn run(
     rate: u64,
     partitions: u64,
     cluster: &mut LocalCluster,
-    talk: &Talk,
+    talk: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
     let client = client(cluster)?;
     let leaders = check::leaders(&client, cluster, partitions)?;
@@ -193,7 +193,7 @@ fn follow(client: &Client, partition: u64, end: &AtomicU64) -> Vec<(u64, Option<
     let mut patience = 100;
     while last < end.load(Ordering::Acquire) && patience > 0 {
         match wait_on_this_thread(Some(LOOK), |cx| tail.poll_next(cx)) {
-            Some(Ok(Tailed::Record(record))) => {
+            Some(Ok(TailEvent::Record(record))) => {
                 last = record.index.get();
                 seen.push((last, number_of(&record.payload)));
             }

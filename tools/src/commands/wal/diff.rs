@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog_io::Io;
 use tidelog_types::{Index, PartitionId};
-use tidelog_wal::inspect::{Eyes, Item, walk};
+use tidelog_wal::inspect::{InspectOptions, Item, walk};
 
 pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
@@ -118,7 +118,7 @@ fn one(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
     let mut found = Logs::new();
     for _ in 0..LOOKS {
         found.clear();
-        let walked = walk(io, dir, Eyes::default(), &mut |item| {
+        let walked = walk(io, dir, InspectOptions::default(), &mut |item| {
             if let Item::Record { header, .. } = item {
                 take(&mut found, header);
             }
@@ -126,7 +126,7 @@ fn one(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
         if walked.is_ok_and(|report| !report.is_damaged()) {
             return (found, None);
         }
-        let looked = look(io, dir, Eyes::default());
+        let looked = look(io, dir, InspectOptions::default());
         if looked.is_damaged() || looked.unread().is_some() {
             let finding = looked.report.findings.iter().find(|finding| is_damage(finding));
             let why = looked.error.or(looked.report.stopped.clone()).map(|error| error.to_string());

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog_io::{Io, IoErrorKind};
-use tidelog_wal::inspect::{Eyes, Item, Report, walk};
+use tidelog_wal::inspect::{InspectOptions, Item, Report, walk};
 use tidelog_wal::{Finding, OpenError, Verdict};
 
 /// The most passes. The result of the last one is then accepted.
@@ -69,7 +69,7 @@ pub(super) fn is_damage(finding: &Finding) -> bool {
 }
 
 /// Walks the WAL of a shard repeatedly, until a pass finds no damage or two passes agree.
-pub(super) fn look(io: &mut dyn Io, dir: &Path, eyes: Eyes) -> Looked {
+pub(super) fn look(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Looked {
     look_with(&mut || once(io, dir, eyes))
 }
 
@@ -89,7 +89,7 @@ fn look_with(once: &mut dyn FnMut() -> Looked) -> Looked {
     last
 }
 
-fn once(io: &mut dyn Io, dir: &Path, eyes: Eyes) -> Looked {
+fn once(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Looked {
     let mut footers_bad = 0;
     let result = walk(io, dir, eyes, &mut |item| {
         footers_bad += u64::from(matches!(item, Item::Batch { footer: None, .. }));

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use tidelog::internal::identity::{Found, Identity};
 use tidelog_io::{Foreground, Io, IoError, Op};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
-use tidelog_wal::inspect::Eyes;
+use tidelog_wal::inspect::InspectOptions;
 use tidelog_wal::{Finding, Lost, Options, RecoveryReport, Replay, Verdict, Wal};
 
 pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
@@ -282,7 +282,7 @@ impl Plan {
             tracing::debug!(epoch = report.epoch, rewritten = report.rewritten, "recovered");
         }
         let alone = self.recovery.is_some();
-        let after = look(io, dir, Eyes { single_voter: alone, ..Eyes::default() });
+        let after = look(io, dir, InspectOptions { single_voter: alone, ..InspectOptions::default() });
         for error in after.error.iter().chain(&after.report.stopped) {
             self.leave("unknown", error.to_string(), "keep the directory and the backup");
         }

@@ -57,7 +57,7 @@ fn is_late(world: &World, packet: &Packet) -> bool {
 }
 
 /// The fault rates of a run. Each seed draws its own.
-struct Weather {
+struct FaultRates {
     loss: u64,
     doubling: u64,
     disk_lag: u64,
@@ -303,7 +303,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
     let draw = |random: &mut Random, worst: u64| {
         if random.one_in(3) { u64::MAX } else { worst + random.below(worst) }
     };
-    let weather = Weather {
+    let weather = FaultRates {
         loss: draw(&mut random, 10),
         doubling: draw(&mut random, 10),
         disk_lag: 1 + random.below(4),

@@ -110,7 +110,7 @@ pub(crate) struct Compaction {
 }
 
 /// A read that compaction needs next.
-pub(crate) enum Wanted {
+pub(crate) enum NextRead {
     /// Live entries of the segment.
     Entries(ReadJob),
     /// A piece of the segment's summary.
@@ -176,7 +176,7 @@ impl Compaction {
     }
 
     /// The next read, if one is needed and may begin.
-    fn next_read(&mut self, core: &mut WalCore, reader: &mut Reader) -> Option<Wanted> {
+    fn next_read(&mut self, core: &mut WalCore, reader: &mut Reader) -> Option<NextRead> {
         if self.reading >= MOVES_READING_MAX
             || self.ready_bytes >= MOVE_BYTES_MAX
             || self.ready.len() >= MOVE_RUNS_MAX
@@ -215,7 +215,7 @@ impl Compaction {
             let mut job = ReadJob::new(ReadId(0), partition, first, last, bytes_max);
             job.purpose = Purpose::Move;
             self.reading += 1;
-            return Some(Wanted::Entries(job));
+            return Some(NextRead::Entries(job));
         }
         if self.reading == 0 && self.ready.is_empty() {
             self.stop();
@@ -246,7 +246,7 @@ impl Compaction {
 
     /// Measures the segment by the pieces of its summary, and then decides. Returns the next piece if it has to be read
     /// first.
-    fn measure(&mut self, core: &mut WalCore, reader: &mut Reader, base: Lsn) -> Option<Wanted> {
+    fn measure(&mut self, core: &mut WalCore, reader: &mut Reader, base: Lsn) -> Option<NextRead> {
         while let Some(at) = self.measured {
             let Some(file) = core.files.peek(base) else {
                 self.stop();
@@ -261,7 +261,7 @@ impl Compaction {
                 let mut job = ReadJob::new(ReadId(0), piece.first, Index(1), Index(1), 1);
                 job.purpose = Purpose::Measure;
                 self.reading += 1;
-                return Some(Wanted::Piece(job, piece));
+                return Some(NextRead::Piece(job, piece));
             };
             self.measure_piece(core, base, &bytes);
             self.measured = Some(at + 1);
@@ -457,8 +457,8 @@ impl Wal {
     pub(crate) fn read_for_compaction(&mut self, io: &mut dyn Io) {
         while let Some(wanted) = self.compaction.next_read(&mut self.core, &mut self.reader) {
             match wanted {
-                Wanted::Piece(job, piece) => return self.read_piece(io, job, piece),
-                Wanted::Entries(job) => self.start_read(io, job),
+                NextRead::Piece(job, piece) => return self.read_piece(io, job, piece),
+                NextRead::Entries(job) => self.start_read(io, job),
             }
             // A read that failed at once has ended the work on this segment: the next turn looks again.
             if self.compaction.base.is_none() {

@@ -17,7 +17,8 @@ pub fn judge(mut rig: Rig, what: &str) {
     rig.io = None;
     rig.wal = None;
     let report =
-        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::Eyes::default()).unwrap();
+        inspect::verify(&mut rig.world.node(NODE), Path::new(DIR), inspect::InspectOptions::default())
+            .unwrap();
     // The only damage is the entries that the crash left undecided, which `verify` counts as lost.
     let lost = rig.lost.len() as u64;
     assert_eq!(report.lost, lost, "{what}: {report:?}");

@@ -23,7 +23,7 @@ use tidelog_types::{
     EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, RecordHeader,
     RecordKind, ReplicatedMs, ShardId, Ticket,
 };
-use tidelog_wal::inspect::{self, Eyes};
+use tidelog_wal::inspect::{self, InspectOptions};
 use tidelog_wal::{Busy, OpenError, Options, RecoveryReport, Run, Wal, WalError, WalEvent};
 
 pub const NODE: u64 = 1;
@@ -207,7 +207,7 @@ impl Rig {
         let io = self.io.as_mut().unwrap();
         let mut told = Told::default();
         let Options { single_voter, epoch_min, cluster_tag, .. } = self.options;
-        let eyes = Eyes { single_voter, epoch_min, cluster_tag: Some(cluster_tag) };
+        let eyes = InspectOptions { single_voter, epoch_min, cluster_tag: Some(cluster_tag) };
         let said = self.foretold.then(|| inspect::verify(io, &self.options.dir, eyes));
         let opened = Wal::open(io, self.options.clone(), &mut told);
         if let Some(said) = said {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tidelog_net::client::internal::Driver;
 use tidelog_net::client::{
     AppendOptions, Appended, ConsistentCore, From, Index, Level, Outcome, PartitionId, Pending, Read, Record,
-    Reply, TailError, Tailed,
+    Reply, TailError, TailEvent,
 };
 use tidelog_net::{ClientError, ClientOptions, ClientRequest, Target};
 use tidelog_sim::World;
@@ -203,7 +203,7 @@ impl Client {
         partition: PartitionId,
         from: From,
         target: Target,
-    ) -> Load<Result<Tailed, TailError<ClientError>>> {
+    ) -> Load<Result<TailEvent, TailError<ClientError>>> {
         let mut following = Following::from(partition.0, from, &self.run.borrow().checkers);
         let mut tail = self.handle.tail(partition, from, target);
         self.repeat(Duration::ZERO, async move |client| {

@@ -2,7 +2,7 @@
 
 use super::*;
 use tidelog_net::Target;
-use tidelog_net::client::{From, Index, Level, Tailed};
+use tidelog_net::client::{From, Index, Level, TailEvent};
 
 /// One follower lacks the record when it is asked.
 #[test]
@@ -51,7 +51,7 @@ fn a_tail_goes_on_when_its_leader_is_killed() {
         s.start(leader);
         expected.push(append());
         s.until(secs(5), "the tail has every record", || tail.successes() >= expected.len());
-        let index = |said| if let Tailed::Record(record) = said { Some(record.index) } else { None };
+        let index = |said| if let TailEvent::Record(record) = said { Some(record.index) } else { None };
         let seen: Vec<_> = tail.take().into_iter().map(|said| index(said.unwrap())).collect();
         assert_eq!(seen, expected);
     });
@@ -117,7 +117,7 @@ fn tails_hold_up_no_append_and_dropped_ones_are_cancelled() {
             kept.take();
             let at = s.wait(client.append(P0)).unwrap().index;
             s.pass(ms(100));
-            assert!(matches!(&kept.take()[..], [Ok(Tailed::Record(record))] if record.index == at));
+            assert!(matches!(&kept.take()[..], [Ok(TailEvent::Record(record))] if record.index == at));
         },
     );
 }

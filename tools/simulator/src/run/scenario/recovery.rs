@@ -435,7 +435,7 @@ fn a_restored_cluster_begins_a_new_era() {
 /// Regression: the tail reported nothing until the new log had passed its position.
 #[test]
 fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
-    use tidelog_net::client::{From, TailError, Tailed, Target};
+    use tidelog_net::client::{From, TailError, TailEvent, Target};
     scenario(|s| {
         with_a_record_on_three(s);
         give_up_records(s);
@@ -444,13 +444,13 @@ fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
         let client = s.client().handle;
         (0..10).for_each(|_| _ = s.wait(client.append(P0, "lost")).unwrap());
         let mut tail = client.tail(P0, From::First, Target::Leader);
-        while matches!(s.wait(tail.next()).unwrap(), Tailed::Record(_)) {}
+        while matches!(s.wait(tail.next()).unwrap(), TailEvent::Record(_)) {}
         [2, 3].into_iter().for_each(|node| s.kill(node));
         s.start(1);
         apply(s, [2, 3]).unwrap();
         let end = append(s);
         assert_eq!(s.wait_within(secs(10), tail.next()), Err(TailError::Replaced { next: end.next() }));
         let next = append(s);
-        assert!(matches!(s.wait(tail.next()), Ok(Tailed::Record(record)) if record.index == next));
+        assert!(matches!(s.wait(tail.next()), Ok(TailEvent::Record(record)) if record.index == next));
     });
 }
