@@ -52,7 +52,7 @@ impl Log {
             .or_else(|_| open_back_end(BackEnd::Blocking, &options))
             .expect("a back-end");
         let options = Options::new(dir.path().join("wal"), NodeId(1), ShardId(0), Incarnation(1));
-        let (mut wal, _, _) = Wal::open(&mut *io, options, &mut Nothing).expect("a fresh log opens");
+        let (mut wal, _, _) = Wal::open(&mut *io, options, &mut Nothing).expect("a fresh WAL opens");
         wal.append_hard_state(Ticket(1), PARTITION, GENERATION, Some(NodeId(1)))
             .expect("an empty batch has room");
         let mut log =
@@ -74,7 +74,7 @@ impl Log {
         };
         self.wal
             .append_entry(Ticket(self.ticket), header, payload)
-            .expect("a settled log has room for a batch");
+            .expect("a settled WAL has room for a batch");
     }
 
     /// Writes the growing batch and waits until it is durable.

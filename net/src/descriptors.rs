@@ -44,10 +44,10 @@ pub(crate) fn check(config: &Config, limit: Limit) -> Result<(), Error> {
             left - left / 4,
             left / 4
         ),
-        _ => "no number of clients fits beside the log:".to_owned(),
+        _ => "no number of clients fits beside the WAL:".to_owned(),
     };
     let why = format!(
-        "this configuration needs {need} file descriptors, and this process may have {most}: {fitting} raise the limit (ulimit -Hn, or LimitNOFILE= in a systemd unit). The need: {clients} for clients, {unspoken} for connections that have not identified themselves, {} for refusals and peers, {log} for the log, {OTHERS} for others",
+        "this configuration needs {need} file descriptors, and this process may have {most}: {fitting} raise the limit (ulimit -Hn, or LimitNOFILE= in a systemd unit). The need: {clients} for clients, {unspoken} for connections that have not identified themselves, {} for refusals and peers, {log} for the WAL, {OTHERS} for others",
         connections - clients - unspoken
     );
     Err(Error::Host { why })

@@ -391,7 +391,7 @@ class Run:
         for path in glob.glob(f'{self.root}/*.log'):
             for line in open(path, errors='replace'):
                 self.counts['snapshot of the core'] += 'snapshot taken partition=core' in line
-                self.counts['torn write found'] += 'log opened epoch=' in line and 'findings=0' not in line
+                self.counts['torn write found'] += 'WAL opened epoch=' in line and 'findings=0' not in line
                 if 'panicked' in line:
                     wrong.append(f'{path}: {line}')
         self.counts['packet dropped'] = self.network.dropped()

@@ -67,7 +67,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Identity,
         kind: Kind::Path(field!(node.data_dir)),
         default: Default::Required,
-        effect: "Directory of this node's log and identity. `tidelog init` creates it, and only one process at a time can use it. A relative path begins at the working directory.",
+        effect: "Directory of this node's WAL and identity. `tidelog init` creates it, and only one process at a time can use it. A relative path begins at the working directory.",
         later: None,
     },
     Key {
@@ -107,7 +107,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Shards(field!(node.shards)),
         default: Default::Given("1"),
-        effect: "Number of shards, which is the number of cores that this node uses. Each shard has a thread, a ring, a log and a port of its own. The number is fixed when the data directory is created, and nodes of a cluster may have different ones. \"auto\" counts the cores that the process may use when it creates the directory; an existing directory keeps its number.",
+        effect: "Number of shards, which is the number of cores that this node uses. Each shard has a thread, a ring, a WAL and a port of its own. The number is fixed when the data directory is created, and nodes of a cluster may have different ones. \"auto\" counts the cores that the process may use when it creates the directory; an existing directory keeps its number.",
         later: None,
     },
     Key {
@@ -206,7 +206,7 @@ static KEYS: &[Key] = &[
             step: MIB,
         },
         default: Default::Given("64MiB"),
-        effect: "Size of a segment, which is one file of the log. New segments are filled with zeros before they are used; freed segments are used again as they are. Space is freed in whole segments. A disk without room for four segments for each shard is too small.",
+        effect: "Size of a segment, which is one file of the WAL. New segments are filled with zeros before they are used; freed segments are used again as they are. Space is freed in whole segments. A disk without room for four segments for each shard is too small.",
         later: None,
     },
     Key {
@@ -235,7 +235,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Count { field: number!(wal.in_flight), min: 1, max: 4 },
         default: Default::Given("1"),
-        effect: "Batches that are written at once, while the next one grows. With 1, each valid batch proves that all batches before it were written, which makes the end of a log easiest to judge after a crash.",
+        effect: "Batches that are written at once, while the next one grows. With 1, each valid batch proves that all batches before it were written, which makes the end of a WAL easiest to judge after a crash.",
         later: None,
     },
     Key {
@@ -243,7 +243,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Count { field: number!(wal.spare_segments), min: 1, max: 16 },
         default: Default::Given("2"),
-        effect: "Empty segments that are prepared in advance, so that the log never waits until a file is filled.",
+        effect: "Empty segments that are prepared in advance, so that the WAL never waits until a file is filled.",
         later: None,
     },
     Key {
@@ -256,7 +256,7 @@ static KEYS: &[Key] = &[
             step: PAGE_BYTES as u64,
         },
         default: Default::Given("64MiB"),
-        effect: "Least bytes of log between two checkpoints. When a log is opened, about twice as much is read. A large checkpoint is written less often, so that checkpoints are at most a sixteenth of everything that is written.",
+        effect: "Least bytes of WAL between two checkpoints. When a WAL is opened, about twice as much is read. A large checkpoint is written less often, so that checkpoints are at most a sixteenth of everything that is written.",
         later: None,
     },
     Key {
@@ -269,7 +269,7 @@ static KEYS: &[Key] = &[
             step: PAGE_BYTES as u64,
         },
         default: Default::Given("4GiB"),
-        effect: "Size that the log of each shard is kept at, in bytes of segments. Above it, or when the disk has little space left, the node asks for snapshots and moves the live records of the oldest segment to the end of the log, however many they are. Below it, only cheap moves are made. Nothing is refused because of this value, and the log is larger if more must be kept.",
+        effect: "Size that the WAL of each shard is kept at, in bytes of segments. Above it, or when the disk has little space left, the node asks for snapshots and moves the live records of the oldest segment to the end of the WAL, however many they are. Below it, only cheap moves are made. Nothing is refused because of this value, and the WAL is larger if more must be kept.",
         later: None,
     },
     Key {
@@ -277,7 +277,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Time { field: field!(wal.seal_after), min: ms(1), max: ms(10_000) },
         default: Default::Given("50ms"),
-        effect: "Idle time after which one empty batch is written. It proves to a later recovery that the last records were durable. With a short time, a busy log writes such batches between the others.",
+        effect: "Idle time after which one empty batch is written. It proves to a later recovery that the last records were durable. With a short time, a busy WAL writes such batches between the others.",
         later: None,
     },
     Key {
@@ -398,7 +398,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Size { field: number!(replication.catch_up_rate), min: 0, max: 64 * GIB, step: 1 },
         default: Default::Given("32MiB"),
-        effect: "Bytes that a shard reads from its disk in a second for each peer that is behind, while clients append. It is at least twice what the log writes, so that every peer catches up in any case. There is no limit without appends, and none while a partition lacks a majority that has its newest entries. 0B: there is never one.",
+        effect: "Bytes that a shard reads from its disk in a second for each peer that is behind, while clients append. It is at least twice what the WAL writes, so that every peer catches up in any case. There is no limit without appends, and none while a partition lacks a majority that has its newest entries. 0B: there is never one.",
         later: None,
     },
     Key {
@@ -427,7 +427,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Count { field: number!(limits.client_connections), min: 1, max: 5_000 },
         default: Default::Given("1024"),
-        effect: "Most client connections. Each shard takes an equal part of them. When another client connects, the client that has been idle longest (for a second at least) is closed with a reason. If none is idle, the new client is refused. Peers have places of their own. Each connection takes a descriptor: the node checks at its start that connections, log and peers fit the limit of the process.",
+        effect: "Most client connections. Each shard takes an equal part of them. When another client connects, the client that has been idle longest (for a second at least) is closed with a reason. If none is idle, the new client is refused. Peers have places of their own. Each connection takes a descriptor: the node checks at its start that connections, WAL and peers fit the limit of the process.",
         later: None,
     },
     Key {
@@ -493,7 +493,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Size { field: number!(limits.peer_bytes), min: FLIGHT_BYTES_MIN, max: 64 * GIB, step: 1 },
         default: Default::Given("64MiB"),
-        effect: "Most bytes of records that the node has received from its peers while its log has no room for them, because the disk is slow or hangs. They are divided evenly among the shards. Further records are dropped, and the leader sends them again later. Heartbeats and votes are not bounded by it.",
+        effect: "Most bytes of records that the node has received from its peers while its WAL has no room for them, because the disk is slow or hangs. They are divided evenly among the shards. Further records are dropped, and the leader sends them again later. Heartbeats and votes are not bounded by it.",
         later: None,
     },
     Key {
@@ -581,7 +581,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Size { field: number!(scrub.rate), min: 0, max: 64 * GIB, step: 1 },
         default: Default::Given("16MiB"),
-        effect: "Bytes of its log that a shard reads in a second to find damage. Damaged records are repaired from the other replicas while those still have them. The reads wait for moments without a write, so there are fewer of them on a busy log. 0B: damage is found only where something else reads.",
+        effect: "Bytes of its WAL that a shard reads in a second to find damage. Damaged records are repaired from the other replicas while those still have them. The reads wait for moments without a write, so there are fewer of them on a busy WAL. 0B: damage is found only where something else reads.",
         later: None,
     },
     Key {
@@ -589,7 +589,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Time { field: field!(scrub.every), min: ms(100), max: YEARS },
         default: Default::Given("24h"),
-        effect: "Least time from the beginning of one pass over the log to the beginning of the next. The first pass begins when the log is opened.",
+        effect: "Least time from the beginning of one pass over the WAL to the beginning of the next. The first pass begins when the WAL is opened.",
         later: None,
     },
 ];

@@ -39,7 +39,7 @@ pub enum Error {
     },
     /// The WAL failed repeatedly.
     #[error(
-        "the log failed three times within ten minutes, the node stops: {why}. Check the disk and the kernel's log; the data is left as it is"
+        "the WAL failed three times within ten minutes, the node stops: {why}. Check the disk and the kernel's log; the data is left as it is"
     )]
     WalFailed {
         /// The last failure.

@@ -276,7 +276,7 @@ impl Identity {
         let wal_epoch = match (u32_at(page, 72), bootstrapped.is_some()) {
             (0, _) => 0,
             (epoch, true) => epoch,
-            _ => return Err(IdentityError::Field("log epoch")),
+            _ => return Err(IdentityError::Field("WAL epoch")),
         };
         let (place, excluded) = (place(page)?, excluded(page)?);
         let openings = openings(page, MEMBERS_AT + member_count * MEMBER_BYTES)?;

@@ -51,14 +51,14 @@ pub(crate) fn begin(openings: &mut Vec<Opening>, taken: (u64, u64), epoch: u32, 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Contradiction {
     /// The directory predates the remembered opening, or is a copy made before it.
-    #[error("the node has started since on a newer state of that directory (opening {epoch} of its log)")]
+    #[error("the node has started since on a newer state of that directory (opening {epoch} of its WAL)")]
     Opening {
         /// The opening that the peer remembers.
         epoch: u32,
     },
     /// The WAL lost its end.
     #[error(
-        "batch {durable} of its log was durable in opening {epoch}, and the next opening found no more than batch {taken}"
+        "batch {durable} of its WAL was durable in opening {epoch}, and the next opening found no more than batch {taken}"
     )]
     Batch {
         /// The opening.

@@ -52,7 +52,7 @@ impl Need {
         let there = space.free_bytes.saturating_add(taken_bytes);
         if there < self.least_bytes {
             return Some(format!(
-                "too small: the log needs at least {} for its segments, and the disk has {}. Use a larger disk, or a smaller wal.segment_size",
+                "too small: the WAL needs at least {} for its segments, and the disk has {}. Use a larger disk, or a smaller wal.segment_size",
                 size_text(self.least_bytes),
                 about(there)
             ));
@@ -121,7 +121,7 @@ mod tests {
             text.contains("64MiB") && text.contains("58 MiB") && text.contains("wal.segment_size"),
             "{text}"
         );
-        assert_eq!(unbounded.lacks(free(20), 48 << 20), None, "what the log has taken counts");
+        assert_eq!(unbounded.lacks(free(20), 48 << 20), None, "what the WAL has taken counts");
         let bounded = need(100 << 20);
         assert_eq!(bounded.kept_bytes, Some(400 << 20), "four partitions");
         assert_eq!(bounded.bytes(), (64 + 16 + 500) << 20);

@@ -408,7 +408,7 @@ impl Node {
         }
         if self.record.identity.bootstrapped.is_some() {
             let why = self.shard.space_trouble();
-            return Some(why.unwrap_or_else(|| "the log is being opened again after a failure".to_owned()));
+            return Some(why.unwrap_or_else(|| "the WAL is being opened again after a failure".to_owned()));
         }
         if self.record.identity.joined {
             let node = self.options.node;

@@ -20,7 +20,7 @@ pub(super) struct Siblings {
 
 impl Siblings {
     pub(super) fn new(shared_view: Arc<SharedView>, shards: u32) -> Siblings {
-        let troubles = (1..shards).map(|shard| (ShardId(shard), format!("shard {shard} opens its log")));
+        let troubles = (1..shards).map(|shard| (ShardId(shard), format!("shard {shard} opens its WAL")));
         let troubles = troubles.collect();
         Siblings { shared_view, listening: BTreeMap::new(), troubles, shards }
     }

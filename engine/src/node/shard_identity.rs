@@ -50,7 +50,7 @@ impl ShardIdentity {
         drop(fg.finish());
         let Some(Loaded { found, place: lies }) = loaded else {
             let why = format!(
-                "its file `{}` is missing, which says how new the log of shard {} is. Restore it from a backup of this directory, or replace the node",
+                "its file `{}` is missing, which says how new the WAL of shard {} is. Restore it from a backup of this directory, or replace the node",
                 file_name(options.shard),
                 options.shard
             );
@@ -133,7 +133,7 @@ impl ShardIdentity {
                     shard.close_unused(io, opened, error.to_string());
                     return Ok(());
                 }
-                tracing::warn!(%error, "the opening of the log is not written down in the file `identity`");
+                tracing::warn!(%error, "the opening of the WAL is not written down in the file `identity`");
             }
             Err(error) => return Err(error),
         }

@@ -125,7 +125,7 @@ impl Sibling {
         let trouble = if self.shard.is_bootstrapped() {
             None
         } else {
-            let why = self.shard.space_trouble().unwrap_or_else(|| "its log is not open".to_owned());
+            let why = self.shard.space_trouble().unwrap_or_else(|| "its WAL is not open".to_owned());
             Some(format!("shard {}: {why}", self.options.shard))
         };
         if self.trouble.as_ref() != Some(&trouble) {

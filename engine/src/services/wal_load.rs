@@ -126,6 +126,6 @@ mod tests {
         assert!(near(read(8 * MIB, MIB), 80 * MIB), "{}", read(8 * MIB, MIB));
         assert!(near(read(8 * MIB, 20 * MIB), 400 * MIB), "{}", read(8 * MIB, 20 * MIB));
         assert_eq!(read(0, MIB), 10_000 * 3 * MIB, "no limit");
-        assert!(read(8 * MIB, 0) >= 9000 * 3 * MIB, "an idle log");
+        assert!(read(8 * MIB, 0) >= 9000 * 3 * MIB, "an idle WAL");
     }
 }

@@ -103,7 +103,7 @@ impl Shard {
         identity: &Identity,
     ) -> Result<Option<OpenedWal>, Error> {
         let bootstrapped =
-            identity.bootstrapped.clone().expect("the log is opened once the cluster is formed");
+            identity.bootstrapped.clone().expect("the WAL is opened once the cluster is formed");
         let initial_placement = InitialPlacement::new(&self.options, &bootstrapped)
             .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
         // A joined node holds none of a partition's initial replicas, even if it has the id of an initial member.
@@ -117,7 +117,7 @@ impl Shard {
         self.hand_out(io, others);
         match opened {
             Ok((wal, report)) => {
-                tracing::info!(found = crate::shard::recovery::describe(&report), "log opened");
+                tracing::info!(found = crate::shard::recovery::describe(&report), "WAL opened");
                 let (cluster, epoch, taken) = (bootstrapped.cluster.tag(), report.epoch, report.taken);
                 self.report = Some(report);
                 let directory = if identity.joined { identity.incarnation } else { Incarnation(0) };
@@ -148,7 +148,7 @@ impl Shard {
     /// Leaves the WAL closed until there is space.
     fn wait_for_space(&mut self, why: String) {
         if self.state.lacks_space().is_none() {
-            tracing::warn!(%why, "the log cannot be opened for lack of disk space. It is opened when there is space");
+            tracing::warn!(%why, "the WAL cannot be opened for lack of disk space. It is opened when there is space");
         }
         self.space.ask_soon(self.clock.now);
         self.state.wait_for_space(self.clock.now, why);
@@ -228,7 +228,7 @@ impl Shard {
         self.hand_out(io, others);
         if let Some(since) = lacked_space {
             let waited = self.clock.now.since(since);
-            tracing::info!(waited_ms = waited.as_millis() as u64, "there was space: the log is open");
+            tracing::info!(waited_ms = waited.as_millis() as u64, "there was space: the WAL is open");
         }
         if !is_first {
             self.inbox.life_cycle.events.publish(crate::Event::Reopened);
@@ -303,10 +303,10 @@ impl Shard {
         self.inbox.life_cycle.events.publish(crate::Event::ShardFailed { why: why.clone() });
         let lacks_space = error.error.kind == IoErrorKind::NoSpace;
         if lacks_space {
-            tracing::warn!(%why, "no space: nothing is acknowledged until the log is open again");
+            tracing::warn!(%why, "no space: nothing is acknowledged until the WAL is open again");
             self.space.back_off(self.clock.now);
         } else {
-            tracing::error!(%why, "the shard is fenced: nothing is acknowledged until its log is open again");
+            tracing::error!(%why, "the shard is fenced: nothing is acknowledged until its WAL is open again");
         }
         let is_fatal = self.disk.failed(self.clock.now, lacks_space);
         self.abandon(io, UnavailableReason::Opening, "the shard is being recovered");

@@ -248,7 +248,7 @@ impl Replicas {
                     if dropped > 0 {
                         tracing::info!(
                             dropped,
-                            "the log takes records again; messages were dropped meanwhile"
+                            "the WAL takes records again; messages were dropped meanwhile"
                         );
                     }
                 }
@@ -469,7 +469,7 @@ impl Replicas {
                     }
                 }
                 WalEvent::SnapshotWanted { partition } => {
-                    tracing::debug!(%partition, "the log is larger than its limit: this partition still needs the oldest segment");
+                    tracing::debug!(%partition, "the WAL is larger than its limit: this partition still needs the oldest segment");
                     // A plain log has no snapshot to take, so its entries are moved instead.
                     self.due.insert(partition);
                 }
@@ -495,10 +495,10 @@ impl Replicas {
         let run = result.map_err(|error| match error {
             ReadError::Busy => RequestError::busy(RETRY_AFTER),
             error => {
-                tracing::warn!(%error, "a read from the log failed");
+                tracing::warn!(%error, "a read from the WAL failed");
                 RequestError::unavailable(
                     UnavailableReason::Unreadable,
-                    format!("the log could not be read: {error}"),
+                    format!("the WAL could not be read: {error}"),
                 )
             }
         });

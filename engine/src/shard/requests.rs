@@ -178,11 +178,11 @@ impl Shard {
     fn refused_without_wal(&self, request: &Request) -> RequestError {
         let (reason, why) = match (self.state.lacks_space(), request) {
             (Some(_), Request::Read { .. }) => {
-                (UnavailableReason::Opening, "the log is not open: there is no space for its next segment")
+                (UnavailableReason::Opening, "the WAL is not open: there is no space for its next segment")
             }
             (Some(_), _) => return DISK_FULL,
             (None, _) if self.node.bootstrapped.is_some() => {
-                (UnavailableReason::Opening, "the shard's log is being opened again")
+                (UnavailableReason::Opening, "the shard's WAL is being opened again")
             }
             (None, _) => (
                 UnavailableReason::NotBootstrapped,

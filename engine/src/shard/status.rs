@@ -150,7 +150,7 @@ impl Shard {
     /// Returns a description of the lack of space, if there is one.
     pub(crate) fn space_trouble(&self) -> Option<String> {
         if let Some(why) = self.state.lacks_space() {
-            return Some(format!("the log is not open for lack of disk space: {why}"));
+            return Some(format!("the WAL is not open for lack of disk space: {why}"));
         }
         let lacks =
             self.space.reported().and_then(|space| Need::of(&self.options).lacks(space, self.log_bytes()));
@@ -176,7 +176,7 @@ impl Shard {
             waits.extend(waited_ms.map(|waited_ms| {
                 filled!(WaitStatus {
                     kind: kind.into(),
-                    subject: format!("the log of shard {}", self.options.shard),
+                    subject: format!("the WAL of shard {}", self.options.shard),
                     waits_for: event.into(),
                     waited_ms,
                     command: format!("tidelog member remove {}", status.node),
@@ -282,7 +282,7 @@ impl Shard {
             return Ok(Reply::Status(Box::new(status)));
         }
         if missing > 0 {
-            let why = "a shard of this node does not answer: it may be opening its log. Try again";
+            let why = "a shard of this node does not answer: it may be opening its WAL. Try again";
             return Err(RequestError::unavailable(UnavailableReason::Opening, why));
         }
         let mut led = 0;

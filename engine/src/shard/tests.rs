@@ -89,7 +89,7 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
             }));
             life.wait = Wait::No;
             life.run_for(Duration::from_secs(5)).unwrap();
-            assert_eq!(life.node.shard().failures(), 1, "the log was reopened");
+            assert_eq!(life.node.shard().failures(), 1, "the WAL was reopened");
         }
         assert_eq!(life.node.shard().pauses(), 0, "start {start}");
     }

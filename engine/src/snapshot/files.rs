@@ -27,7 +27,7 @@ pub(crate) enum SnapshotFault {
     Format(#[from] FormatError),
     #[error("{0}")]
     Base(#[from] tidelog_consensus::DecodeError),
-    #[error("it covers {found:?}, the log's mark says {marked:?}")]
+    #[error("it covers {found:?}, the WAL's mark says {marked:?}")]
     Covered { found: Position, marked: Position },
     #[error("the state machine does not take it: {0}")]
     Restore(std::io::Error),

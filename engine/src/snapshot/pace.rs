@@ -70,7 +70,7 @@ mod tests {
             load.observe(at(ms), log_bytes);
             (pace.pause(at(ms), &load, moved, took), pace.chunks())
         };
-        assert_eq!(step(5000, 5000, 1000, TOOK), (10 * TOOK, 1), "the log has just written");
+        assert_eq!(step(5000, 5000, 1000, TOOK), (10 * TOOK, 1), "the WAL has just written");
         assert_eq!(step(5500, 6000, 2000, TOOK), (10 * TOOK, 1), "it has written less than the snapshot");
         assert_eq!(step(6000, 9000, 3000, TOOK), (TOOK, 1), "it has written more");
         assert_eq!(step(6900, 9000, 4000, TOOK), (10 * TOOK, 1));

@@ -49,7 +49,7 @@ impl Log {
             .expect("a back-end");
         let mut options = Options::new(dir, NodeId(1), ShardId(0), Incarnation(1));
         change(&mut options);
-        let (wal, report, _) = Wal::open(&mut *io, options, &mut Nothing).expect("the log opens");
+        let (wal, report, _) = Wal::open(&mut *io, options, &mut Nothing).expect("the WAL opens");
         if !report.fresh {
             println!(
                 "  opened in {:?}: {} MiB read in {:?}, {:.2} GB/s, {} segments, from {:?}",
@@ -176,7 +176,7 @@ fn partitions(dir: &Path, rate: Option<u64>) {
             }
             let (stats, spent) = (log.wal.stats(), log.now().since(start).as_secs_f64());
             println!(
-                "round {round}, {count} partitions: {:.0} records/s, {:.2} us of the processor each, {} per batch, {:.3} log bytes a payload byte, {} checkpoints of {} KiB, {} summaries, {} reclaimed, {} segments",
+                "round {round}, {count} partitions: {:.0} records/s, {:.2} us of the processor each, {} per batch, {:.3} WAL bytes a payload byte, {} checkpoints of {} KiB, {} summaries, {} reclaimed, {} segments",
                 records as f64 / spent,
                 (processor_time() - busy) as f64 / 1e3 / records as f64,
                 (stats.records - before.records) / (stats.batches - before.batches).max(1),
@@ -228,7 +228,7 @@ fn read_files(io: &mut dyn Io, dir: &Path, depth: usize) -> u64 {
         got.pop().expect("a completion").result.expect("the operation works")
     };
     let mut paths: Vec<_> = std::fs::read_dir(dir)
-        .expect("the log's directory")
+        .expect("the WAL's directory")
         .map(|entry| entry.expect("an entry").path())
         .filter(|path| {
             let stem = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -350,7 +350,7 @@ fn moving(dir: &Path) {
     }
     let stats = log.wal.stats();
     println!(
-        "moving: {} MiB of payload, {} MiB of log: amplification {:.3}; {} records ({} MiB) moved, {} reclaimed, {} segments",
+        "moving: {} MiB of payload, {} MiB of WAL: amplification {:.3}; {} records ({} MiB) moved, {} reclaimed, {} segments",
         stats.payload_bytes >> 20,
         stats.bytes >> 20,
         stats.bytes as f64 / stats.payload_bytes as f64,

@@ -67,7 +67,7 @@ impl Batch {
                 last = Some((file.display().to_string(), offset, header.total_len as usize));
             }
         })
-        .expect("the log is sound");
+        .expect("the WAL is sound");
         let (file, offset, len) = last.expect("there is a batch");
         let all = world.read_raw(NODE, &file).expect("the file");
         let bytes = all[offset as usize..offset as usize + len].to_vec();

@@ -7,7 +7,7 @@ use tidelog_types::{Index, Lsn, PartitionId, Position, RecordError};
 
 /// The WAL refused an append and wrote nothing. Retry when the cause in `why` has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the log takes no more now: {why:?}, room for {room} bytes")]
+#[error("the WAL takes no more now: {why:?}, room for {room} bytes")]
 pub struct Busy {
     /// The cause of the refusal.
     pub why: BusyWhy,
@@ -80,7 +80,7 @@ pub enum ReadError {
     #[error("read failed: {0}")]
     Io(#[from] IoError),
     /// The WAL has failed or is closed.
-    #[error("the log is closed")]
+    #[error("the WAL is closed")]
     Closed,
 }
 
@@ -210,7 +210,7 @@ pub enum OpenError {
     #[error("{0}")]
     Io(#[from] IoError),
     /// There is no space for a segment, and no spare.
-    #[error("no space for a segment of {segment_bytes} bytes in {}: {error}. Make room on that disk; the log is left as it is", dir.display())]
+    #[error("no space for a segment of {segment_bytes} bytes in {}: {error}. Make room on that disk; the WAL is left as it is", dir.display())]
     NoSpace {
         /// The directory.
         dir: PathBuf,
@@ -232,13 +232,13 @@ pub enum OpenError {
         expected: u64,
     },
     /// The WAL existed before, but is missing now.
-    #[error("the log is gone from {}: a node without its log must not vote. Restore the directory", dir.display())]
+    #[error("the WAL is gone from {}: a node without its WAL must not vote. Restore the directory", dir.display())]
     Gone {
         /// The directory.
         dir: PathBuf,
     },
     /// The WAL was rolled back to an older state.
-    #[error("the log in {} is an older state of itself: it ends with epoch {found}, and the directory's identity knows of epoch {known}. Its newest segments were removed, or an older copy was put in its place. It lacks what the node has confirmed since, so it must not vote. Bring the newest state back", dir.display())]
+    #[error("the WAL in {} is an older state of itself: it ends with epoch {found}, and the directory's identity knows of epoch {known}. Its newest segments were removed, or an older copy was put in its place. It lacks what the node has confirmed since, so it must not vote. Bring the newest state back", dir.display())]
     Older {
         /// The directory.
         dir: PathBuf,

@@ -38,12 +38,12 @@ impl Foretold {
     pub(crate) fn disagrees(&self, opened: &Result<Node, Error>) -> Option<String> {
         match (self, opened) {
             (Foretold::Refused(why), Ok(node)) if node.shard().wal().is_some() => {
-                Some(format!("the log was opened, and the tools say: {why}"))
+                Some(format!("the WAL was opened, and the tools say: {why}"))
             }
             (Foretold::Opens(_), Err(Error::Recovery { reason, why }))
                 if !matches!(reason, RecoveryReason::Snapshot | RecoveryReason::StateMachine) =>
             {
-                Some(format!("the tools find nothing, and the log was refused: {why}"))
+                Some(format!("the tools find nothing, and the WAL was refused: {why}"))
             }
             (Foretold::Opens(ends), Ok(node)) => {
                 let wal = node.shard().wal()?;

@@ -278,7 +278,7 @@ fn describe(line: &Line) -> String {
     };
     match &line.excluded {
         _ if line.lifted => format!(
-            "{what}. The node starts with the log that is there, and votes and confirms records again: what this log lacks may be lost"
+            "{what}. The node starts with the WAL that is there, and votes and confirms records again: what this WAL lacks may be lost"
         ),
         Some(excluded) => format!("{what}. The node still does not vote or confirm records: {excluded}"),
         None => what,

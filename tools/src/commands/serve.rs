@@ -180,7 +180,7 @@ impl Stop {
             Some(engine) if times == 1 => engine.stop(),
             None if times == 1 => {
                 // An opening can be aborted at any point, as by a crash. This process has acknowledged nothing.
-                tracing::info!("stopped while the log was being opened. The next start repeats the recovery");
+                tracing::info!("stopped while the WAL was being opened. The next start repeats the recovery");
                 logging::flush();
                 std::process::exit(0);
             }

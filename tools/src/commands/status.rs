@@ -339,7 +339,7 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
     if let Some(free) = s.disk_free_bytes {
         let trouble = if s.disk_trouble.is_empty() { String::new() } else { format!("; {}", s.disk_trouble) };
         out.line(format!(
-            "  disk: {} free, the log has {}, the configuration needs {}{trouble}",
+            "  disk: {} free, the WAL has {}, the configuration needs {}{trouble}",
             about(free),
             about(s.disk_log_bytes),
             about(s.disk_needed_bytes)

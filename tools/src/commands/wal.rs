@@ -53,8 +53,8 @@ no longer needed.\n\nThe node may run. The batch that it is writing then looks l
   tidelog wal repair data/n1 --apply --backup /mnt/elsewhere
 
 Without --apply nothing is changed. With --apply the node must be stopped, and each file is copied before it is changed. \
-The command restores damaged segment headers from their second copies, removes files that are not part of the log, and \
-removes the torn or suspect tail of a log that has no other replica, as the next start would do.\n\n\
+The command restores damaged segment headers from their second copies, removes files that are not part of the WAL, and \
+removes the torn or suspect tail of a WAL that has no other replica, as the next start would do.\n\n\
 It never removes an entry that may be committed. Damaged entries are fetched from the other replicas when the node runs. \
 Exit code 1 if damage is left.")]
     Repair(RepairArgs),
@@ -153,15 +153,15 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
         let found = identity(io, dir)?;
         let dir = dir.display();
         return Err(match found {
-            None => Failure::usage(format!("{dir} has no log"))
+            None => Failure::usage(format!("{dir} has no WAL"))
                 .advise("use the data directory of a node: the path in [node] data_dir of its configuration"),
-            Some(Err(why)) => Failure::failed(format!("{dir} has no log, and its identity file is damaged: {why}")),
+            Some(Err(why)) => Failure::failed(format!("{dir} has no WAL, and its identity file is damaged: {why}")),
             Some(Ok(found)) if found.identity.wal_epoch > 0 => Failure::failed(format!(
-                "the log is gone from {dir}, although its identity file says that there was one. A node without its log must not vote"
+                "the WAL is gone from {dir}, although its identity file says that there was one. A node without its WAL must not vote"
             ))
             .advise("restore the directory, or replace the node"),
             Some(Ok(_)) => {
-                Failure::failed(format!("{dir} has no log yet: the log is created when the cluster is formed"))
+                Failure::failed(format!("{dir} has no WAL yet: the WAL is created when the cluster is formed"))
             }
         });
     }
@@ -193,7 +193,7 @@ fn eyes(io: &mut dyn Io, log: &Path, found: Option<&Found>) -> InspectOptions {
 
 /// Returns the failure for a WAL whose files cannot be read, and whose state is therefore unknown.
 fn cannot_read(error: impl Display) -> Failure {
-    Failure::failed(format!("the log cannot be read, so its state is unknown: {error}"))
+    Failure::failed(format!("the WAL cannot be read, so its state is unknown: {error}"))
         .advise("run this command as the user of the node, or as root")
 }
 
@@ -221,7 +221,7 @@ fn identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<Found, Str
 }
 
 /// The message for a data directory without an identity file.
-const NO_IDENTITY: &str = "there is no identity file in the data directory: a node refuses to start, since nobody can know whose log this is. Restore the file";
+const NO_IDENTITY: &str = "there is no identity file in the data directory: a node refuses to start, since nobody can know whose WAL this is. Restore the file";
 
 /// Whether a WAL was found below a data directory, which must have an identity, rather than named directly.
 fn is_below(dirs: &[PathBuf], log: &Path) -> bool {

@@ -270,7 +270,7 @@ fn a_damaged_segment_header_is_exit_code_1() {
 #[test]
 fn directories_without_a_log() {
     let dir = tempfile::tempdir().expect("a directory");
-    for (path, part) in [(name(dir.path()), "has no log"), ("/nonexistent", "/nonexistent")] {
+    for (path, part) in [(name(dir.path()), "has no WAL"), ("/nonexistent", "/nonexistent")] {
         for command in ["dump", "verify"] {
             let (code, stdout, stderr) = tidelog(&["wal", command, path]);
             assert_eq!((code, stdout.as_str()), (2, ""), "{stderr}");

@@ -243,7 +243,7 @@ fn tools_say_that_it_is_gone(cluster: &Cluster) {
     for command in ["verify", "repair"] {
         let said = tidelog(&["wal", command, cluster.place(1).data_name()]);
         let told = format!("{}{}", said.stdout, said.stderr);
-        assert_eq!((said.code, told.contains("the log is gone")), (1, true), "{said:?}");
+        assert_eq!((said.code, told.contains("the WAL is gone")), (1, true), "{said:?}");
     }
 }
 
@@ -255,7 +255,7 @@ fn a_directory_that_has_lost_its_log() {
     let log = cluster.place(1).data.join("shard-0000");
     let kept = cluster.place(1).data.with_extension("kept");
     std::fs::rename(&log, &kept).expect("a rename");
-    refused_unchanged(&cluster, 1, &["the log is gone", "must not vote", "Restore"]);
+    refused_unchanged(&cluster, 1, &["the WAL is gone", "must not vote", "Restore"]);
     tools_say_that_it_is_gone(&cluster);
     // A directory with only spare segments is refused too.
     std::fs::create_dir_all(&log).expect("a directory");
@@ -266,7 +266,7 @@ fn a_directory_that_has_lost_its_log() {
             std::fs::copy(&path, log.join(name)).expect("a copy");
         }
     }
-    refused_unchanged(&cluster, 1, &["the log is gone", "must not vote", "Restore"]);
+    refused_unchanged(&cluster, 1, &["the WAL is gone", "must not vote", "Restore"]);
     tools_say_that_it_is_gone(&cluster);
     std::fs::remove_dir_all(&log).expect("it is removed");
     std::fs::rename(&kept, &log).expect("a rename");

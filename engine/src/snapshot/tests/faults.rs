@@ -110,7 +110,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
             let is_full = logs_own && fault == DiskFault::NoSpace;
             life.run_for(Duration::from_millis(if is_full { 2000 } else { 200 })).unwrap();
             failed += life.node.shard().failures();
-            assert!(logs_own || life.node.shard().failures() == 0, "{what}: the log has not failed");
+            assert!(logs_own || life.node.shard().failures() == 0, "{what}: the WAL has not failed");
             append_all(&mut life, &mut acked, 5).unwrap();
             // A failed snapshot is retried automatically. After a failure of the shard, it takes a new request.
             if logs_own {
@@ -199,13 +199,13 @@ fn snapshot_beside_appends(life: &mut Process, acked: &mut Vec<u64>, counted: us
                 | RequestError::Unavailable { .. }
                 | RequestError::NotLeader { hint: None, .. },
             ) => {
-                assert_eq!(life.node.shard().failures(), counted, "only a log that fails refuses");
+                assert_eq!(life.node.shard().failures(), counted, "only a WAL that fails refuses");
             }
             Err(RequestError::Busy { reason: BusyReason::DiskFull, .. }) => {
                 assert_eq!(
                     (life.node.shard().failures(), counted),
                     (0, 0),
-                    "only a log that found no space refuses for that"
+                    "only a WAL that found no space refuses for that"
                 );
             }
             other => panic!("{other:?}"),
@@ -231,7 +231,7 @@ fn the_log_fails_while_a_snapshot_is_under_way() {
         .filter(|(number, class)| *class == IoClass::Wal && (first..last).contains(number))
         .map(|(number, _)| *number)
         .collect();
-    assert!(beside.len() > 10, "{} writes of the log beside the snapshot", beside.len());
+    assert!(beside.len() > 10, "{} writes of the WAL beside the snapshot", beside.len());
     let mut given_up = 0;
     for number in beside {
         for fault in [DiskFault::WriteError, DiskFault::SyncError, DiskFault::NoSpace] {

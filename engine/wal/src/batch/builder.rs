@@ -239,7 +239,7 @@ impl Growing {
         assert_eq!(
             copy_and_check(copy, payload),
             header.payload_crc,
-            "a payload changed between its check and the log: nothing wrong may become durable as right"
+            "a payload changed between its check and the WAL: nothing wrong may become durable as right"
         );
         let (first, _) = head.split_first_chunk().expect("it is two headers long");
         self.count(*first);

@@ -182,7 +182,7 @@ pub(crate) fn open(
         batches = report.batches,
         rewritten = report.rewritten,
         findings = report.findings.len(),
-        "log opened"
+        "WAL opened"
     );
     Ok((wal, report))
 }
@@ -390,7 +390,7 @@ impl Opening<'_, '_> {
             } else {
                 "come from the other replicas when they are needed"
             };
-            tracing::error!(%finding, "the log is opened without this part of it: the entries that lay there {rest}");
+            tracing::error!(%finding, "the WAL is opened without this part of it: the entries that lay there {rest}");
             self.report.findings.push(finding);
         }
         Ok(())
@@ -498,7 +498,7 @@ impl Opening<'_, '_> {
                                     quarantine::keep(disk, self.options, &scanner, &invalid, &evidence)?;
                             }
                             if !self.looks_only {
-                                tracing::error!(%finding, "the log goes on behind it");
+                                tracing::error!(%finding, "the WAL goes on behind it");
                             }
                             let bytes = scanner.invalid_bytes(disk, &invalid, end)?.to_vec();
                             let parts =

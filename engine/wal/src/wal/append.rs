@@ -531,7 +531,7 @@ fn follows(log: &PartitionLog, position: Position, prev_generation: Generation) 
     assert!(position.generation >= log.last.generation, "generations do not fall within a log");
     assert!(
         position.generation <= log.generation,
-        "a generation is promised in the log before its first entry"
+        "a generation is promised in the WAL before its first entry"
     );
 }
 

@@ -189,7 +189,7 @@ impl Wal {
     /// Forgets the segment at `base`, whose records were rewritten, and returns its path.
     pub(crate) fn drop_segment(&mut self, base: Lsn) -> Option<PathBuf> {
         let file = self.core.files.remove(base)?;
-        assert_eq!(file.holds, 0, "what lies behind the log's end was written again");
+        assert_eq!(file.holds, 0, "what lies behind the WAL's end was written again");
         Some(file.path)
     }
 }

@@ -520,7 +520,7 @@ impl Wal {
 
     fn fail(&mut self, error: WalError) {
         if error.error.kind == IoErrorKind::NoSpace {
-            tracing::warn!(%error, "no space for a batch: what of it is on the disk is not known, so the log is opened again");
+            tracing::warn!(%error, "no space for a batch: what of it is on the disk is not known, so the WAL is opened again");
         } else {
             tracing::error!(%error, "the log is fenced");
         }

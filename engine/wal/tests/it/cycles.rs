@@ -26,7 +26,7 @@ fn a_log_is_written_closed_and_read_back() {
     let report = rig.open().unwrap();
     assert!(!report.fresh);
     assert_eq!(report.findings, []);
-    assert_eq!(report.rewritten, 0, "a closed log is proven to its end");
+    assert_eq!(report.rewritten, 0, "a closed WAL is proven to its end");
     rig.check_all();
 }
 
@@ -47,7 +47,7 @@ fn high_water_marks_get_no_batch_of_their_own_while_entries_come() {
     assert_eq!(rig.wal().stats().batches - before, entries);
     let before = rig.wal().stats().batches;
     rig.rest(Duration::from_secs(1));
-    assert_eq!(rig.wal().stats().batches - before, 1, "an idle log writes them, and proves its end");
+    assert_eq!(rig.wal().stats().batches - before, 1, "an idle WAL writes them, and proves its end");
 }
 
 /// Regression test (simulation seed 95012). An opening rewrote the base but not the `Joined` record before it. The next
@@ -331,7 +331,7 @@ fn lives(seed: u64, options: Options, partitions: u64, payload_max: u64, faults:
         }
         if rig.failed.is_some() && rig.alive() {
             // Reopened in the same process, once nothing is in flight any more.
-            assert!(rig.entry(0, b"late").is_err(), "a fenced log takes nothing");
+            assert!(rig.entry(0, b"late").is_err(), "a fenced WAL takes nothing");
             rig.close();
             if random.coin() && rig.alive() {
                 rig.world.calm();

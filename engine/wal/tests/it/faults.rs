@@ -55,7 +55,7 @@ fn a_fault_at_every_operation() {
                 let text = error.to_string();
                 assert!(text.contains(DIR), "`{text}` names a file");
                 assert!(rig.entry(0, b"late").is_err());
-                assert_eq!(rig.wal().deadline(), None, "a fenced log asks for nothing");
+                assert_eq!(rig.wal().deadline(), None, "a fenced WAL asks for nothing");
             }
             if rig.wal.is_some() {
                 rig.close();
@@ -434,7 +434,7 @@ fn an_idle_log_is_sealed_and_then_quiet() {
     rig.mark(0, 1);
     rig.rest(Duration::from_millis(300));
     let stats = rig.wal().stats();
-    assert_eq!(stats.seals, 2, "a hint is written in an idle log, too");
+    assert_eq!(stats.seals, 2, "a hint is written in an idle WAL, too");
     rig.rest(Duration::from_secs(5));
     assert_eq!(rig.wal().stats(), stats, "and then nothing more");
     rig.world.crash(NODE);

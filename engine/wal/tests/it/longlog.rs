@@ -26,7 +26,7 @@ fn a_log_that_is_let_go_stays_short() {
     assert!(stats.checkpoints > 2, "{stats:?}");
     assert!(stats.reclaimed > 5, "{stats:?}");
     // Two checkpoints are kept, and a new one is written only after sixteen times its size of other data.
-    assert!(segments(&rig) <= 14, "{} segments of a log that keeps 24 entries", segments(&rig));
+    assert!(segments(&rig) <= 14, "{} segments of a WAL that keeps 24 entries", segments(&rig));
     assert!(rig.check_all());
     rig.close();
     let used = rig.world.disk_used(NODE);
@@ -292,7 +292,7 @@ fn space_comes_back_long_before_the_budget_and_is_used_again() {
     assert!(now.reclaimed >= 6 && now.moved_records >= 20, "{now:?}");
     // The model's checkpoints hold its payloads, so they are rare and some segments apart. Segments are therefore
     // reclaimed in bursts.
-    assert!(most <= 16, "{most} segments of a log that keeps an entry");
+    assert!(most <= 16, "{most} segments of a WAL that keeps an entry");
     let payload = now.payload_bytes - stats.payload_bytes;
     assert!((after - before) * 100 <= payload * 160, "{} bytes written for {payload}", after - before);
     assert!(rig.check_all());

@@ -57,7 +57,7 @@ fn a_moved_copy_does_not_say_where_a_log_ends() {
             report.findings
         );
         rig.open().unwrap();
-        assert!(rig.check_all() && rig.lost.is_empty(), "the log itself is sound");
+        assert!(rig.check_all() && rig.lost.is_empty(), "the WAL itself is sound");
     }
 }
 

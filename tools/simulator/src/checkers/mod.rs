@@ -435,7 +435,7 @@ impl Checkers {
             let Some(process) = &mut node.process else { return Ok(()) };
             let Some(failure) = process.io_of(shard).take_failure() else { continue };
             ensure(16, before != Some(life) || process.at(shard).wal().is_none(), || {
-                format!("node {} goes on with the log of shard {shard} after: {failure}", node.id)
+                format!("node {} goes on with the WAL of shard {shard} after: {failure}", node.id)
             })?;
         }
         Ok(())

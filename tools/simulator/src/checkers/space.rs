@@ -64,7 +64,7 @@ impl Sizes {
             return Ok(());
         }
         Err(format!(
-            "node {node} has a log of {used} bytes in {} files on its disk; what it keeps is {kept} bytes, so that {most} would do",
+            "node {node} has a WAL of {used} bytes in {} files on its disk; what it keeps is {kept} bytes, so that {most} would do",
             files.iter().filter(|(path, _)| path.starts_with(&directory)).count()
         ))
     }

@@ -387,7 +387,7 @@ fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
         stage.run.cluster.updated.insert(id);
         stage.run.boot(id).unwrap();
         let opened = |stage: &Stage| stage.run.cluster.replica(id, PARTITION).is_some();
-        assert!(stage.until(10_000, opened), "it opens its log");
+        assert!(stage.until(10_000, opened), "it opens its WAL");
         stage.run_for(2_000);
         if id < 3 {
             stage.run.workload.raise(id);
@@ -448,7 +448,7 @@ fn a_log_begins_behind_a_base_in_one_step() {
         stage.crash(behind);
         stage.run.boot(behind).unwrap();
         let opened = |stage: &Stage| stage.run.cluster.replica(behind, PARTITION).is_some();
-        assert!(stage.until(10_000, opened), "it opens its log");
+        assert!(stage.until(10_000, opened), "it opens its WAL");
         *(if stage.replica(behind).marks().low_water > last.next() { &mut new } else { &mut old }) += 1;
     }
     assert!(old > 1 && new > 1, "{old} {new}");

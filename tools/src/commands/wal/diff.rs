@@ -135,7 +135,7 @@ fn one(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
     }
     (
         found,
-        Some("the log changed while it was read, several times in a row: stop the node and try again".into()),
+        Some("the WAL changed while it was read, several times in a row: stop the node and try again".into()),
     )
 }
 

@@ -158,7 +158,7 @@ impl Plan {
                 None
             }
             None => {
-                plan.leave("identity", "there is no identity file beside this log".into(), IDENTITY);
+                plan.leave("identity", "there is no identity file beside this WAL".into(), IDENTITY);
                 None
             }
         };
@@ -200,7 +200,7 @@ impl Plan {
         looked: &Looked,
     ) -> Result<(), Failure> {
         for file in &looked.report.left_over {
-            let why = "a segment left by an interrupted start, or behind the end of the log";
+            let why = "a segment left by an interrupted start, or behind the end of the WAL";
             self.steps.push(RepairStep::RemoveFile { file: file.display().to_string(), why });
         }
         let names = list(&mut Foreground::new(io), dir).map_err(Failure::failed)?;

@@ -210,7 +210,7 @@ impl Verdict {
             ));
         }
         for path in &self.left_over {
-            lines.push(format!("  left over: {path}: not part of the log"));
+            lines.push(format!("  left over: {path}: not part of the WAL"));
         }
         lines.extend(self.findings.iter().map(|found| format!("  {found}")));
         lines.extend(self.headers_bad.iter().map(|copy| format!("  {copy}")));

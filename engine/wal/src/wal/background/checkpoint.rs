@@ -219,7 +219,7 @@ impl Checkpoints {
         if content.len() as u64 > checkpoint::CHECKPOINT_BYTES_MAX {
             tracing::warn!(
                 bytes = content.len(),
-                "a checkpoint would be too large: the log is not shortened"
+                "a checkpoint would be too large: the WAL is not shortened"
             );
             return;
         }

@@ -280,7 +280,7 @@ impl Wal {
             partition: job.partition,
             index: job.first,
             through: last.min(job.last).max(job.first),
-            why: "its bytes were lost when the log was opened".into(),
+            why: "its bytes were lost when the WAL was opened".into(),
         };
         self.answer(job, Err(error));
     }

@@ -331,7 +331,7 @@ impl Rig {
     }
 
     pub fn wal(&mut self) -> &mut Wal {
-        self.wal.as_mut().expect("the log is open")
+        self.wal.as_mut().expect("the WAL is open")
     }
 
     fn header(&mut self, partition: u64, generation: u64, payload: &[u8]) -> RecordHeader {
