@@ -385,7 +385,7 @@ impl PartitionReplica {
             && (self.replica.is_alone() || self.repairer.hopeless(&self.replica).is_some())
             && let Some(first) = self.replica.truncate_torn_write(cx.clock, &mut cx.scratch.effects)
         {
-            tracing::warn!(partition = %self.id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is cut before it");
+            tracing::warn!(partition = %self.id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is truncated before it");
             self.settle(cx, Source::None);
         }
         if self.repairer.is_idle(&self.replica) {
@@ -441,7 +441,7 @@ impl PartitionReplica {
                 if self.replica.log().damaged_entries() < before {
                     tracing::warn!(
                         partition = %self.id, %first, %generation,
-                        "no majority can ever have had this damaged entry, so it was never committed: the log is cut before it"
+                        "no majority can ever have had this damaged entry, so it was never committed: the log is truncated before it"
                     );
                     self.repairer.end_fetch(cx.reads, cx.clock.now, true);
                 } else if self.repairer.asked().is_some_and(|asked| asked.first == first)

@@ -55,7 +55,7 @@ pub enum ReadError {
         last: Position,
     },
     /// The entries were repeatedly truncated while they were read.
-    #[error("the entries were cut while they were read")]
+    #[error("the entries were truncated while they were read")]
     Truncated,
     /// Too many reads are in flight, or the entry's batch is not submitted yet. Retry later.
     #[error("not to be read at this moment")]

@@ -273,7 +273,7 @@ impl Run {
             self.outlived.counts().into_iter().chain(self.segments.counts()).chain(self.ambush.counts());
         faults.extend(counts.map(|(name, count)| (name.to_owned(), count)));
         let (truncated, healed) = self.checkers.decided();
-        faults.insert("deciding: a log cut by denials".to_owned(), truncated);
+        faults.insert("deciding: a log truncated by denials".to_owned(), truncated);
         faults.insert("deciding: entries came back".to_owned(), healed);
         let clients = self.checkers.history.outcomes;
         faults.insert("results: told".to_owned(), clients.results);

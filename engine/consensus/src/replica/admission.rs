@@ -85,7 +85,9 @@ impl Replica {
 
     /// Returns the timestamp for an entry created now.
     fn next_timestamp(&mut self, clock: Clock) -> ReplicatedMs {
-        let State::Leader(leader) = &mut self.state else { panic!("only a leader stamps entries") };
+        let State::Leader(leader) = &mut self.state else {
+            panic!("only a leader assigns timestamps to entries")
+        };
         leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership)
     }
 
@@ -377,7 +379,7 @@ mod tests {
         assert_eq!(replica.propose(late, data, &mut effects), Err(Refused::SessionExpired));
         assert!(effects.append.is_empty(), "it is proven once");
         assert_eq!(replica.confirm(late, 5, &mut effects), Ok(()));
-        assert!(effects.reads.is_empty(), "the proof may still be cut");
+        assert!(effects.reads.is_empty(), "the proof may still be truncated");
         replica.durable(late, Ticket(noop.0 + 2), &mut effects);
         assert_eq!(effects.reads, [(5, ReadOutcome::At(Index(3)))]);
         let again = replica.propose(late, open, &mut effects);

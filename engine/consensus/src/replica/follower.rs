@@ -201,7 +201,7 @@ impl Replica {
         // Invariant 8. An append was compared with the committed entries before.
         assert!(
             keep >= self.log.high_water(),
-            "partition {}: in generation {} the log is to be cut at {}, at or below the high-water mark {}",
+            "partition {}: in generation {} the log is to be truncated at {}, at or below the high-water mark {}",
             self.partition,
             self.generation,
             keep.next(),
@@ -209,7 +209,7 @@ impl Replica {
         );
         tidelog_types::Branch::LogTruncated.mark();
         tidelog_types::Branch::ConfigurationTruncated.mark_if(self.log.configured_at().index > keep);
-        let generation = self.log.generation_at(keep).expect("a cut keeps an entry of the log");
+        let generation = self.log.generation_at(keep).expect("a truncation keeps an entry of the log");
         self.log.truncate(keep);
         self.tickets.truncate(keep);
         self.follow_configuration(clock.now);

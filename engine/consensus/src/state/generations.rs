@@ -136,8 +136,8 @@ impl Generations {
 
     /// Removes everything above `keep`.
     pub(crate) fn truncate(&mut self, keep: Index) {
-        assert!(keep <= self.last, "a cut keeps what is there: {keep} of {}", self.last);
-        assert!(keep >= self.base.index, "a cut to {keep}, below the base {:?}", self.base);
+        assert!(keep <= self.last, "a truncation keeps what is there: {keep} of {}", self.last);
+        assert!(keep >= self.base.index, "a truncation to {keep}, below the base {:?}", self.base);
         let runs = self.runs.partition_point(|run| run.first <= keep);
         self.runs.truncate(runs);
         self.last = keep;

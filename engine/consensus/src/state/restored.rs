@@ -41,7 +41,7 @@ pub enum RestoreFault {
         fault: Fault,
     },
     /// A hard state with a lower generation, or with another vote in the same generation.
-    #[error("promise ({found}, {vote:?}) after generation {promised}")]
+    #[error("hard state ({found}, {vote:?}) after generation {promised}")]
     HardState {
         /// The generation of the previous hard state.
         promised: Generation,
@@ -51,7 +51,7 @@ pub enum RestoreFault {
         vote: Option<NodeId>,
     },
     /// A truncation at an entry that is not in the log, or of committed entries.
-    #[error("cut to {keep:?} of a log that ends at {last:?} with high-water mark {high_water}")]
+    #[error("truncation to {keep:?} of a log that ends at {last:?} with high-water mark {high_water}")]
     Truncate {
         /// The last entry to keep.
         keep: Position,

@@ -111,7 +111,7 @@ fn replica_state() {
     assert_eq!(take(3), [1, 7, 8], "of these suspect");
     assert_eq!(take(3), [1, 7, 8], "contents unknown");
     assert_eq!(take(1), [0], "sessions: none forgotten");
-    assert_eq!(take(13), [6, 1, 1001, 2, 1002, 3, 1003, 4, 1004, 5, 1005, 6, 1006], "the log's stamps");
+    assert_eq!(take(13), [6, 1, 1001, 2, 1002, 3, 1003, 4, 1004, 5, 1005, 6, 1006], "the log's timestamps");
     assert_eq!(take(1), [1], "one session");
     assert_eq!(take(4), [2, 1, 0x090a_0b0c_0d0e_0f10, 0x0102_0304_0506_0708], "id, keyed, key");
     assert_eq!(take(1), [3_600_000], "it expires after so long");

@@ -57,7 +57,7 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
         reads_elsewhere: _,
     } = totals;
     println!(
-        "{voters} voters, {count} seeds: {commits} commits, {elections} elections, {crashes} crashes, {truncations} cuts, {reads} reads, {retries} session requests, {snapshots} snapshots, {raised} low-water marks, {starts} log starts, {rotted} rotten entries, {suspects} suspect writes, {decided} decided by denials, {hangs} hung disks, {by_transfer} vote requests after a hand-over, {transfers} planned transfers, {aborted} of them aborted, {busy} appends refused meanwhile, {late} late answers, {expired} sessions expired, {reused} sequences used by another, {changes} changes of the members and {unchanged} refused, {left} replicas left and {joined} joined, {joint} leaders in a joint configuration, {begun} logs began behind a base and {recovered} were made whole by one, {installed} snapshots of peers were installed"
+        "{voters} voters, {count} seeds: {commits} commits, {elections} elections, {crashes} crashes, {truncations} truncations, {reads} reads, {retries} session requests, {snapshots} snapshots, {raised} low-water marks, {starts} log starts, {rotted} rotten entries, {suspects} suspect writes, {decided} decided by denials, {hangs} hung disks, {by_transfer} vote requests after a hand-over, {transfers} planned transfers, {aborted} of them aborted, {busy} appends refused meanwhile, {late} late answers, {expired} sessions expired, {reused} sequences used by another, {changes} changes of the members and {unchanged} refused, {left} replicas left and {joined} joined, {joint} leaders in a joint configuration, {begun} logs began behind a base and {recovered} were made whole by one, {installed} snapshots of peers were installed"
     );
     // A campaign in which nothing happened proves nothing.
     if short {
@@ -87,7 +87,7 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
         "{hangs} {late} {by_transfer}"
     );
     // A partition that begins with one voter has a single log for much of its time.
-    assert!(voters == 1 || truncations > count / 20, "only {truncations} cuts");
+    assert!(voters == 1 || truncations > count / 20, "only {truncations} truncations");
     assert!(!damage || (rotted > 10 * count && suspects > count / 10 && (decided > 0 || spares > 0)));
     assert!(
         voters < 3 || (transfers > count / 2 && aborted > count / 10 && busy > count / 10),

@@ -534,7 +534,7 @@ impl Opening<'_, '_> {
                                 if !self.looks_only {
                                     finding.quarantined =
                                         quarantine::keep(disk, self.options, &scanner, &invalid, &evidence)?;
-                                    tracing::warn!(%finding, "cut, and there is no other voter to ask");
+                                    tracing::warn!(%finding, "truncated, and there is no other voter to ask");
                                 }
                                 judged
                                     .hard_states

@@ -26,7 +26,7 @@ pub(crate) fn keep(
     match copy(disk, options, scanner, invalid, evidence) {
         Ok(path) => Ok(Some(path)),
         Err(e) if e.kind == IoErrorKind::NoSpace => {
-            tracing::warn!(lsn = invalid.lsn.0, error = %e, "a suspect batch is cut without a copy");
+            tracing::warn!(lsn = invalid.lsn.0, error = %e, "a suspect batch is truncated without a copy");
             Ok(None)
         }
         Err(e) => Err(e.into()),

@@ -197,10 +197,10 @@ impl State {
             RecordKind::Truncate => {
                 if record.index > log.last.index || log.generation_at(record.index) != Some(record.generation)
                 {
-                    return Err(Some("a cut does not keep an entry of the log: entries are lost"));
+                    return Err(Some("a truncation does not keep an entry of the log: entries are lost"));
                 }
                 if record.index < log.high_water {
-                    return Err(Some("a cut goes below the high-water mark"));
+                    return Err(Some("a truncation goes below the high-water mark"));
                 }
                 log.truncate(record.position(), &mut self.files);
                 replay.truncate(record.partition, record.position());

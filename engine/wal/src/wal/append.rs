@@ -160,7 +160,7 @@ impl Wal {
             assert!(
                 generation > log.generation
                     || (generation == log.generation && (log.vote.is_none() || log.vote == vote)),
-                "a promise never goes back, and a generation has one vote"
+                "a hard state never goes back, and a generation has one vote"
             );
             log.generation = generation;
             log.vote = vote;
@@ -188,14 +188,20 @@ impl Wal {
             ..RecordHeader::new(RecordKind::Truncate, partition)
         };
         self.append_control(ticket, &header, |log, files| {
-            assert!(keep.index <= log.last.index, "a cut keeps an entry of the log");
+            assert!(keep.index <= log.last.index, "a truncation keeps an entry of the log");
             assert_eq!(
                 log.generation_at(keep.index),
                 Some(keep.generation),
-                "a cut keeps an entry of the log"
+                "a truncation keeps an entry of the log"
             );
-            assert!(keep.index.next() >= log.low_water, "what is not kept any more was never to be cut");
-            assert!(keep.index >= log.high_water, "nothing at or below the high-water mark is ever cut");
+            assert!(
+                keep.index.next() >= log.low_water,
+                "what is not kept any more was never to be truncated"
+            );
+            assert!(
+                keep.index >= log.high_water,
+                "nothing at or below the high-water mark is ever truncated"
+            );
             log.truncate(keep, files);
         })
     }

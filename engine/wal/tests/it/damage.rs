@@ -426,7 +426,7 @@ fn a_suspect_tail_of_a_quorum_member_is_kept_as_lost() {
     let [finding] = &report.findings[..] else { panic!("{:?}", report.findings) };
     assert_eq!(finding.verdict, Verdict::Suspect);
     assert!(finding.quarantined.is_some());
-    assert_eq!(rig.now[&1].hard_state, (9, 2), "its promise is kept");
+    assert_eq!(rig.now[&1].hard_state, (9, 2), "its hard state is kept");
     assert_eq!(rig.now[&0].entries.len(), 2, "its entry is known");
     assert_eq!(rig.lost, [((0, 2), true)].into());
     rig.entry(0, &[3; 10]).unwrap(); // the leader's next entry
@@ -499,13 +499,13 @@ fn a_suspect_tail_of_a_single_voter_is_set_aside_cut_and_reported() {
     let copy = finding.quarantined.as_ref().expect("set aside");
     assert_eq!(rig.world.read_raw(NODE, copy).unwrap()[..8192], torn);
     assert_eq!(report.adopted, 2);
-    assert_eq!(rig.now[&1].hard_state, (9, 2), "its promise is kept");
+    assert_eq!(rig.now[&1].hard_state, (9, 2), "its hard state is kept");
     assert_eq!(
         rig.now[&0].hard_state.0 / tidelog_types::Generation::ERA,
         1,
         "the entry may have been acknowledged"
     );
-    assert_eq!(rig.now[&0].entries.len(), 1, "its entry is cut");
+    assert_eq!(rig.now[&0].entries.len(), 1, "its entry is truncated");
     rig.entry(0, &[3; 10]).unwrap();
     rig.drain();
     rig.close();

@@ -397,7 +397,7 @@ fn control_records_fit_beside_any_bulk() {
             Err(busy) => {
                 assert!(busy.room < len + 1 || busy.why != BusyWhy::Batch);
                 let generation = rig.part(1).hard_state.0 + 1;
-                rig.hard_state(1, generation, 0).expect("there is room for a promise");
+                rig.hard_state(1, generation, 0).expect("there is room for a hard state");
                 rig.flush();
                 rig.drain();
                 batches += 1;

@@ -59,7 +59,7 @@ fn ten_thousand_partitions() {
     rig.drain();
     rig.close();
     let report = rig.open().unwrap();
-    assert!(report.records >= 2 * PARTITIONS, "a promise and an entry each: {report:?}");
+    assert!(report.records >= 2 * PARTITIONS, "a hard state and an entry each: {report:?}");
 
     // The busy partition's traffic ages the segments of all others. They are asked for snapshots and make none, so
     // their entries are moved.

@@ -84,7 +84,7 @@ fn what_is_gone_when_it_is_put_is_dropped() {
     let copies = read(&mut rig, 0, 1, 5);
     rig.hard_state(0, 2, 1).unwrap();
     rig.truncate(0, 3).unwrap();
-    assert_eq!(put(&mut rig, 0, &copies), 3, "4 and 5 are cut, if only in the growing batch");
+    assert_eq!(put(&mut rig, 0, &copies), 3, "4 and 5 are truncated, if only in the growing batch");
     rig.drain();
     // An entry of another generation takes the place of one that was read.
     rig.entry(0, &[40; 500]).unwrap();

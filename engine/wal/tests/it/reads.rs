@@ -91,7 +91,7 @@ fn a_cut_that_races_a_read_wins() {
         rig.tick();
     }
     let run = rig.reads.remove(&all).unwrap().unwrap();
-    assert_eq!(run.last, Index(5), "what was cut is not given");
+    assert_eq!(run.last, Index(5), "what was truncated is not given");
     rig.check_run(0, &run);
     match rig.reads.remove(&gone).unwrap() {
         Err(ReadError::NotHere { first, .. }) => assert_eq!(first, Index(8)),

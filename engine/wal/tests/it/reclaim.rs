@@ -246,7 +246,7 @@ fn has_room(rig: &mut Rig) -> bool {
 fn what_goes_when_there_is_no_room_for_a_batch() {
     let (mut named_first, mut nowhere, mut stuck) = (0, 0, 0);
     for (hard_states, busy) in (20..90).flat_map(|hard_states| [(hard_states, false), (hard_states, true)]) {
-        let what = format!("{hard_states} promises, busy {busy}");
+        let what = format!("{hard_states} hard states, busy {busy}");
         for damaged in [true, false] {
             let mut rig = filled_up(hard_states);
             if !until_one_goes(&mut rig, Duration::from_secs(2), busy) {

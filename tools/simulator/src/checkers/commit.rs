@@ -420,7 +420,7 @@ impl Commits {
         let committed = self.get(partition, index).is_some_and(|e| e.generation == generation);
         ensure(8, !committed, || {
             format!(
-                "node {node} partition {partition}: cut committed entry {index} of generation {generation}"
+                "node {node} partition {partition}: truncated committed entry {index} of generation {generation}"
             )
         })
     }

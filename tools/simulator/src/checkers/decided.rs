@@ -85,7 +85,7 @@ impl Decided {
                 there || (low.min(seen.lost.index.0)..=seen.lost.index.0).any(|i| denied(Index(i))),
                 || {
                     format!(
-                        "node {node} partition {partition}: the candidate of generation {generation} cut {:?}, which no blocking set of voters has denied under a promise of that generation",
+                        "node {node} partition {partition}: the candidate of generation {generation} truncated {:?}, which no blocking set of voters has denied under a promise of that generation",
                         seen.lost
                     )
                 },

@@ -520,13 +520,13 @@ mod tests {
     #[test]
     fn entries_follow_each_other_and_their_promise() {
         let mut log = Log::new();
-        assert_eq!(number(log.write(vec![entry(1, 1, 0)])), 2, "no promise");
+        assert_eq!(number(log.write(vec![entry(1, 1, 0)])), 2, "no hard state");
         let mut log = Log::new();
         log.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0), entry(2, 1, 1)]).unwrap();
         assert_eq!((log.disk.log(0).last(), log.disk.log(0).hard_state), (2, (1, 2)));
         assert_eq!(number(log.write(vec![entry(4, 1, 1)])), 3, "a gap");
         assert_eq!(number(log.write(vec![entry(3, 1, 9)])), 3, "another one before it");
-        assert_eq!(number(log.write(vec![record(kind::HARD_STATE, 0, 0, 0)])), 2, "a promise going back");
+        assert_eq!(number(log.write(vec![record(kind::HARD_STATE, 0, 0, 0)])), 2, "a hard state going back");
         assert_eq!(number(log.write(vec![record(kind::HARD_STATE, 3, 1, 0)])), 1, "a second vote");
     }
 

@@ -196,7 +196,7 @@ impl DurableLog {
             kind::HARD_STATE => {
                 ensure(2, record.generation >= self.hard_state.0, || {
                     format!(
-                        "node {node} partition {}: promise of generation {} behind one of {}",
+                        "node {node} partition {}: hard state of generation {} behind one of {}",
                         record.partition, record.generation, self.hard_state.0
                     )
                 })?;
@@ -241,7 +241,7 @@ impl DurableLog {
                 })?;
                 ensure(2, record.generation <= self.hard_state.0, || {
                     format!(
-                        "node {node} partition {}: entry {} of generation {} before its promise (R10); promised is {}",
+                        "node {node} partition {}: entry {} of generation {} before its hard state (R10); promised is {}",
                         record.partition, record.index, record.generation, self.hard_state.0
                     )
                 })?;

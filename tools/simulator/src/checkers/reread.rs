@@ -62,7 +62,7 @@ pub(crate) fn compare(
         let newest = hard_states.get(&partition).copied().unwrap_or(log.hard_state);
         ensure(2, newest == log.hard_state, || {
             format!(
-                "node {id} partition {partition}: the last promise of its files is {newest:?}, {:?} became durable",
+                "node {id} partition {partition}: the last hard state of its files is {newest:?}, {:?} became durable",
                 log.hard_state
             )
         })?;

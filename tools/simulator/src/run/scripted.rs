@@ -308,7 +308,7 @@ fn a_committed_tail_waits_for_whoever_has_it() {
     let whole = |stage: &Stage| stage.replica(old).log().damaged_entries() == 0;
     assert!(stage.until(20 * timeout, whole), "{:?}", stage.said);
     assert_eq!(stage.replica(old).log().generation_at(lost.index), Some(lost.generation));
-    assert_eq!(stage.run.checkers.decided().0, 0, "nothing was cut");
+    assert_eq!(stage.run.checkers.decided().0, 0, "nothing was truncated");
     stage.heal(&[(with, without)]);
     stage.end();
 }

@@ -328,7 +328,7 @@ impl std::fmt::Display for RepairStep {
             }
             RepairStep::RemoveFile { file, why } => write!(f, "remove {file}: {why}"),
             RepairStep::TruncateTail { text, .. } => {
-                write!(f, "cut the tail, as the next start would: {text}")
+                write!(f, "truncate the tail, as the next start would: {text}")
             }
         }
     }

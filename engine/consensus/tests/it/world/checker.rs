@@ -88,7 +88,7 @@ impl Checker {
     /// Records that a replica was replaced or removed. Its log is gone, and its hard state stays.
     pub fn reset(&mut self, id: u64, disk: &Disk) {
         let seen = self.seen.get_mut(&id).unwrap();
-        assert!(disk.hard_state == seen.durable_hard_state, "invariant 2: node {id} forgets its promise");
+        assert!(disk.hard_state == seen.durable_hard_state, "invariant 2: node {id} forgets its hard state");
         *seen = Seen { durable_hard_state: seen.durable_hard_state, led: seen.led, ..Seen::default() };
     }
 
@@ -167,7 +167,7 @@ impl Checker {
         seen.counted.truncate(same);
         for entry in &disk.durable[same..] {
             let p = entry.meta.position;
-            assert!(p.generation <= is.0, "R10: node {id} holds {p:?} under promise {is:?}");
+            assert!(p.generation <= is.0, "R10: node {id} holds {p:?} under hard state {is:?}");
             seen.counted.push(p);
             if !disk.is_damaged(p.index) {
                 self.durable_on.entry((p.index, p.generation)).or_default().insert(member);
@@ -211,10 +211,16 @@ impl Checker {
     pub fn truncate(&mut self, id: u64, keep: Position, disk: &Disk, event: &str) {
         self.truncations += 1;
         let mark = self.seen[&id].high_water;
-        assert!(keep.index >= mark, "invariant 8, {event}: node {id} cuts to {keep:?}, its mark is {mark}");
+        assert!(
+            keep.index >= mark,
+            "invariant 8, {event}: node {id} truncates to {keep:?}, its mark is {mark}"
+        );
         for entry in &disk.log()[usize::try_from(keep.index.0).unwrap()..] {
             let committed = self.committed.get(&entry.meta.position.index).map(|(e, _)| e);
-            assert!(committed != Some(entry), "invariant 8, {event}: node {id} cuts committed {entry:?}");
+            assert!(
+                committed != Some(entry),
+                "invariant 8, {event}: node {id} truncates committed {entry:?}"
+            );
         }
     }
 

@@ -123,7 +123,11 @@ fn apply(log: &mut Vec<Stored>, op: &DiskOp) {
         }
         DiskOp::Truncate(keep) => {
             log.truncate(usize::try_from(keep.index.0).unwrap());
-            assert_eq!(log.last().map_or(Position::ZERO, |e| e.meta.position), *keep, "a cut names its end");
+            assert_eq!(
+                log.last().map_or(Position::ZERO, |e| e.meta.position),
+                *keep,
+                "a truncation names its end"
+            );
         }
         DiskOp::HardState(..)
         | DiskOp::HighWater(_)

@@ -122,10 +122,10 @@ fn foretold(
                 assert_eq!(end.last, part.last(), "invariant 23: the end of partition {partition}");
                 let hard_state = (end.generation.0, end.vote.map_or(0, |v| v.0));
                 // A single voter adopts suspect hard state from beyond the end.
-                assert!(hard_state <= part.hard_state, "invariant 23: promise of partition {partition}");
+                assert!(hard_state <= part.hard_state, "invariant 23: hard state of partition {partition}");
                 assert!(
                     hard_state == part.hard_state || said.suspect_tail(),
-                    "invariant 23: promise of partition {partition}"
+                    "invariant 23: hard state of partition {partition}"
                 );
             }
             let unsaid = told

@@ -28,7 +28,7 @@ impl Replay for Told {
     }
     fn truncate(&mut self, partition: PartitionId, keep: Position) {
         let part = self.state.entry(partition.0).or_default();
-        assert_eq!(part.position(keep.index.0), keep, "a cut keeps an entry");
+        assert_eq!(part.position(keep.index.0), keep, "a truncation keeps an entry");
         part.entries.truncate(keep.index.0 as usize);
         self.lost.retain(|at, _| at.0 != partition.0 || at.1 <= keep.index.0);
     }
