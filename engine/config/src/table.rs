@@ -353,7 +353,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Switch(field!(replication.lease_reads)),
         default: Default::Given("off"),
-        effect: "With \"on\", leaders answer reads at level lease from their own state, without asking the other nodes first. That relies on replication.clock_drift: if clocks run wrong by more, such a read can miss records. Each node that has this on pledges to its leaders not to elect others for up to 200 ms, so a fail-over can take that much longer. A leader has leases while a majority of the replicas pledge, so the value may differ between nodes, for example while it is changed. With \"off\", level lease is the same as linearizable.",
+        effect: "With \"on\", leaders answer reads at level lease from their own state, without asking the other nodes first. That relies on replication.clock_drift: if clocks run wrong by more, such a read can miss records. Each node that has this on promises its leaders not to elect others for up to 200 ms, so a fail-over can take that much longer. A leader has leases while a majority of the replicas promise that, so the value may differ between nodes, for example while it is changed. With \"off\", level lease is the same as linearizable.",
         later: None,
     },
     Key {

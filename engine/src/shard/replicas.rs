@@ -325,11 +325,11 @@ impl Replicas {
             cx.liveness.keep_readers(readers);
         }
         while let Some((peer, heard)) = cx.liveness.take_silent(now) {
-            tracing::info!(%peer, "no beat has come for an election time-out");
+            tracing::info!(%peer, "no shard heartbeat has come for an election time-out");
             self.visit_shared(peer, |p| p.unquiesce(peer.node, heard));
         }
         while let Some(peer) = cx.liveness.take_unanswered(now) {
-            tracing::info!(%peer, "beats were not answered for an election time-out");
+            tracing::info!(%peer, "shard heartbeats were not answered for an election time-out");
             self.visit_shared(peer, |p| p.shard_heartbeats_unanswered(peer.node));
         }
         came.clear();

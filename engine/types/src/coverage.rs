@@ -42,7 +42,7 @@ macro_rules! branches {
 branches! {
     JointElection: "election: won in a joint configuration",
     ElectedWithoutVote: "election: won by a replica that is losing its vote",
-    CampaignAwaitsLeasePromise: "election: put off by a pledge",
+    CampaignAwaitsLeasePromise: "election: put off by a lease promise",
     QuorumUnheard: "leader: steps down without a quorum",
     StalledTransfer: "leader: hands over from a stalled disk",
     TransferAborted: "transfer: aborted",

@@ -277,7 +277,7 @@ mod tests {
         let mut lanes = Lanes::new(64 << 20, 2);
         assert!(lanes.push(heartbeat(1)));
         lanes.push_shard_heartbeat(shard_heartbeat(1));
-        assert!(lanes.push(heartbeat(2)), "beats take nobody's room");
+        assert!(lanes.push(heartbeat(2)), "shard heartbeats take nobody's room");
         lanes.push_shard_heartbeat(shard_heartbeat(2));
         let frames = kinds(&lanes.take(true, [0; 2]));
         assert_eq!(

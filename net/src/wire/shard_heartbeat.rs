@@ -26,7 +26,7 @@ pub fn shard_heartbeat_fields(durable: [u64; 2], heartbeat: &ShardHeartbeat) -> 
 pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat) -> Vec<u8> {
     assert!(
         heartbeat.ended.len() <= ENDED_MAX && heartbeat.marks.len() <= MARKS_MAX,
-        "whoever makes a beat bounds it"
+        "whoever makes a shard heartbeat bounds it"
     );
     let bytes = FIXED_BYTES + ENDED_BYTES * heartbeat.ended.len() + MARK_BYTES * heartbeat.marks.len();
     let mut meta = Vec::with_capacity(bytes);
@@ -59,7 +59,7 @@ pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<Shard
     let lease_promise = Duration::from_micros(r.u64()?);
     let ends = usize::try_from(r.u64()?).unwrap_or(usize::MAX);
     if ends > ENDED_MAX {
-        return Err(WireError::Field("leaderships of a beat"));
+        return Err(WireError::Field("leaderships of a shard heartbeat"));
     }
     let mut ended = Vec::with_capacity(ends.min(meta.len() / ENDED_BYTES));
     for _ in 0..ends {
@@ -70,7 +70,7 @@ pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<Shard
         marks.push((PartitionId(r.u64()?), Generation(r.u64()?), Index(r.u64()?)));
     }
     if marks.len() > MARKS_MAX {
-        return Err(WireError::Field("marks of a beat"));
+        return Err(WireError::Field("marks of a shard heartbeat"));
     }
     Ok(ShardHeartbeat { opening, number, answers, wall, disk, ended, marks, lease_promise })
 }

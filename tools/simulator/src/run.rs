@@ -254,7 +254,10 @@ impl Run {
         faults.insert("core: operations on keys".to_owned(), self.checkers.keys.operations() as u64);
         faults.insert("core: versions that watches covered".to_owned(), self.checkers.watches.covered);
         faults.insert("transfers: a voter is asked to stand".to_owned(), self.checkers.transfers());
-        faults.insert("beats: a follower hears its leader by them".to_owned(), self.checkers.slept());
+        faults.insert(
+            "shard heartbeats: a follower hears its leader by them".to_owned(),
+            self.checkers.slept(),
+        );
         faults.insert("late answers to a leader".to_owned(), self.cluster.late_answers());
         faults.insert("calm: a disk stalls".to_owned(), self.stalls_outlived);
         let refusals = [

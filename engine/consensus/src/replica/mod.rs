@@ -166,8 +166,11 @@ impl Replica {
     /// If the configuration or the log is not valid. The caller must have checked both ([`Restored::check`]).
     pub fn new(config: Config, restored: Restored, clock: Clock) -> Replica {
         assert!(restored.check().is_ok(), "a replica is not made from a log that contradicts itself");
-        assert!(!config.heartbeat.is_zero(), "a leader must beat");
-        assert!(config.heartbeat < config.election_timeout, "a follower must hear beats before it gives up");
+        assert!(!config.heartbeat.is_zero(), "a leader must send heartbeats");
+        assert!(
+            config.heartbeat < config.election_timeout,
+            "a follower must hear heartbeats before it gives up"
+        );
         assert!(config.in_flight_messages_max > 0 && config.in_flight_bytes_max > 0, "something must go out");
 
         let Restored { mut log, generation, vote, added, removed, ticket, .. } = restored;

@@ -50,7 +50,7 @@ fn beats_are_sent_once_an_interval_and_answered_at_once() {
     assert_eq!(
         liveness.hear(clock(17), PEER, &heartbeat(3, 6, 99)),
         Changes::default(),
-        "an answer to no beat of this shard"
+        "an answer to no heartbeat of this shard"
     );
     assert_eq!(
         liveness.answered(PEER.node, PartitionId(0)).map(|answered| answered.answered),
@@ -141,7 +141,7 @@ fn reads_share_the_beat_that_follows_the_answer() {
     assert_eq!(
         (liveness.next_number(), send(&mut liveness, 12)),
         (3, vec![]),
-        "the answer to beat 2 is awaited"
+        "the answer to heartbeat 2 is awaited"
     );
     liveness.want(PartitionId(1));
     liveness.hear(clock(12), PEER, &heartbeat(3, 0, 2));
@@ -150,7 +150,7 @@ fn reads_share_the_beat_that_follows_the_answer() {
     liveness.want(PartitionId(0));
     let due = clock(12).now.after(Duration::from_micros(1250));
     assert_eq!(liveness.deadline(), Some(due));
-    assert_eq!(send(&mut liveness, 14)[0].number, 4, "the answer to beat 3 may be lost");
+    assert_eq!(send(&mut liveness, 14)[0].number, 4, "the answer to heartbeat 3 may be lost");
 }
 
 #[test]
