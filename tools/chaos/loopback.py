@@ -12,7 +12,7 @@ def free_addresses(count):
 
 
 class Cluster:
-    """`shards`: those of each founder. `address`: that of shard 0 of each node. As a context, it runs."""
+    """`shards`: those of each initial member. `address`: that of shard 0 of each node. As a context, it runs."""
 
     def __init__(self, name, partitions=1, extra='', shards=(1, 1, 1), replication=3):
         self.root = os.environ.get('CHAOS_DIR', '/tmp/tidelog-chaos') + f'/{name}-{os.getpid()}'

@@ -75,7 +75,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Flag(field!(node.create)),
         default: Default::Given("false"),
-        effect: "Whether a start creates the data directory if it is missing or empty. Otherwise the node refuses such a directory, unless it joins a running cluster. Set the key for the first start only, or use `tidelog init`. If it stays set and no node finds its volume, the nodes form a second, empty cluster of the same name.",
+        effect: "Whether a start creates the data directory if it is missing or empty. Otherwise the node refuses such a directory, unless it joins a running cluster. Set the key for the first start only, or use `tidelog init`. If it stays set and no node finds its volume, the nodes bootstrap a second, empty cluster of the same name.",
         later: None,
     },
     Key {
@@ -131,7 +131,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Cluster,
         kind: Kind::Name(field!(cluster.name)),
         default: Default::Required,
-        effect: "Name of the cluster, for people. Nodes of a cluster with another name are refused. The real identity of a cluster is a random number, drawn when it is formed.",
+        effect: "Name of the cluster, for people. Nodes of a cluster with another name are refused. The real identity of a cluster is a random number, drawn when it is bootstrapped.",
         later: None,
     },
     Key {
@@ -139,7 +139,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Cluster,
         kind: Kind::InitialMembers(field!(cluster.nodes)),
         default: Default::Required,
-        effect: "The founding nodes and their addresses, with IP addresses or host names. The cluster is formed once, when all of them are connected. Afterwards the addresses are only seeds: each node states its own (node.advertise), and one seed that can be reached is enough. A node that joins later need not be listed. Shard s of a node listens on the port of its address + s, or on its own entry of addresses.",
+        effect: "The initial members and their addresses, with IP addresses or host names. The cluster is bootstrapped once, when all of them are connected. Afterwards the addresses are only seeds: each node states its own (node.advertise), and one seed that can be reached is enough. A node that joins later need not be listed. Shard s of a node listens on the port of its address + s, or on its own entry of addresses.",
         later: None,
     },
     Key {

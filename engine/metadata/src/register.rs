@@ -212,7 +212,10 @@ pub(crate) mod tests {
         assert!(admit(&mut map, stated(2, 1, 1), 9), "given again, it changes nothing");
         assert!(!admit(&mut map, stated(5, 1, 1), 9), "its sender did not know of directory 2");
         assert!(!admit(&mut map, stated(9, 1, 1), 2), "a replaced directory never comes back");
-        assert!(!admit(&mut map, Stated { joined: false, ..stated(1, 1, 1) }, 2), "nor does a founder's");
+        assert!(
+            !admit(&mut map, Stated { joined: false, ..stated(1, 1, 1) }, 2),
+            "nor does an initial member's"
+        );
         assert_eq!(map.directory(NODE), Some(Incarnation(2)));
         let is_replaced = |incarnation| map.register().is_replaced(NODE, Incarnation(incarnation), true);
         assert_eq!([9, 2, 5].map(is_replaced), [true, false, false]);

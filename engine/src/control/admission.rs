@@ -19,7 +19,7 @@ use tidelog_metadata::{Command, Map};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
 /// The reason why a cluster without replication refuses changes of members.
-pub(crate) const SINGLE_VOTERS: &str = "the cluster was formed with [cluster] replication = 1, and its logs are kept for single voters: their members cannot change";
+pub(crate) const SINGLE_VOTERS: &str = "the cluster was bootstrapped with [cluster] replication = 1, and its logs are kept for single voters: their members cannot change";
 
 /// How long the answer of a node is used before it is asked again. A node that is emptied meanwhile has
 /// another directory.
@@ -194,7 +194,7 @@ impl Admission {
         }
         if !nodes.book.has_room_for(node) {
             return Err(never(format!(
-                "{JOINED_NODES_MAX} nodes of the cluster have joined it after its formation, and this version admits no more"
+                "{JOINED_NODES_MAX} nodes of the cluster have joined it after its bootstrap, and this version admits no more"
             )));
         }
         Ok(Stated { node, incarnation, joined: true, statement })

@@ -136,7 +136,7 @@ pub enum HelloRefused {
     },
     /// The node should join a cluster, but waits for a bootstrap.
     #[error(
-        "node {node} was started without --join, so it waits until a new cluster is formed. Stop it, empty its data directory, start it with `tidelog serve --join`, and give the command again"
+        "node {node} was started without --join, so it waits until a new cluster is bootstrapped. Stop it, empty its data directory, start it with `tidelog serve --join`, and give the command again"
     )]
     WithoutJoin {
         /// The refused node.

@@ -281,7 +281,7 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
                 }
                 Some(_) => "This cannot be changed later: correct the configuration",
                 None => {
-                    "The node was never part of a formed cluster, so the directory holds no records: correct the configuration, or remove the directory if the configuration is right"
+                    "The node was never part of a bootstrapped cluster, so the directory holds no records: correct the configuration, or remove the directory if the configuration is right"
                 }
             };
             return refuse(
@@ -300,7 +300,7 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
             return refuse(
                 options,
                 format!(
-                    "its cluster was formed by the nodes {members:?}, but the configuration lists {configured:?}: correct [cluster] nodes"
+                    "its cluster was bootstrapped by the nodes {members:?}, but the configuration lists {configured:?}: correct [cluster] nodes"
                 ),
             );
         }

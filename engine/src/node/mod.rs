@@ -357,8 +357,11 @@ impl Node {
         bootstrapped: Bootstrapped,
         level: u32,
     ) -> Result<(), Error> {
-        let what =
-            if self.record.identity.joined { "the cluster has admitted this node" } else { "cluster formed" };
+        let what = if self.record.identity.joined {
+            "the cluster has admitted this node"
+        } else {
+            "cluster bootstrapped"
+        };
         tracing::info!(cluster = format!("{:016x}", bootstrapped.cluster.get()), initial_members = ?bootstrapped.members.iter().map(|m| m.node.get()).collect::<Vec<_>>(), "{what}");
         self.record.identity.bootstrapped = Some(bootstrapped.clone());
         self.record.identity.feature_level = level.max(feature_level::FIRST);
@@ -425,16 +428,19 @@ impl Node {
             ));
         }
         if !self.refusals.is_empty() {
-            return Some(format!("the cluster is not formed yet; {}", refused()));
+            return Some(format!("the cluster is not bootstrapped yet; {}", refused()));
         }
         let missing: Vec<String> = (self.options.nodes.iter())
             .filter(|(node, _)| *node != self.options.node && !self.hellos.contains_key(node))
             .map(|(node, _)| node.to_string())
             .collect();
         Some(match missing.is_empty() {
-            true => "the cluster is not formed yet: the founder with the lowest id forms it".to_owned(),
+            true => {
+                "the cluster is not bootstrapped yet: the initial member with the lowest id bootstraps it"
+                    .to_owned()
+            }
             false => format!(
-                "the cluster is not formed yet: all nodes in [cluster] nodes must run and be connected at the same time. Not connected: {}",
+                "the cluster is not bootstrapped yet: all nodes in [cluster] nodes must run and be connected at the same time. Not connected: {}",
                 missing.join(", ")
             ),
         })

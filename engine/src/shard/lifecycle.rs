@@ -103,7 +103,7 @@ impl Shard {
         identity: &Identity,
     ) -> Result<Option<OpenedWal>, Error> {
         let bootstrapped =
-            identity.bootstrapped.clone().expect("the WAL is opened once the cluster is formed");
+            identity.bootstrapped.clone().expect("the WAL is opened once the cluster is bootstrapped");
         let initial_placement = InitialPlacement::new(&self.options, &bootstrapped)
             .map_err(|e| Error::Config { why: format!("[cluster] replication: {e}") })?;
         // A joined node holds none of a partition's initial replicas, even if it has the id of an initial member.

@@ -186,7 +186,7 @@ impl Shard {
             }
             (None, _) => (
                 UnavailableReason::NotBootstrapped,
-                "the cluster is not formed yet: all nodes in [cluster] nodes must run and be connected at the same time",
+                "the cluster is not bootstrapped yet: all nodes in [cluster] nodes must run and be connected at the same time",
             ),
         };
         RequestError::unavailable(reason, why)

@@ -111,7 +111,8 @@ fn an_empty_directory_is_created_only_by_order() {
         start(&world, options()).unwrap();
         start(&world, plain()).expect("it is there now");
     }
-    start(&World::new(1), Options { joins: true, ..plain() }).expect("a node that joins forms no cluster");
+    start(&World::new(1), Options { joins: true, ..plain() })
+        .expect("a node that joins bootstraps no cluster");
 }
 
 #[test]

@@ -97,8 +97,8 @@ const BLOWS: [(Blow, &str); 26] = [
     (Blow::WipeDirectory, "driver: directory wiped"),
     (Blow::LoseSegment, "driver: segment lost"),
     (Blow::CutSegment, "driver: segment cut short"),
-    (Blow::CrashInBootstrap, "driver: crash in formation"),
-    (Blow::WipeInitialMember, "driver: founder wiped"),
+    (Blow::CrashInBootstrap, "driver: crash in bootstrap"),
+    (Blow::WipeInitialMember, "driver: initial member wiped"),
     (Blow::RollBackDisk, "driver: disk rolled back"),
 ];
 

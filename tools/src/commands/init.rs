@@ -10,7 +10,7 @@ pub(crate) const EXAMPLES: &str = "Example:
   tidelog init --config node.toml
 
 Run it once on each node of a new cluster, and then `tidelog serve`. `serve` refuses an empty directory, so that nodes \
-whose volumes are not mounted do not form a second cluster. A node that joins a running cluster needs no `init`.";
+whose volumes are not mounted do not bootstrap a second cluster. A node that joins a running cluster needs no `init`.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

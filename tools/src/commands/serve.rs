@@ -23,7 +23,7 @@ The data directory must exist: `tidelog init` creates it. With --dev, --join or 
 With --join, a new or an emptied node joins a running cluster. It waits until `tidelog member add` or `tidelog member replace` \
 admits it. Later starts need no --join. With it, a node finds a cluster whose addresses have all changed: one node that answers is enough.
 
-Prints one JSON line on stdout when the node serves its log. While it waits, because the cluster is not formed or the \
+Prints one JSON line on stdout when the node serves its log. While it waits, because the cluster is not bootstrapped or the \
 other nodes refuse it, it prints a line for each reason: {\"event\":\"waiting\",\"why\":...}. Logs go to stderr.";
 
 #[derive(Debug, clap::Args)]

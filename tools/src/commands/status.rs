@@ -303,7 +303,7 @@ fn print(out: &mut Printer, line: &Line) -> std::io::Result<()> {
             line.error.as_deref().unwrap_or("no answer")
         ));
     }
-    let cluster = if s.cluster.is_empty() { "not formed yet" } else { &s.cluster };
+    let cluster = if s.cluster.is_empty() { "not bootstrapped yet" } else { &s.cluster };
     out.line(format!(
         "node {} at {}: version {}, up {:.1} s, cluster {cluster}, connected to {:?}",
         s.node,

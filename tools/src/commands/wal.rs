@@ -161,7 +161,7 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
             ))
             .advise("restore the directory, or replace the node"),
             Some(Ok(_)) => {
-                Failure::failed(format!("{dir} has no WAL yet: the WAL is created when the cluster is formed"))
+                Failure::failed(format!("{dir} has no WAL yet: the WAL is created when the cluster is bootstrapped"))
             }
         });
     }

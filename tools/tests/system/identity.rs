@@ -261,8 +261,8 @@ fn a_directory_that_was_wiped_before_formation() {
     let mut cluster = Cluster::prepare(&Shape::default());
     cluster.begin(1);
     cluster.begin(2);
-    cluster.node(1).wait_waiting(&["not formed yet", "Not connected: 3"]);
-    cluster.node(2).wait_waiting(&["not formed yet"]);
+    cluster.node(1).wait_waiting(&["not bootstrapped yet", "Not connected: 3"]);
+    cluster.node(2).wait_waiting(&["not bootstrapped yet"]);
     cluster.take(2).kill();
     std::fs::remove_dir_all(&cluster.place(2).data).expect("it is removed");
     cluster.node(1).wait_waiting(&["Not connected: 2, 3"]);

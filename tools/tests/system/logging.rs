@@ -89,7 +89,7 @@ fn a_node_does_not_depend_on_its_stdout() {
         let mut child = command.stdout(stdout).spawn().expect("the program starts");
         let waiting =
             wait_for("the node to wait", || cluster.status(1)?["waiting"].as_str().map(str::to_owned));
-        assert!(waiting.contains("not formed yet"), "{waiting}");
+        assert!(waiting.contains("not bootstrapped yet"), "{waiting}");
         assert_eq!(child.try_wait().expect("a child"), None, "it runs");
         nix::sys::signal::kill(
             nix::unistd::Pid::from_raw(child.id() as i32),

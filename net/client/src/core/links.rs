@@ -171,7 +171,7 @@ impl ClientCore {
     /// Handles a request that was held back because the node had no cluster at its hello. The node may have joined
     /// another cluster since, which only the hello of a new connection can show.
     pub(super) fn greet_again(&mut self, io: &mut dyn Io, link: Key, request: Key) {
-        const WHY: &str = "the cluster is not formed yet, or the node waits to join it: all nodes in [cluster] nodes must run and be connected at the same time";
+        const WHY: &str = "the cluster is not bootstrapped yet, or the node waits to join it: all nodes in [cluster] nodes must run and be connected at the same time";
         let (Some(found), Some(asked)) = (self.links.get(link), self.requests.get(request)) else { return };
         if found.in_flight == 0 {
             return self.lost(io, link, WHY);

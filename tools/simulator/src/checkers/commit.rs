@@ -311,7 +311,7 @@ impl Commits {
             return broken(
                 6,
                 format!(
-                    "{}: entry {index} of generation {generation} was not durable at a majority of {members:?} (none: as formed): {found:?}",
+                    "{}: entry {index} of generation {generation} was not durable at a majority of {members:?} (none: the initial ones): {found:?}",
                     here()
                 ),
             );

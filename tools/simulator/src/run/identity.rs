@@ -200,7 +200,7 @@ impl Run {
             .and_then(|page| Identity::decode(&page).ok())
             .is_some_and(|found| found.bootstrapped.is_some());
         ensure(9, durable, || {
-            format!("node {id} runs replicas, and its disk may forget that the cluster was formed")
+            format!("node {id} runs replicas, and its disk may forget that the cluster was bootstrapped")
         })
     }
 

@@ -171,7 +171,7 @@ impl Control {
 impl std::fmt::Display for Control {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Control::Replica { added_by_index: 0, .. } => write!(f, "replica of the partition's formation"),
+            Control::Replica { added_by_index: 0, .. } => write!(f, "initial replica of the partition"),
             Control::Replica { added_by_index, added_by_generation } => {
                 write!(f, "replica added by entry {added_by_index} of generation {added_by_generation}")
             }

@@ -107,7 +107,7 @@ impl Checker {
         while all.len() > 1 && all[all.len() - 2].0 > committed {
             all.pop();
         }
-        all.pop().expect("there is one of formation").1
+        all.pop().expect("there is an initial one").1
     }
 
     /// Checks that a new configuration's majorities intersect those of its predecessor, and that the predecessor is

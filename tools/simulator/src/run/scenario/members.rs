@@ -219,7 +219,7 @@ fn a_fourth_node_joins_and_a_founder_leaves() {
             empty(s, 1);
             assert!(s.admit(1, true).unwrap_err().to_string().contains("node 1 is no member of the cluster"));
             s.admit(1, false).unwrap();
-            s.until(PATIENCE, "the founder has the core again", || has_replica(s, 1, CORE));
+            s.until(PATIENCE, "the initial member has the core again", || has_replica(s, 1, CORE));
         },
     );
 }
@@ -379,7 +379,7 @@ fn a_cluster_moves_to_nodes_that_joined_later() {
                 s.wait(early.core().move_replica(P0, NodeId(from), NodeId(to))).unwrap();
                 s.rest();
             }
-            s.until(PATIENCE, "no founder has the partition", || {
+            s.until(PATIENCE, "no initial member has the partition", || {
                 (1..=3).all(|node| !has_replica(s, node, P0))
             });
             s.wait(early.read(P0, Index(1), Level::Local, Target::Leader)).unwrap();

@@ -287,7 +287,7 @@ fn the_other_survivor_keeps_its_log() {
         apply(s, [3, 4, 5]).unwrap();
         assert_eq!(voters(s, P0), [1, 2]);
         let added = s.run.borrow().cluster.replica(other, P0).map(|replica| replica.member().added.index);
-        assert_eq!(added, Some(Index::ZERO), "it is the replica that the partition was formed with");
+        assert_eq!(added, Some(Index::ZERO), "it is the replica that the partition was bootstrapped with");
         for node in [1, 2] {
             s.kill(node);
             s.start(node);
