@@ -337,7 +337,7 @@ static KEYS: &[Key] = &[
                 config.replication.stall_timeout = config.replication.election_timeout.saturating_mul(2);
             },
         },
-        effect: "A disk counts as stalled when the oldest record that waits for it is older than this, even if the disk reports no error. A node with a stalled disk does not help to elect a leader and does not stand for election. It hands over its own leaderships where the disks of a majority of the other replicas are steady. Should be longer than any write takes on a healthy disk.",
+        effect: "A disk counts as stalled when the oldest record that waits for it is older than this, even if the disk reports no error. A node with a stalled disk does not help to elect a leader and does not stand for election. It transfers its own leaderships where the disks of a majority of the other replicas are steady. Should be longer than any write takes on a healthy disk.",
         later: None,
     },
     Key {
@@ -345,7 +345,7 @@ static KEYS: &[Key] = &[
         scope: Scope::Node,
         kind: Kind::Time { field: field!(replication.balance_after), min: ms(0), max: YEARS },
         default: Default::Given("1min"),
-        effect: "When no partition has changed its leader for this time, nodes hand leaderships over, until each voter leads about as many partitions as the others. Clients repeat appends to such a partition for some milliseconds. 0ms: leaderships stay where elections put them.",
+        effect: "When no partition has changed its leader for this time, nodes transfer leaderships, until each voter leads about as many partitions as the others. Clients repeat appends to such a partition for some milliseconds. 0ms: leaderships stay where elections put them.",
         later: None,
     },
     Key {

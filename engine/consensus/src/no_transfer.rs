@@ -12,7 +12,7 @@ pub enum NoTransfer {
         hint: Option<NodeId>,
     },
     /// Another transfer is under way.
-    #[error("it is being handed over to node {to}: wait for the end of that, at most two election time-outs")]
+    #[error("it is being transferred to node {to}: wait for the end of that, at most two election time-outs")]
     Running {
         /// Its target.
         to: NodeId,

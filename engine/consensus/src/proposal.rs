@@ -46,7 +46,7 @@ pub enum Refused {
     #[error("busy: too many requests wait")]
     Busy,
     /// A leadership transfer is in progress. The new leader will accept appends shortly.
-    #[error("busy: the leadership is being handed over")]
+    #[error("busy: the leadership is being transferred")]
     Transferring,
     /// The session is not known to this log, or has expired: open another. Definite once
     /// [`crate::Replica::confirm`] says so.

@@ -133,7 +133,7 @@ pub enum RequestError {
         high_water: Index,
     },
     /// Leadership was not transferred as requested.
-    #[error("the leadership was not handed over: {why}")]
+    #[error("the leadership was not transferred: {why}")]
     NotTransferred {
         /// The reason for programs.
         reason: TransferReason,

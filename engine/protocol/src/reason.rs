@@ -18,7 +18,7 @@ impl core::fmt::Display for BusyReason {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.write_str(match self {
             BusyReason::Load => "too much is in flight",
-            BusyReason::Transferring => "the leadership is being handed over",
+            BusyReason::Transferring => "the leadership is being transferred",
             BusyReason::DiskFull => "the disk is full",
             BusyReason::NotGranted => {
                 "the consistent core has not granted the token, as far as this node knows"

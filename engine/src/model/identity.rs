@@ -333,7 +333,7 @@ fn excluded(page: &[u8; PAGE_BYTES]) -> Result<Option<Excluded>, IdentityError> 
         })),
         EXCLUDED_REPLACED => Ok(Some(Excluded::Replaced)),
         EXCLUDED_OLDER => Ok(Some(Excluded::Older { by: NodeId(u64_at(page, 104)) })),
-        _ => Err(IdentityError::Field("bar")),
+        _ => Err(IdentityError::Field("exclusion")),
     }
 }
 

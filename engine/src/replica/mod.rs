@@ -285,7 +285,7 @@ impl PartitionReplica {
         if let Some(to) = self.replica.stall_transfer_target()
             && before != Some(to)
         {
-            tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is handed over to that node");
+            tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is transferred to that node");
         }
         self.settle(cx, Source::None);
         self.look_after_transfer(cx);

@@ -809,7 +809,7 @@ impl PartitionReplica {
         if before.is_none() {
             self.forget_transfer(cx, TransferReason::Changing, "another transfer has begun");
             let (partition, generation) = (self.id, self.replica.generation());
-            tracing::info!(%partition, %to, "the leadership is being handed over");
+            tracing::info!(%partition, %to, "the leadership is being transferred");
             // Two stages of the transfer, and an election if the target fails.
             let until = cx.clock.now.after(self.replica.election_timeout() * 5);
             self.transfer = Some(Box::new(Transfer::new(to, generation, until)));
@@ -833,7 +833,7 @@ impl PartitionReplica {
 
     /// Handles an aborted transfer. This replica remains the leader.
     pub(super) fn transfer_aborted(&mut self, cx: &mut Context<'_>, why: NoTransfer) {
-        tracing::warn!(partition = %self.id, %why, "the leadership was not handed over; this node leads on");
+        tracing::warn!(partition = %self.id, %why, "the leadership was not transferred; this node leads on");
         self.forget_transfer(cx, reason(&why), &why.to_string());
     }
 
@@ -843,7 +843,7 @@ impl PartitionReplica {
         let (leader, generation) = (self.replica.leader(), self.replica.generation());
         let Some(outcome) = transfer.outcome(leader, generation, cx.clock.now) else { return };
         if let Ok(Reply::Transferred { leader, .. }) = &outcome {
-            tracing::info!(partition = %self.id, %leader, %generation, "the leadership is handed over");
+            tracing::info!(partition = %self.id, %leader, %generation, "the leadership is transferred");
         }
         self.end_transfer(cx, || outcome.clone());
     }

@@ -306,7 +306,7 @@ impl Shard {
             tracing::warn!(%why, "no space: nothing is acknowledged until the WAL is open again");
             self.space.back_off(self.clock.now);
         } else {
-            tracing::error!(%why, "the shard is fenced: nothing is acknowledged until its WAL is open again");
+            tracing::error!(%why, "the shard has failed: nothing is acknowledged until its WAL is open again");
         }
         let is_fatal = self.disk.failed(self.clock.now, lacks_space);
         self.abandon(io, UnavailableReason::Opening, "the shard is being recovered");

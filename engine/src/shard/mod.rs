@@ -646,7 +646,7 @@ impl Shard {
             Some(DiskChange::Stalled { oldest }) => {
                 tracing::warn!(
                     oldest_ms = oldest.as_millis() as u64,
-                    "the disk has stalled: it reports no error, and does not complete the oldest write. Partitions that this node leads are handed over to nodes with healthy disks"
+                    "the disk has stalled: it reports no error, and does not complete the oldest write. Partitions that this node leads are transferred to nodes with healthy disks"
                 );
                 events.publish(crate::Event::DiskStalled { oldest });
             }

@@ -83,7 +83,7 @@ impl Stop {
             (Stop::Transferring { left: Some(late), .. }, _) => {
                 tracing::warn!(
                     partitions = late.len(),
-                    "stopping: some leaderships were not handed over in time"
+                    "stopping: some leaderships were not transferred in time"
                 );
             }
             (Stop::Transferring { .. }, _) => {}

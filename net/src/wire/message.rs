@@ -266,7 +266,7 @@ fn raft_message((code, granted, generation, words): Fields) -> Result<(Message, 
             let by_transfer = match c {
                 0 => false,
                 1 => true,
-                _ => return Err(WireError::Field("hand-over of a vote request")),
+                _ => return Err(WireError::Field("transfer flag of a vote request")),
             };
             (Message::Asserting(Asserting::Vote { generation, last, by_transfer }), d | e)
         }

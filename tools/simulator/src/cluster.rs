@@ -631,7 +631,7 @@ impl Cluster {
             ));
             for p in process.status() {
                 out.push(format!(
-                    "  partition {}: {} of {:?} in generation {}, mark {}, applied {:?}, durable {}, last {}, low-water {}, snapshot {}, damaged {} from {:?}, unknown {:?}, needs_snapshot {:?}, lost {:?}, contradicted {}, barred {:?}, peers {:?}",
+                    "  partition {}: {} of {:?} in generation {}, mark {}, applied {:?}, durable {}, last {}, low-water {}, snapshot {}, damaged {} from {:?}, unknown {:?}, needs_snapshot {:?}, lost {:?}, contradicted {}, excluded {:?}, peers {:?}",
                     p.partition,
                     p.role,
                     p.leader,

@@ -20,7 +20,7 @@ const TRANSFER_EXAMPLES: &str = "Examples:
   tidelog leader transfer --all --to 2 --cluster 127.0.0.1:7101 --output json
   tidelog leader transfer --partition 0 --cluster 127.0.0.1:7101
 
-Without --to, the leader chooses the voter that is best placed. A leader that cannot hand over yet is asked again until --timeout:
+Without --to, the leader chooses the voter that is best placed. A leader that cannot transfer its leadership yet is asked again until --timeout:
 it may just have been elected, or the target may be catching up. Writers are told to try again for some milliseconds, at most for an
 election time-out; then the old leader leads on. Repeat the command if it was interrupted: a transfer that is under way goes on.
 Exit code 1 if a leadership is not where it was asked to be; the message says why.";
@@ -192,8 +192,8 @@ fn plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failu
         let to = args.to.map_or("the voter that is best placed".to_owned(), |to| format!("node {to}"));
         let text = match leader {
             Some(leader) if args.to == Some(leader) => format!("node {leader} leads already"),
-            Some(leader) => format!("node {leader} leads, and would hand over to {to}"),
-            None => "no leader is known: nothing can be handed over".to_owned(),
+            Some(leader) => format!("node {leader} leads, and would transfer the leadership to {to}"),
+            None => "no leader is known: nothing can be transferred".to_owned(),
         };
         match args.output.output {
             Output::Json => out.object(&Line {

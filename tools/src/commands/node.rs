@@ -39,7 +39,7 @@ const DRAIN_EXAMPLES: &str = "Examples:
   tidelog node drain 2 --dry-run --cluster 127.0.0.1:7101
   tidelog node drain 2 --keep-replicas --cluster 127.0.0.1:7101
 
-The node hands over every partition that another voter can lead, and its replicas move to other nodes as far as there are enough.
+The node transfers the leadership of every partition that another voter can lead, and its replicas move to other nodes as far as there are enough.
 So does its vote in the consistent core. `tidelog node undrain` ends this. With --keep-replicas, for a short maintenance, the node only stops leading; a restart ends that,
 too. Exit code 1 if the node still leads something after --timeout, or holds something that another node could take. It stays \
 drained then, and goes on. The last node that is not drained cannot be drained.";

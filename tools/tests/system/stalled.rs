@@ -46,7 +46,7 @@ fn a_leader_whose_disk_hangs() {
     let stalls = number(cluster.status(leader), "stalls");
     let at = &disks[usize::try_from(leader - 1).expect("a small number")].at;
     let frozen = Frozen::new(at).expect(NEEDS_ROOT);
-    cluster.node(leader).wait_logged(&["the disk has stalled", "the leadership is handed over to that node"]);
+    cluster.node(leader).wait_logged(&["the disk has stalled", "the leadership is transferred to that node"]);
     let others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();
     let next = cluster.wait_leader_among(0, &others);
     load.wait_acked(1000);

@@ -95,7 +95,7 @@ pub enum ChangeRefused {
         index: Index,
     },
     /// A leadership transfer is in progress. Ask again.
-    #[error("the leadership is being handed over: ask again")]
+    #[error("the leadership is being transferred: ask again")]
     Transferring,
     /// The current configuration is not the one that the request expects.
     #[error("the configuration is {current}, not {expected}: look at it, and name it")]

@@ -129,7 +129,7 @@ fn a_fault_at_every_operation_of_a_snapshot() {
     }
     assert!(
         refused > 50 && harmless >= FAULTS.len() && failed > 5,
-        "{refused} refused, {harmless} harmless, {failed} fenced"
+        "{refused} refused, {harmless} harmless, {failed} failed"
     );
 }
 

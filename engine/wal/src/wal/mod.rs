@@ -522,7 +522,7 @@ impl Wal {
         if error.error.kind == IoErrorKind::NoSpace {
             tracing::warn!(%error, "no space for a batch: what of it is on the disk is not known, so the WAL is opened again");
         } else {
-            tracing::error!(%error, "the log is fenced");
+            tracing::error!(%error, "the WAL has failed");
         }
         self.core.failed = true;
         self.core.writes.clear();

@@ -331,7 +331,7 @@ fn lives(seed: u64, options: Options, partitions: u64, payload_max: u64, faults:
         }
         if rig.failed.is_some() && rig.alive() {
             // Reopened in the same process, once nothing is in flight any more.
-            assert!(rig.entry(0, b"late").is_err(), "a fenced WAL takes nothing");
+            assert!(rig.entry(0, b"late").is_err(), "a failed WAL takes nothing");
             rig.close();
             if random.coin() && rig.alive() {
                 rig.world.calm();

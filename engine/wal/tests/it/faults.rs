@@ -55,7 +55,7 @@ fn a_fault_at_every_operation() {
                 let text = error.to_string();
                 assert!(text.contains(DIR), "`{text}` names a file");
                 assert!(rig.entry(0, b"late").is_err());
-                assert_eq!(rig.wal().deadline(), None, "a fenced WAL asks for nothing");
+                assert_eq!(rig.wal().deadline(), None, "a failed WAL asks for nothing");
             }
             if rig.wal.is_some() {
                 rig.close();
@@ -70,7 +70,7 @@ fn a_fault_at_every_operation() {
             assert!(rig.check_all());
         }
     }
-    assert!(failed > 20 && refused > 20, "{failed} fenced, {refused} refused");
+    assert!(failed > 20 && refused > 20, "{failed} failed, {refused} refused");
 }
 
 #[test]

@@ -375,7 +375,7 @@ impl RecoveryPlan {
                 } else {
                     format!("the nodes {} do not answer either, and may have newer replicas", names(&others))
                 };
-                let advice = "start them, and give the command again; or name them with --lost, too. A barred node counts as lost";
+                let advice = "start them, and give the command again; or name them with --lost, too. An excluded node counts as lost";
                 return Err(RecoveryError::new(why, advice));
             }
         }

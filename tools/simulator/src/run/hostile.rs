@@ -53,7 +53,7 @@ impl Outlived {
             ("liar: channels", self.told.channels),
             ("liar: partitions that went on", self.again),
             ("liar: partitions that it divided", self.split),
-            ("liar: nodes that it barred", self.excluded),
+            ("liar: nodes that it excluded", self.excluded),
             ("liar: nodes restarted", self.restarts),
             ("liar: replaced by an empty disk", self.empty),
             ("liar: committed entries compared", self.compared),
@@ -132,7 +132,9 @@ impl Run {
             let lifted = tidelog::internal::adoption::adopt(&mut io, Path::new("/data/node"), true, true);
             drop(io);
             self.world.kill(id);
-            ensure(20, lifted.is_ok(), || format!("node {id} was barred by a member that lies: {lifted:?}"))?;
+            ensure(20, lifted.is_ok(), || {
+                format!("node {id} was excluded by a member that lies: {lifted:?}")
+            })?;
             self.boot(id)?;
         }
         if self.random.coin() {

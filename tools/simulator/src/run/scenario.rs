@@ -324,7 +324,7 @@ impl Scenario {
                         reason: Behind | Changing | Overtaken | Unsteady,
                         ..
                     })) => operator.sleep(ms(50)).await,
-                    other => panic!("partition {partition} is not handed over to node {node}: {other:?}"),
+                    other => panic!("partition {partition} is not transferred to node {node}: {other:?}"),
                 }
             }
         });

@@ -550,7 +550,7 @@ impl Rig {
                     self.acked = self.acked.max(act + 1);
                 }
                 WalEvent::Failed { error } => {
-                    assert!(self.failed.is_none(), "fenced once");
+                    assert!(self.failed.is_none(), "failed once");
                     self.failed = Some(error);
                 }
                 WalEvent::Full => self.full = true,

@@ -17,7 +17,7 @@ fn entries_that_their_leader_cannot_apply_are_acknowledged_without_a_result() {
     });
     let (mut stage, leader, before) = found.expect("in one of these clusters the others commit more");
     assert!(before.results > 0);
-    assert!(stage.until(30_000, |stage| !stage.replica(leader).is_leader()), "it hands over");
+    assert!(stage.until(30_000, |stage| !stage.replica(leader).is_leader()), "it transfers its leadership");
     stage.run_for(50);
     let after = stage.run.checkers.history.outcomes;
     assert!(after.without_result > before.without_result, "{before:?}, {after:?}");
