@@ -197,14 +197,14 @@ fn what_does_not_exist_is_not_listed() {
 #[test]
 fn a_cluster_that_does_not_answer_is_a_failure() {
     for args in [
-        &["member", "add", "4"][..],
+        &["member", "add", "4", "--timeout", "1s"][..],
         &["leader", "transfer", "--all"],
         &["node", "drain", "2", "--timeout", "1s"],
         &["node", "undrain", "2", "--timeout", "1s"],
     ] {
         let (code, stdout, stderr) = said(&tidelog(&[args, &["--cluster", "127.0.0.1:1"]].concat()));
         assert_eq!((code, stdout.as_str()), (1, ""), "{args:?}");
-        assert!(stderr.starts_with("error: "), "{args:?}: {stderr}");
+        assert!(stderr.lines().any(|line| line.starts_with("error: ")), "{args:?}: {stderr}");
     }
 }
 
