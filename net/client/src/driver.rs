@@ -41,7 +41,8 @@ impl Host {
             Host::System => (tidelog_io::random(), tidelog_io::random()),
             Host::Driven(driven) => (driven.random, driven.names.fetch_add(1, Ordering::Relaxed)),
         };
-        format!("{high:016x}{low:016x}")
+        // Without the letter, all digits could be decimal, and the core refuses a number as a name.
+        format!("h{high:016x}{low:016x}")
     }
 }
 
@@ -96,5 +97,17 @@ impl Driver {
         self.keeper.take_news(&mut self.said, &mut Context::from_waker(Waker::noop()));
         let keep_after = self.keeper.turn(&self.client.consistent_core(), &mut self.said);
         self.worker.deadline().into_iter().chain(keep_after.map(|time| now.after(time))).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: one in 1,800 random holders of `tidelog lease grant` was refused.
+    #[test]
+    fn a_random_name_is_never_a_number() {
+        let driven = Driven { now: AtomicU64::new(0), random: 0x1234, names: AtomicU64::new(0) };
+        assert_eq!(tidelog_metadata::check_name(&Host::Driven(Arc::new(driven)).random_name()), Ok(()));
     }
 }

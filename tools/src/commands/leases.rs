@@ -256,7 +256,8 @@ fn failed(error: ClientError) -> Failure {
 
 fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
     let core = consistent_core(&args.cluster)?;
-    let holder = args.holder.clone().unwrap_or_else(|| format!("{:016x}", tidelog_io::random()));
+    // Without the letter, all digits could be decimal, and the core refuses a number as a name.
+    let holder = args.holder.clone().unwrap_or_else(|| format!("h{:016x}", tidelog_io::random()));
     if args.wait {
         interrupted::on_reader_gone(|| Exit::Failed)?;
     }

@@ -209,7 +209,7 @@ fn leases_are_kept_until_nobody_answers() {
         let (core, time) = (s.client().core(), secs(4));
         let lease = |name: &str| s.wait(core.lease(name, time)).unwrap();
         let leases: Vec<_> = (0..20).map(|number| lease(&format!("r{number}")).unwrap()).collect();
-        assert_eq!(lease("r7").unwrap_err().holder.len(), 32, "the holder has a random name");
+        assert_eq!(lease("r7").unwrap_err().holder.len(), 33, "the holder has a random name");
         let all_held = || leases.iter().all(|lease| !lease.left().is_zero());
         s.throughout(time / 2, "the leases are held", all_held);
         s.kill(s.leader(CORE));
