@@ -4,7 +4,7 @@
 
 use crate::cluster::{Cluster, Shape};
 use crate::history::{judge, judge_all, read_local};
-use crate::rig::{NEEDS_ROOT, done};
+use crate::rig::{NEEDS_ROOT, done, mount};
 use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ impl Disk {
         let file = std::fs::File::create(&image).map_err(|e| e.to_string())?;
         file.set_len(bytes).map_err(|e| e.to_string())?;
         done(Command::new("mkfs.ext4").arg("-q").arg(&image))?;
-        done(Command::new("mount").args(["-o", "loop"]).args([&image, &at]))?;
+        mount(&image, &at)?;
         Ok(Disk { at, _dir: dir })
     }
 

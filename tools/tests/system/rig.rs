@@ -125,8 +125,19 @@ fn make(system: FileSystem, image: &Path) -> Result<(), String> {
     done(Command::new(program).args(args).arg(image))
 }
 
-fn mount(image: &Path, at: &Path) -> Result<(), String> {
-    done(Command::new("mount").args(["-o", "loop"]).args([image, at]))
+/// Mounts an image on a new loop device. `mount -o loop` would first search the existing devices for the image, while
+/// other tests kill and detach theirs.
+pub(crate) fn mount(image: &Path, at: &Path) -> Result<(), String> {
+    let attached = Command::new("losetup").args(["--find", "--show"]).arg(image).output();
+    let attached = attached.map_err(|e| format!("losetup: {e}"))?;
+    if !attached.status.success() {
+        return Err(String::from_utf8_lossy(&attached.stderr).into_owned());
+    }
+    let device = String::from_utf8_lossy(&attached.stdout).trim().to_owned();
+    let mounted = done(Command::new("mount").arg(&device).arg(at));
+    // A device that is in use is detached when its file system is unmounted.
+    done(Command::new("losetup").args(["--detach", &device]))?;
+    mounted
 }
 
 /// Runs a command. On failure, returns its stderr as the error.
