@@ -487,6 +487,10 @@ impl Run {
         // Data that became durable during a crash belongs to the previous process.
         self.checkers.read_disk(id)?;
         self.draw_statement(id);
+        if !self.calm {
+            // An opening is simulated in one piece, so no alarm could end a crawl. It took an hour in seed 425389447.
+            self.world.slow_disk(id, 1);
+        }
         let crash = if self.calm { None } else { self.schedule.crash_in_opening(&mut self.random) };
         let end = self.start_process(id, crash);
         self.check(id)?;
