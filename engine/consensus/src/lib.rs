@@ -7,7 +7,7 @@
 //!
 //! # Start reading here
 //! `replica/mod.rs` has the state of a replica and takes every input; `effects.rs` has every output,
-//! `message.rs` the messages. Then:
+//! `message.rs` the messages, and `replica/observation.rs` the facts that the shard reports. Then:
 //!
 //! - `replica/` has the rules, a file for each part of the protocol: `election`, `leader`, `admission`, `follower`,
 //!   `shard_heartbeats`, `transfer`, `reconfigure`, `catch_up`, `retention`, `repair` and `lost_quorum`. Its other files each have
@@ -131,8 +131,8 @@ pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
 pub use proposal::{Admitted, Proposal, Refused};
 pub use replica::{
-    AnsweredHeartbeat, Common, Environment, GENERATIONS_LEFT_OUT, LEASE_PROMISE_MAX, Marks, NoRecovery, Peer,
-    READS_MAX, Replica, Retention, Role, Status,
+    AnsweredHeartbeat, Common, Environment, GENERATIONS_LEFT_OUT, LEASE_PROMISE_MAX, Marks, NoRecovery,
+    Observation, Peer, READS_MAX, Replica, Retention, Role, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;

@@ -73,7 +73,9 @@ use stall::Stall;
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{Common, DamagedRange, LogOpKind, Message, Replica, SnapshotMeta, Trouble};
+use tidelog_consensus::{
+    Common, DamagedRange, LogOpKind, Message, Observation, Replica, SnapshotMeta, Trouble,
+};
 use tidelog_io::Processor;
 use tidelog_metadata::Core;
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -172,11 +174,6 @@ impl PartitionReplica {
     /// Ends the replica and clears the leadership that the handles see.
     pub(crate) fn end(self) {
         self.marks.show_leadership(None);
-    }
-
-    /// Excludes the replica, because its node is excluded.
-    pub(crate) fn exclude(&mut self) {
-        self.replica.exclude();
     }
 
     /// Returns the state machine, for reuse when the shard reopens its WAL.
@@ -280,9 +277,9 @@ impl PartitionReplica {
         self.replica.environment_mut().disk = cx.disk;
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
         self.note_machine();
-        let before = self.replica.stall_transfer_target();
+        let before = self.replica.status().stall_transfer_target;
         self.replica.tick(cx.clock, &mut cx.scratch.effects);
-        if let Some(to) = self.replica.stall_transfer_target()
+        if let Some(to) = self.replica.status().stall_transfer_target
             && before != Some(to)
         {
             tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is transferred to that node");
@@ -310,13 +307,9 @@ impl PartitionReplica {
         others.into_iter().flatten().fold(self.replica.deadline(), Monotonic::min)
     }
 
-    pub(crate) fn paused(&mut self, clock: Clock) {
-        self.replica.paused(clock);
-    }
-
-    /// See [`Replica::postpone_campaign`].
-    pub(crate) fn postpone_campaign(&mut self, now: Monotonic, wait: Duration) {
-        self.replica.postpone_campaign(now, wait);
+    /// See [`Replica::observe`]. Changes of a channel go through `peer_up` and `peer_down`.
+    pub(crate) fn observe(&mut self, now: Monotonic, observation: Observation<'_>) {
+        self.replica.observe(now, observation);
     }
 
     /// Carries out the effects of a step of the protocol. `source` has the bytes of the entries that it writes.

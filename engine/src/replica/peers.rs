@@ -17,7 +17,8 @@ use crate::services::{Liveness, ReadFor};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use tidelog_consensus::{
-    Append, Asserting, Base, DamagedRange, Entries, Free, Member, Message, Outgoing, Reconfiguration, Repair,
+    Append, Asserting, Base, DamagedRange, Entries, Free, Member, Message, Observation, Outgoing,
+    Reconfiguration, Repair,
 };
 use tidelog_metadata::{Command, Map};
 use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX};
@@ -33,17 +34,12 @@ const RESERVED_ENTRIES_MAX: usize = 64;
 impl PartitionReplica {
     pub(crate) fn peer_up(&mut self, clock: Clock, node: NodeId) {
         self.replicator.forget(node);
-        self.replica.peer_up(clock, node);
+        self.replica.observe(clock.now, Observation::ChannelUp(node));
     }
 
     pub(crate) fn peer_down(&mut self, clock: Clock, node: NodeId) {
         self.replicator.forget(node);
-        self.replica.peer_down(clock, node);
-    }
-
-    /// See [`tidelog_consensus::Replica::process_ended`].
-    pub(crate) fn process_ended(&mut self, clock: Clock, node: NodeId, within: core::time::Duration) {
-        self.replica.process_ended(clock, node, within);
+        self.replica.observe(clock.now, Observation::ChannelDown(node));
     }
 
     // --- receiving ------------------------------------------------------------------------------------------
@@ -304,11 +300,11 @@ impl PartitionReplica {
                         vec![]
                     }
                 };
-                let Some(to) = self.replica.member_of(peer) else { break };
+                let Some(to) = self.replica.configuration().member(peer) else { break };
                 if !self.send(cx, to, PeerBody::Raft(Message::Free(Free::Append(append))), records) {
                     // The message was dropped. The replica must not wait for the answer, and restarts with a probe.
-                    self.replica.peer_down(cx.clock, peer);
-                    self.replica.peer_up(cx.clock, peer);
+                    self.replica.observe(cx.clock.now, Observation::ChannelDown(peer));
+                    self.replica.observe(cx.clock.now, Observation::ChannelUp(peer));
                     break;
                 }
             }
@@ -330,7 +326,7 @@ impl PartitionReplica {
     /// Forwards a command of this node to the leader. It may be lost, so the sender watches the state and sends it
     /// again.
     pub(crate) fn pass_command(&self, cx: &mut Context<'_>, command: Bytes) {
-        let leader = self.replica.leader().and_then(|leader| self.replica.member_of(leader));
+        let leader = self.replica.leader().and_then(|leader| self.replica.configuration().member(leader));
         if let Some(leader) = leader.filter(|leader| leader.node != self.replica.member().node) {
             self.send(cx, leader, PeerBody::Command, vec![command]);
         }
@@ -429,7 +425,7 @@ impl PartitionReplica {
                 tracing::debug!(partition = %self.id, %from, %first, damaged, "a peer cannot give a damaged entry back");
                 self.repairer.note_lacked(&self.replica, from.node, first);
                 let before = self.replica.log().damaged_entries();
-                if !damaged && self.replica.is_deciding() && promised < self.replica.generation() {
+                if !damaged && self.replica.status().deciding && promised < self.replica.generation() {
                     // The peer's hard state is still being written, so its denial will count in a moment.
                     self.repairer.ask_again_soon(cx.clock.now);
                 }
@@ -445,7 +441,7 @@ impl PartitionReplica {
                     );
                     self.repairer.end_fetch(cx.reads, cx.clock.now, true);
                 } else if self.repairer.asked().is_some_and(|asked| asked.first == first)
-                    && !self.replica.is_deciding()
+                    && !self.replica.status().deciding
                 {
                     self.repairer.end_fetch(cx.reads, cx.clock.now, false);
                 }
@@ -490,7 +486,7 @@ impl PartitionReplica {
         let Some((from, last)) = self.replica.can_give_of(first, last, generation) else {
             self.repairer.note_request(to.node, None, cx.clock.now);
             let damaged = !self.replica.log().denies(Position::new(first, generation));
-            let promised = self.replica.generation_promised();
+            let promised = self.replica.status().durable_generation;
             self.say(cx, to, Repair::Missing { generation, first, damaged, promised }, Vec::new());
             return;
         };
@@ -528,7 +524,9 @@ impl PartitionReplica {
             return;
         }
         let taken = self.replica.take_base(cx.clock, peer, bytes_max(cx));
-        let (Some((message, base)), Some(to)) = (taken, self.replica.member_of(peer)) else { return };
+        let (Some((message, base)), Some(to)) = (taken, self.replica.configuration().member(peer)) else {
+            return;
+        };
         match &base {
             Some(base) => tracing::info!(
                 partition = %self.id, %peer, first = %base.start().index.next(),
@@ -538,8 +536,8 @@ impl PartitionReplica {
         }
         let records = base.iter().map(|base| self.record_of(cx, base)).collect();
         if !self.send(cx, to, PeerBody::Raft(Message::Free(message)), records) {
-            self.replica.peer_down(cx.clock, peer);
-            self.replica.peer_up(cx.clock, peer);
+            self.replica.observe(cx.clock.now, Observation::ChannelDown(peer));
+            self.replica.observe(cx.clock.now, Observation::ChannelUp(peer));
         }
     }
 
@@ -611,8 +609,10 @@ impl PartitionReplica {
         for at in 0..self.replica.peers().len() {
             let Some(&node) = self.replica.peers().get(at) else { break };
             match liveness.answered(node, self.id) {
-                Some(answered) => self.replica.shard_heartbeat_answered(node, answered),
-                None if !liveness.is_connected(node, self.id) => self.replica.note_away(clock, node),
+                Some(answered) => self.replica.observe(clock.now, Observation::Answered(node, answered)),
+                None if !liveness.is_connected(node, self.id) => {
+                    self.replica.observe(clock.now, Observation::NoChannel(node))
+                }
                 None => {}
             }
         }
@@ -624,7 +624,7 @@ impl PartitionReplica {
         if let Some(leader) = self.replica.leader()
             && let Some(until) = liveness.lease_promised_until(leader)
         {
-            self.replica.promise_lease(clock.now, leader, until);
+            self.replica.observe(clock.now, Observation::LeasePromised(leader, until));
         }
     }
 
@@ -635,7 +635,7 @@ impl PartitionReplica {
             && !self.replica.is_leader()
             && liveness.quiesces(leader, self.id)
         {
-            self.replica.quiesce(now);
+            self.replica.observe(now, Observation::LeaderAlive);
         }
     }
 
@@ -644,7 +644,7 @@ impl PartitionReplica {
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
         self.replica.read_by_shard_heartbeats(cx.clock, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
-        self.replica.awaits_proof()
+        self.replica.status().awaits_proof
     }
 
     /// Tells the leader, or the followers, that the role which this replica had after its last step has ended.
@@ -685,27 +685,9 @@ impl PartitionReplica {
         self.settle(cx, Source::None);
     }
 
-    /// See [`tidelog_consensus::Replica::greet_at`].
-    pub(crate) fn greet_at(&mut self, at: Monotonic) {
-        self.replica.greet_at(at);
-    }
-
-    /// See [`tidelog_consensus::Replica::unquiesce`].
-    pub(crate) fn unquiesce(&mut self, node: NodeId, heard: Monotonic) {
-        self.replica.unquiesce(node, heard);
-    }
-
-    /// See [`tidelog_consensus::Replica::shard_heartbeats_unanswered`].
-    pub(crate) fn shard_heartbeats_unanswered(&mut self, node: NodeId) {
-        self.replica.shard_heartbeats_unanswered(node);
-    }
-
     /// Handles a peer's notice that it no longer leads or follows this replica. `None` applies to every generation.
     pub(crate) fn bond_ended(&mut self, cx: &mut Context<'_>, node: NodeId, generation: Option<Generation>) {
-        match generation {
-            Some(generation) if self.replica.unfollowed(node, generation) => {}
-            _ => self.replica.leadership_ended(cx.clock, node, generation, &mut cx.scratch.effects),
-        }
+        self.replica.role_ended(cx.clock, node, generation, &mut cx.scratch.effects);
         self.settle(cx, Source::None);
     }
 

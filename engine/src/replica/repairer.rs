@@ -162,7 +162,7 @@ impl Repairer {
         if damaged == 0 || replica.is_alone() {
             return None;
         }
-        let deciding = replica.is_deciding();
+        let deciding = replica.status().deciding;
         if deciding && self.decided_in < replica.generation() {
             // An answer to a request from before the election decides nothing.
             self.decided_in = replica.generation();
@@ -203,11 +203,11 @@ impl Repairer {
     /// There can be more helpers than peers, because a node that left and came back has two replicas. With fewer
     /// requests than helpers, every round for a range could go to the same ones.
     fn next_wanted(&mut self, replica: &Replica, deciding: bool) -> Option<DamagedRange> {
-        let first = replica.repair_wanted()?;
+        let first = replica.repair_wanted(Index(1))?;
         if deciding {
             return Some(first);
         }
-        let from = |at| replica.repair_wanted_from(at).unwrap_or(first);
+        let from = |at| replica.repair_wanted(at).unwrap_or(first);
         let mut range = from(self.at);
         let over = range.first == self.at && self.in_vain >= replica.helpers().len();
         if over {
@@ -244,7 +244,7 @@ impl Repairer {
     /// Records that a peer cannot supply the entry at `first`, if that is the first damaged one. Later damage is asked
     /// for again when it becomes the first.
     pub(super) fn note_lacked(&mut self, replica: &Replica, by: NodeId, first: Index) {
-        if replica.repair_wanted().is_none_or(|lost| lost.first != first) {
+        if replica.repair_wanted(Index(1)).is_none_or(|lost| lost.first != first) {
             return;
         }
         if self.denied.0 != first {
@@ -257,7 +257,7 @@ impl Repairer {
     /// unrecoverable, unless a reply with it is in flight.
     pub(super) fn hopeless(&self, replica: &Replica) -> Option<DamagedRange> {
         let (first, by) = &self.denied;
-        let lost = replica.repair_wanted()?;
+        let lost = replica.repair_wanted(Index(1))?;
         (lost.first == *first && replica.peers().iter().all(|peer| by.contains(peer))).then_some(lost)
     }
 

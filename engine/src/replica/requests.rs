@@ -319,8 +319,10 @@ impl PartitionReplica {
     fn read(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
         match wanted.level {
             Level::Local => self.reflect(cx, wanted, Index::ZERO),
-            Level::Stale(most) => match self.replica.staleness(cx.clock) {
-                Some(staleness) if staleness <= most => self.reflect(cx, wanted, self.marks().high_water),
+            Level::Stale(most) => match self.replica.fresh_since(cx.clock) {
+                Some(fresh) if cx.clock.now.since(fresh) <= most => {
+                    self.reflect(cx, wanted, self.marks().high_water)
+                }
                 _ => self.read_round(cx, wanted),
             },
             Level::Session(token) => {
@@ -802,7 +804,7 @@ impl PartitionReplica {
         cx: &mut Context<'_>,
         to: Option<NodeId>,
     ) -> Result<(), NoTransfer> {
-        let before = self.replica.transferring_to();
+        let before = self.replica.status().transferring_to;
         self.replica.environment_mut().disk = cx.disk;
         self.hear_shard_heartbeats(cx.liveness, cx.clock);
         let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
@@ -811,7 +813,7 @@ impl PartitionReplica {
             let (partition, generation) = (self.id, self.replica.generation());
             tracing::info!(%partition, %to, "the leadership is being transferred");
             // Two stages of the transfer, and an election if the target fails.
-            let until = cx.clock.now.after(self.replica.election_timeout() * 5);
+            let until = cx.clock.now.after(self.replica.status().election_timeout * 5);
             self.transfer = Some(Box::new(Transfer::new(to, generation, until)));
         }
         self.settle(cx, Source::None);
@@ -823,7 +825,7 @@ impl PartitionReplica {
         if self.replica.is_leader() && self.applier.wants_transfer(cx.clock.now) {
             let own = self.replica.member().node;
             let steady = |voter| self.replica.heir(cx.clock, &|node| node == voter);
-            let voters = self.replica.voters().iter().copied().filter_map(steady);
+            let voters = self.replica.configuration().voters().iter().copied().filter_map(steady);
             if let Some(to) = voters.min_by_key(|node| (*node < own, *node)) {
                 // A refused transfer is tried again.
                 _ = self.begin_transfer(cx, Some(to));

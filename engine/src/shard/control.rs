@@ -207,7 +207,7 @@ impl ReplicaView for PartitionReplica {
     }
 
     fn is_transferring(&self) -> bool {
-        self.replica().transferring_to().is_some()
+        self.replica().status().transferring_to.is_some()
     }
 
     fn successor(&self, clock: Clock, wanted: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {

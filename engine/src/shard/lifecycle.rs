@@ -13,7 +13,7 @@ use crate::snapshot::format::Header;
 use crate::snapshot::{Snapshots, files};
 use std::path::Path;
 use std::sync::Arc;
-use tidelog_consensus::Replica;
+use tidelog_consensus::{Observation, Replica};
 use tidelog_io::{Completion, Foreground, Io, IoClass, IoErrorKind, Wait};
 use tidelog_types::{Incarnation, PartitionId, Position};
 use tidelog_wal::{OpenError, Wal, WalError, WalEvent};
@@ -200,7 +200,7 @@ impl Shard {
             let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
             let header = Header { partition: id, covered: restored.snapshot(), cluster };
             let mut replica = Replica::new(config, restored, clock);
-            replica.keep_earlier_lease_promises(clock.now);
+            replica.observe(clock.now, Observation::EarlierLeasePromises);
             let mut machine = self.machines.take_or_make(&self.options, &initial_placement, id);
             let mut fg = Foreground::new(io);
             open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica, machine.as_mut())?;
@@ -214,7 +214,7 @@ impl Shard {
                 .map_or(String::new(), |report| crate::shard::recovery::place(report, id));
             partition.damage_at_opening(clock, &place);
             if excluded {
-                partition.exclude();
+                partition.observe(clock.now, Observation::Excluded);
             }
             replicas.partitions.insert(id, partition);
         }
@@ -262,7 +262,7 @@ impl Shard {
         let Some(voters) = open.initial_placement.voters(id) else { return };
         let config = crate::shard::recovery::replica_config(&self.options, id, voters, io.random());
         let mut replica = Replica::new(config, restored, self.clock);
-        replica.keep_earlier_lease_promises(self.clock.now);
+        replica.observe(self.clock.now, Observation::EarlierLeasePromises);
         let machine = self.machines.make(&self.options, &open.initial_placement, id);
         let marks = self.marks.get(&id).cloned().unwrap_or_default();
         marks.note_cluster(open.cluster);

@@ -86,7 +86,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use steady_clock::SteadyClock;
-use tidelog_consensus::{Health, Replica};
+use tidelog_consensus::{Health, Observation, Replica};
 use tidelog_io::{Completion, Io, IoClass, IoTag, Op, Output, Wait};
 use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ReplicatedMs, ShardId};
@@ -629,7 +629,7 @@ impl Shard {
             if let Some(open) = self.state.open_mut() {
                 open.liveness.paused(self.clock.now);
                 for partition in open.replicas.partitions.iter_mut() {
-                    partition.paused(self.clock);
+                    partition.observe(self.clock.now, Observation::Paused);
                 }
                 open.replicas.touch_all();
             }
@@ -758,7 +758,7 @@ impl Shard {
         // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
         // exclusion durable.
         self.transport.excluded(io);
-        open.replicas.partitions.iter_mut().for_each(PartitionReplica::exclude);
+        open.replicas.partitions.iter_mut().for_each(|p| p.observe(self.clock.now, Observation::Excluded));
         open.replicas.touch_all();
         shard_events.push(ShardEvent::Excluded(excluded));
     }

@@ -20,7 +20,7 @@ use crate::services::{Liveness, ReadFor};
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use tidelog_consensus::{DamagedRange, Free, Message, Restored, Role};
+use tidelog_consensus::{DamagedRange, Free, Message, Observation, Restored, Role};
 use tidelog_metadata::Map;
 use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId, Position, Ticket};
@@ -285,14 +285,14 @@ impl Replicas {
             let changes = cx.liveness.hear(cx.clock, *from, heartbeat);
             if changes.over {
                 self.visit_shared(*from, |p| {
-                    p.shard_heartbeats_unanswered(from.node);
+                    p.observe(now, Observation::Unanswered(from.node));
                     p.bond_ended(cx, from.node, None);
                 });
             }
             if changes.answers {
                 let Replicas { partitions, ticks, .. } = &mut *self;
                 for p in partitions.iter_mut().filter(|p| from.holds(p.id())) {
-                    p.shard_heartbeats_unanswered(from.node);
+                    p.observe(now, Observation::Unanswered(from.node));
                     ticks.want(p.id(), p.deadline());
                 }
             }
@@ -326,11 +326,11 @@ impl Replicas {
         }
         while let Some((peer, heard)) = cx.liveness.take_silent(now) {
             tracing::info!(%peer, "no shard heartbeat has come for an election time-out");
-            self.visit_shared(peer, |p| p.unquiesce(peer.node, heard));
+            self.visit_shared(peer, |p| p.observe(now, Observation::Silent(peer.node, heard)));
         }
         while let Some(peer) = cx.liveness.take_unanswered(now) {
             tracing::info!(%peer, "shard heartbeats were not answered for an election time-out");
-            self.visit_shared(peer, |p| p.shard_heartbeats_unanswered(peer.node));
+            self.visit_shared(peer, |p| p.observe(now, Observation::Unanswered(peer.node)));
         }
         came.clear();
         self.heartbeats = came;
@@ -367,10 +367,10 @@ impl Replicas {
         for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
             let was_quiet = p.replica().is_quiet();
             p.note_lease_promise(liveness, clock);
-            p.unquiesce(peer.node, clock.now);
+            p.observe(clock.now, Observation::Silent(peer.node, clock.now));
             p.peer_up(clock, peer.node);
             if was_quiet {
-                p.greet_at(clock.now.after((GREET_EVERY * quiet).min(longest)));
+                p.observe(clock.now, Observation::HeartbeatsCrowded((GREET_EVERY * quiet).min(longest)));
                 ticks.want(p.id(), p.deadline());
                 quiet += 1;
             } else {
@@ -390,7 +390,7 @@ impl Replicas {
         self.messages.retain(|(from, message)| !lost(*from, message.partition));
         self.heartbeats.retain(|(from, _)| *from != peer);
         self.shared_with(peer).for_each(|p| {
-            heard.into_iter().for_each(|heard| p.unquiesce(peer.node, heard));
+            heard.into_iter().for_each(|heard| p.observe(clock.now, Observation::Silent(peer.node, heard)));
             p.peer_down(clock, peer.node);
         });
         self.touch_all();
@@ -401,7 +401,8 @@ impl Replicas {
         let partitions = u32::try_from(self.partitions.iter().count()).unwrap_or(u32::MAX);
         let spread = CAMPAIGN_SPREAD.saturating_mul(partitions);
         let within = (election_timeout / 10).max(spread).min(election_timeout);
-        self.shared_with(peer).for_each(|p| p.process_ended(clock, peer.node, within));
+        self.shared_with(peer)
+            .for_each(|p| p.observe(clock.now, Observation::ProcessEnded(peer.node, within)));
         self.touch_all();
     }
 
@@ -634,7 +635,7 @@ impl Replicas {
                 } else {
                     postponed += 1;
                     let groups = u32::try_from(postponed / CAMPAIGNS_MAX).unwrap_or(u32::MAX);
-                    p.postpone_campaign(now, CAMPAIGNS_EVERY * (groups + 1));
+                    p.observe(now, Observation::CampaignsCrowded(CAMPAIGNS_EVERY * (groups + 1)));
                 }
             }
             if p.replica().wants_to_campaign(now) {
@@ -734,7 +735,7 @@ impl Replicas {
             if !p.replica().is_leader() {
                 return p.replica().leader().is_none();
             }
-            if p.replica().transferring_to().is_some() {
+            if p.replica().status().transferring_to.is_some() {
                 return true;
             }
             self.touched.insert(*id);

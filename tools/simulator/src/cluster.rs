@@ -515,7 +515,9 @@ impl Cluster {
     /// The voters of a partition, as the replica on `id` knows them.
     pub(crate) fn voters(&self, id: u64, partition: u64) -> Vec<u64> {
         let replica = self.replica(id, PartitionId(partition));
-        replica.map_or_else(Vec::new, |replica| replica.voters().iter().map(|voter| voter.0).collect())
+        replica.map_or_else(Vec::new, |replica| {
+            replica.configuration().voters().iter().map(|voter| voter.0).collect()
+        })
     }
 
     /// Returns the leader that the replica on `id` knows, which may be `id` itself.
@@ -649,7 +651,7 @@ impl Cluster {
                     p.lost,
                     p.contradicted,
                     process.replica(PartitionId(p.partition)).map(|r| r.status().excluded),
-                    process.replica(PartitionId(p.partition)).map(|r| r.describe_peers()),
+                    process.replica(PartitionId(p.partition)).map(|r| r.followers().collect::<Vec<_>>()),
                 ));
             }
         }

@@ -16,7 +16,6 @@ use crate::disk::Health;
 use crate::effects::{Effects, Outgoing, Trouble};
 use crate::membership::Member;
 use crate::message::{Asserting, Free, Message};
-use core::time::Duration;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Position, Ticket, WallMs};
 
 /// The voters that granted, with their wall clocks.
@@ -44,26 +43,10 @@ impl Votes {
 }
 
 impl Replica {
-    /// Records that this node has itself seen the process of `node` end. If `node` was the leader, this replica stops
-    /// withholding its vote, and campaigns `within` the given time unless another replica is faster.
-    pub fn process_ended(&mut self, clock: Clock, node: NodeId, within: Duration) {
-        if self.contact.leader() != Some(node) || self.removed {
-            return;
-        }
-        self.contact.process_ended();
-        self.timer.hasten(clock.now, within);
-    }
-
     /// Whether a tick now would start a campaign.
     pub fn wants_to_campaign(&self, now: Monotonic) -> bool {
         let waits = !self.is_leader() && !self.removed && !self.contact.is_quiesced();
         waits && !self.is_alone() && self.timer.is_due(now)
-    }
-
-    /// Postpones the campaign by `wait`, because too many other replicas are campaigning.
-    pub fn postpone_campaign(&mut self, now: Monotonic, wait: Duration) {
-        self.contact.time_out(now);
-        self.timer.expire_at(now.after(wait));
     }
 
     /// Starts a campaign, after no leader was heard for the whole election wait.

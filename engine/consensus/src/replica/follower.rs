@@ -13,7 +13,6 @@ use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
 use crate::membership::Member;
 use crate::message::{Append, Asserting, Entries, Free};
 use crate::proposal::Refused;
-use core::time::Duration;
 use tidelog_types::{
     Clock, EntryMeta, Generation, Index, Monotonic, NodeId, Position, RecordKind, ReplicatedMs, Ticket,
 };
@@ -229,14 +228,9 @@ impl Replica {
         if !leads || self.excluded || confirmed.generation > generation || !self.log.denies(confirmed) {
             return;
         }
-        self.exclude();
+        self.excluded = true;
         effects.trouble.push(Trouble::Excluded { confirmed });
         tidelog_types::Branch::ReplicaExcluded.mark();
-    }
-
-    /// Excludes this replica: it no longer votes, campaigns or confirms entries.
-    pub fn exclude(&mut self) {
-        self.excluded = true;
     }
 
     /// Starts a linearizable read at a non-leader. The answer appears in [`Effects::reads`] under the caller's number,
@@ -258,7 +252,10 @@ impl Replica {
     /// Returns the leader to ask, if reads are waiting and the leader is known.
     fn answerer(&self) -> Option<Member> {
         let asks = self.follower_reads.wants_index() && matches!(self.state, State::Follower);
-        self.contact.leader().filter(|_| asks && !self.excluded).and_then(|leader| self.member_of(leader))
+        self.contact
+            .leader()
+            .filter(|_| asks && !self.excluded)
+            .and_then(|leader| self.configuration().member(leader))
     }
 
     /// Returns the time at which the next request is due.
@@ -314,11 +311,6 @@ impl Replica {
             State::Leader(leader) => Some(leader.evidence(clock.now, &self.membership)),
             _ => self.follower_reads.fresh(),
         }
-    }
-
-    /// Returns the maximum staleness of this replica's log. See [`Self::fresh_since`].
-    pub fn staleness(&self, clock: Clock) -> Option<Duration> {
-        self.fresh_since(clock).map(|since| clock.now.since(since))
     }
 }
 

@@ -238,7 +238,7 @@ impl Replica {
     }
 
     /// The channel to `node` broke: messages in flight are lost.
-    pub fn peer_down(&mut self, _clock: Clock, node: NodeId) {
+    pub(super) fn peer_down(&mut self, node: NodeId) {
         self.contact.channel_changed(node);
         if let Some(progress) = self.progress_mut(node) {
             progress.channel_down();
@@ -249,7 +249,7 @@ impl Replica {
     }
 
     /// Records that a channel to `node` is up. It may be a new one.
-    pub fn peer_up(&mut self, _clock: Clock, node: NodeId) {
+    pub(super) fn peer_up(&mut self, node: NodeId) {
         self.contact.channel_changed(node);
         if let Some(reads) = self.follower_reads.used().filter(|_| self.contact.leader() == Some(node)) {
             reads.ask_again();
@@ -322,11 +322,6 @@ impl Replica {
         effects.shard_heartbeat_wanted |= proof.1 > 0;
         leader.reads.push(reader, proof, index);
         self.serve_reads(clock, effects);
-    }
-
-    /// Whether reads or refusals wait for the proof that this replica leads.
-    pub fn awaits_proof(&self) -> bool {
-        matches!(&self.state, State::Leader(leader) if !leader.reads.is_empty() || !leader.refusals.is_empty())
     }
 
     /// Answers the reads that may be answered, and begins a round if others wait for one.

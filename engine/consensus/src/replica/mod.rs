@@ -25,6 +25,7 @@ mod leader_contact;
 mod lost_quorum;
 mod marks;
 mod memory;
+mod observation;
 mod pending_marks;
 mod progress;
 mod read_index;
@@ -43,6 +44,7 @@ pub use leader_contact::LEASE_PROMISE_MAX;
 pub use lost_quorum::{GENERATIONS_LEFT_OUT, NoRecovery};
 pub use marks::Marks;
 pub use memory::Common;
+pub use observation::Observation;
 pub use read_index::READS_MAX;
 pub use retention::Retention;
 pub use shard_heartbeats::AnsweredHeartbeat;
@@ -344,17 +346,6 @@ impl Replica {
         }
     }
 
-    /// Records that the process was paused, so that the peers are not blamed for the silence. A second pause is not
-    /// excused unless they were heard in between. Otherwise a process that is paused repeatedly would never notice that
-    /// they are gone.
-    pub fn paused(&mut self, clock: Clock) {
-        if let State::Leader(leader) = &mut self.state {
-            leader.paused = Some(clock.now);
-        } else if !self.is_alone() && !self.contact.is_quiesced() {
-            self.timer.excuse_pause(clock.now, self.contact.heard(), self.config.election_timeout);
-        }
-    }
-
     /// The facts that the shard keeps up to date for this replica.
     pub fn environment_mut(&mut self) -> &mut Environment {
         &mut self.environment
@@ -382,11 +373,6 @@ impl Replica {
         self.membership.peers()
     }
 
-    /// The voters; in a joint configuration the incoming ones.
-    pub fn voters(&self) -> &[NodeId] {
-        self.membership.configuration().voters()
-    }
-
     /// Its role now.
     pub fn role(&self) -> Role {
         match self.state {
@@ -409,11 +395,6 @@ impl Replica {
     /// The newest generation adopted.
     pub fn generation(&self) -> Generation {
         self.generation
-    }
-
-    /// The newest generation whose hard state is durable here.
-    pub fn generation_promised(&self) -> Generation {
-        self.tickets.generation()
     }
 
     /// Whether it is known to be the only member. A later configuration whose entry is damaged may name others.
@@ -465,11 +446,6 @@ impl Replica {
                 | Asserting::HeartbeatReply { matched, round, .. } => follows(round) && is_whole(matched),
                 Asserting::AppendRefused { round, .. } => follows(round),
             }
-    }
-
-    /// The election time-out that this replica was given.
-    pub fn election_timeout(&self) -> Duration {
-        self.config.election_timeout
     }
 
     /// Appends the replica's persistent state: generation, vote, the log's base, end and generations, sessions, log

@@ -39,11 +39,6 @@ impl Replica {
         self.membership.own()
     }
 
-    /// Returns the member on `node` in the configuration in force.
-    pub fn member_of(&self, node: NodeId) -> Option<Member> {
-        self.membership.configuration().member(node)
-    }
-
     /// Whether this replica campaigns. A voter does. So does a former voter, until the configuration that demotes it is
     /// known to be committed: it may be the only replica with that entry, and then no other can be elected. Its own
     /// vote does not count, and it steps down when the entry is committed.
@@ -316,7 +311,9 @@ impl Replica {
             return;
         }
         let message = Free::PreVote { generation: self.generation.next(), last: self.log.last() };
-        for node in nodes.filter(|node| *node != self.config.node && self.member_of(*node).is_none()) {
+        for node in
+            nodes.filter(|node| *node != self.config.node && self.configuration().member(*node).is_none())
+        {
             effects
                 .send_now
                 .push(Outgoing { to: Member { node, added: Position::ZERO }, message: message.clone() });

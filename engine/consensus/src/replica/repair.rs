@@ -127,13 +127,8 @@ impl Replica {
         self.pending.low_water().unwrap_or(Index(1))
     }
 
-    /// Returns the first damaged range for which no repair is in progress.
-    pub fn repair_wanted(&self) -> Option<DamagedRange> {
-        self.repair_wanted_from(Index(1))
-    }
-
-    /// Like `repair_wanted`, from index `from` on. Used when no peer has the earlier entries.
-    pub fn repair_wanted_from(&self, from: Index) -> Option<DamagedRange> {
+    /// Returns the first damaged range at or after `from` for which no repair is in progress.
+    pub fn repair_wanted(&self, from: Index) -> Option<DamagedRange> {
         let (first, last) = self.log.damage().wanted_from(from.max(self.kept_from()))?;
         let generation = self.log.generation_at(first)?;
         // A request names only one generation.
@@ -146,7 +141,7 @@ impl Replica {
     pub fn helpers(&self) -> Vec<Member> {
         let mut helpers: Vec<Member> = self.membership.members().collect();
         helpers.sort_unstable();
-        let first = self.repair_wanted().and_then(|lost| self.configuration_at(lost.first));
+        let first = self.repair_wanted(Index(1)).and_then(|lost| self.configuration_at(lost.first));
         for then in
             first.iter().flat_map(|(_, then)| then.voters().iter().filter_map(|node| then.member(*node)))
         {
@@ -172,7 +167,7 @@ impl Replica {
 
     /// Returns the last index up to which this replica can supply the requested entries, which must be durable,
     /// undamaged and of `generation`. Returns `None` if it cannot supply `first`.
-    pub fn can_give(&self, first: Index, last: Index, generation: Generation) -> Option<Index> {
+    fn can_give(&self, first: Index, last: Index, generation: Generation) -> Option<Index> {
         if self.log.generation_at(first) != Some(generation) || first <= self.log.base().index {
             return None;
         }
@@ -182,8 +177,9 @@ impl Replica {
         (first <= last).then_some(last)
     }
 
-    /// Returns the first run of the requested entries that this replica can supply ([`Self::can_give`]). Leading
-    /// entries that are removed or damaged here are skipped, because the peer needs the later ones too.
+    /// Returns the first run of the requested entries that this replica can supply: durable, undamaged and of
+    /// `generation`. Leading entries that are removed or damaged here are skipped, because the peer needs the later
+    /// ones too.
     pub fn can_give_of(&self, first: Index, last: Index, generation: Generation) -> Option<(Index, Index)> {
         let mut from = first.max(self.log.base().index.next());
         if let Some((_, end)) = self.log.damage().run_from(from).filter(|(lost, _)| *lost == from) {
@@ -211,12 +207,6 @@ impl Replica {
     pub(super) fn is_crippled(&mut self, clock: Clock) -> bool {
         let since = self.log.blocked_since(clock.now);
         since.is_some_and(|since| clock.now.since(since) >= self.config.election_timeout)
-    }
-
-    /// Whether this replica is elected, but cannot lead until its damaged entries are repaired or denied. The shard
-    /// must ask all other voters for them at once ([`Replica::repair_wanted`]).
-    pub fn is_deciding(&self) -> bool {
-        matches!(&self.state, State::Candidate { deciding: Some(_), .. })
     }
 
     /// Handles a denial of `entry` by `from` ([`crate::Log::denies`]), whose durable generation is `promised`.

@@ -24,7 +24,7 @@
 //! # Leases
 //! Under a lease, a leader answers linearizable reads from its own state, without asking its peers.
 //!
-//! A shard that answers a shard heartbeat may give a *lease promise* (`promise_lease` in the code): for a while, its replicas
+//! A shard that answers a shard heartbeat may give a *lease promise* (`LeasePromised` in the code): for a while, its replicas
 //! help to elect no other leader. While the promises of a majority last, no other leader can have been elected. This
 //! leader's commit index then covers everything that was acknowledged. The rules are:
 //!
@@ -68,36 +68,6 @@ impl Replica {
         self.serve_reads(clock, effects);
     }
 
-    /// Records a peer's answer to a shard heartbeat. Call this before anything that depends on the peers' state.
-    pub fn shard_heartbeat_answered(&mut self, node: NodeId, heartbeat: &AnsweredHeartbeat) {
-        let (last, timeout) = (self.log.last().index, self.config.election_timeout);
-        if let Some(progress) = self.progress_mut(node) {
-            progress.note_shard_heartbeat(heartbeat, last, timeout);
-        }
-    }
-
-    /// Schedules the next heartbeat for `at`, so that thousands of quiet leaders do not all contact a returning peer at
-    /// once.
-    pub fn greet_at(&mut self, at: Monotonic) {
-        if let State::Leader(leader) = &mut self.state {
-            leader.heartbeat_deadline = at;
-        }
-    }
-
-    /// Records that there is no channel to this peer. A leader that was elected meanwhile does not know that yet.
-    pub fn note_away(&mut self, clock: Clock, node: NodeId) {
-        if self.progress_mut(node).is_some_and(|peer| !peer.is_down()) {
-            self.peer_down(clock, node);
-        }
-    }
-
-    /// Records that a peer's shard no longer answers shard heartbeats. This replica then sends it partition heartbeats.
-    pub fn shard_heartbeats_unanswered(&mut self, node: NodeId) {
-        if let Some(progress) = self.progress_mut(node) {
-            progress.forget_shard_heartbeats();
-        }
-    }
-
     /// Returns the high-water mark to attach to the next shard heartbeat for a peer, if it was not sent yet.
     pub fn take_mark(&mut self, node: NodeId) -> Option<(Generation, Index)> {
         let (last, mark, generation) = (self.log.last().index, self.log.high_water(), self.generation);
@@ -114,33 +84,24 @@ impl Replica {
         }
     }
 
-    /// Records that a peer no longer follows the leader of `generation`. Returns whether that affected a current
-    /// leadership.
-    pub fn unfollowed(&mut self, node: NodeId, generation: Generation) -> bool {
-        let lasts = self.is_leader() && generation == self.generation;
-        match self.progress_mut(node).filter(|_| lasts) {
-            Some(progress) => core::mem::replace(&mut progress.follows, false),
-            None => false,
+    /// Handles a report from the shard of `node` that its replica no longer follows or leads in `generation`. `None`
+    /// means all its leaderships.
+    pub fn role_ended(
+        &mut self,
+        clock: Clock,
+        node: NodeId,
+        generation: Option<Generation>,
+        effects: &mut Effects,
+    ) {
+        let lasts = self.is_leader() && generation == Some(self.generation);
+        let followed = self.progress_mut(node).filter(|_| lasts);
+        if !followed.is_some_and(|progress| core::mem::replace(&mut progress.follows, false)) {
+            self.leadership_ended(clock, node, generation, effects);
         }
     }
 
-    /// Quiesces this follower: from now on it relies on the shard heartbeats of its leader's shard.
-    pub fn quiesce(&mut self, now: Monotonic) {
-        if !self.is_leader() {
-            self.contact.quiesce(now, self.generation);
-        }
-    }
-
-    /// Ends the quiesced state that relied on the shard of `leader`, which was last heard at `heard`.
-    pub fn unquiesce(&mut self, leader: NodeId, heard: Monotonic) {
-        if self.contact.unquiesce(leader, heard) {
-            self.timer.run_from(heard);
-        }
-    }
-
-    /// Handles a report from the shard of `leader` that its leadership of `generation` has ended. `None` means all its
-    /// leaderships.
-    pub fn leadership_ended(
+    /// Records that the leadership of `leader` in `generation` has ended. `None` means all its leaderships.
+    pub(super) fn leadership_ended(
         &mut self,
         clock: Clock,
         leader: NodeId,
@@ -219,24 +180,5 @@ impl Replica {
     /// turn.
     pub fn leased(&self, now: Monotonic) -> Option<Index> {
         self.leased_until().filter(|until| now < *until).map(|_| self.log.high_water())
-    }
-
-    /// Records this shard's lease promise to the shard of `leader`, which lasts until `until`. Call this before
-    /// anything that may end that leadership or the channel to it.
-    ///
-    /// The promise binds this replica only if it has heard the leader over the current channel. The leader's process
-    /// may have restarted, and still exchange shard heartbeats for other partitions.
-    pub fn promise_lease(&mut self, now: Monotonic, leader: NodeId, until: Monotonic) {
-        if !self.is_leader() {
-            self.contact.promise_lease(now, leader, until, self.config.election_timeout);
-        }
-    }
-
-    /// Honours any lease promise that this replica may have given before its restart.
-    pub fn keep_earlier_lease_promises(&mut self, now: Monotonic) {
-        let always_alone = self.is_alone() && self.log.configured_at().index == Index::ZERO;
-        if self.generation > Generation::ZERO && !always_alone {
-            self.contact.assume_lease_promise(now);
-        }
     }
 }

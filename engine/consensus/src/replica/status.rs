@@ -1,12 +1,26 @@
-//! The state of a replica and of its peers, as reports and checkers see it.
+//! The state of a replica and of its peers, as the shard, reports and checkers see it.
 
-use super::Replica;
-use tidelog_types::{Index, Monotonic, NodeId};
+use super::{Replica, State};
+use core::time::Duration;
+use tidelog_types::{Generation, Index, Monotonic, NodeId};
 
-/// The state of a replica that only reports and checkers need.
+/// The state of a replica that an append does not need.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Status {
+    /// The election time-out that the replica was given.
+    pub election_timeout: Duration,
+    /// The newest generation whose hard state is durable here.
+    pub durable_generation: Generation,
+    /// Whether the replica is elected, but cannot lead until its damaged entries are repaired or denied. The shard must
+    /// ask all other voters for them at once ([`Replica::repair_wanted`]).
+    pub deciding: bool,
+    /// Whether reads or refusals wait for the proof that this replica leads.
+    pub awaits_proof: bool,
+    /// The target of the leadership transfer in progress.
+    pub transferring_to: Option<NodeId>,
+    /// The follower that this leader asks to campaign because its disk has stalled.
+    pub stall_transfer_target: Option<NodeId>,
     /// The vote given in the current generation.
     pub vote: Option<NodeId>,
     /// Whether the replica is a quiesced follower, which expects no messages from its leader.
@@ -44,9 +58,18 @@ pub struct Peer {
 }
 
 impl Replica {
-    /// Returns the state that only reports and checkers need.
+    /// Returns the state that an append does not need.
+    #[inline]
     pub fn status(&self) -> Status {
+        let leader = if let State::Leader(leader) = &self.state { Some(leader) } else { None };
         Status {
+            election_timeout: self.config.election_timeout,
+            durable_generation: self.tickets.generation(),
+            deciding: matches!(self.state, State::Candidate { deciding: Some(_), .. }),
+            awaits_proof: leader
+                .is_some_and(|leader| !leader.reads.is_empty() || !leader.refusals.is_empty()),
+            transferring_to: leader.and_then(|leader| leader.transfers.target()),
+            stall_transfer_target: leader.and_then(|leader| leader.stall_transfer.target()),
             vote: self.vote,
             quiesced: self.contact.is_quiesced(),
             excluded: self.excluded,
@@ -68,11 +91,5 @@ impl Replica {
             needs_snapshot: progress.is_short() && !self.gives_base(),
             lost: progress.lost.is_some(),
         })
-    }
-
-    /// Returns the leader's view of its peers as readable text.
-    #[doc(hidden)]
-    pub fn describe_peers(&self) -> String {
-        if self.is_leader() { format!("{:?}", self.progress()) } else { String::new() }
     }
 }

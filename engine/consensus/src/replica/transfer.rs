@@ -366,20 +366,4 @@ impl Replica {
             effects.send_now.push(Outgoing { to: from, message });
         }
     }
-
-    /// Returns the target of the transfer in progress.
-    pub fn transferring_to(&self) -> Option<NodeId> {
-        match &self.state {
-            State::Leader(leader) => leader.transfers.target(),
-            _ => None,
-        }
-    }
-
-    /// Returns the follower that this leader asks to campaign because its disk has stalled.
-    pub fn stall_transfer_target(&self) -> Option<NodeId> {
-        match &self.state {
-            State::Leader(leader) => leader.stall_transfer.target(),
-            _ => None,
-        }
-    }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use tidelog_consensus::{
     Append, Asserting, Base, Change, Config, Configuration, Disk, Effects, Entries, Free, Health, Member,
-    Message, Outgoing, Proposal, Reconfiguration, Replica, Restored, Role,
+    Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, Restored, Role,
 };
 use tidelog_types::{
     Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position, RecordKind, ReplicatedMs,
@@ -294,9 +294,11 @@ fn play(events: Vec<Event>) -> Replica {
                 }
             }
             Event::Disk(disk) => replica.environment_mut().disk = disk,
-            Event::Ended(node) => replica.process_ended(clock, NodeId(node), Duration::from_millis(10)),
-            Event::Channel(node, true) => replica.peer_up(clock, NodeId(node)),
-            Event::Channel(node, false) => replica.peer_down(clock, NodeId(node)),
+            Event::Ended(node) => {
+                replica.observe(clock.now, Observation::ProcessEnded(NodeId(node), Duration::from_millis(10)))
+            }
+            Event::Channel(node, true) => replica.observe(clock.now, Observation::ChannelUp(NodeId(node))),
+            Event::Channel(node, false) => replica.observe(clock.now, Observation::ChannelDown(NodeId(node))),
         }
         if let Some(Outgoing { message: Free::ReadIndex { life, .. }, .. }) = replica.take_question(clock) {
             asked_as = life;

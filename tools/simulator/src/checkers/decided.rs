@@ -91,7 +91,7 @@ impl Decided {
                 },
             )?;
         }
-        let lost = replica.is_deciding().then(|| replica.log().damaged_from(Index(1))).flatten();
+        let lost = replica.status().deciding.then(|| replica.log().damaged_from(Index(1))).flatten();
         if let Some((index, of)) = lost.and_then(|index| Some((index, replica.log().generation_at(index)?))) {
             self.deciding.insert(key, Seen { life, generation, lost: Position::new(index, of) });
         }

@@ -191,7 +191,8 @@ impl Elections {
             commits.raised(node, partition, from, replica, led.is_some())?;
         }
         for peer in replica.followers().filter(|_| !self.alone) {
-            let number = replica.member_of(peer.node).map_or((0, 0), |member| number(member.added));
+            let number =
+                replica.configuration().member(peer.node).map_or((0, 0), |member| number(member.added));
             let told = (partition, generation, node, (peer.node.0, number));
             let told = self.confirmed.get(&told).copied().unwrap_or(0);
             ensure(6, peer.matched.0 <= told, || {

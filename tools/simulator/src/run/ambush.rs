@@ -47,7 +47,7 @@ impl Prey {
         let is_there = match self {
             Prey::Joint => !leads && replica.configuration().is_joint(),
             Prey::Change => leads && replica.log().configured_at().index > committed(),
-            Prey::Transfer => match replica.transferring_to() {
+            Prey::Transfer => match replica.status().transferring_to {
                 Some(target) if random.coin() => return Some(target.0),
                 target => target.is_some(),
             },

@@ -135,7 +135,9 @@ mod tests {
         let limit = run.world.now() + REST_MAX_NS;
         loop {
             let mut nodes = run.profile.nodes.iter().filter_map(|node| run.cluster.replica(*node, core));
-            if nodes.any(|replica| replica.is_leader() && replica.member_of(NodeId(id)).is_some()) {
+            if nodes
+                .any(|replica| replica.is_leader() && replica.configuration().member(NodeId(id)).is_some())
+            {
                 return;
             }
             assert!(run.world.now() < limit, "{}", run.cluster.describe().join("; "));

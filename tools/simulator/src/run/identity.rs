@@ -284,9 +284,10 @@ impl Run {
             partitions
                 .iter()
                 .filter(|p| {
-                    run.cluster
-                        .replica(id, **p)
-                        .is_some_and(|r| r.voters().len() > 2 && r.voters().contains(&NodeId(id)))
+                    run.cluster.replica(id, **p).is_some_and(|r| {
+                        r.configuration().voters().len() > 2
+                            && r.configuration().voters().contains(&NodeId(id))
+                    })
                 })
                 .count()
         };

@@ -143,6 +143,6 @@ impl Run {
     fn is_new_to_the_core(&self, id: u64) -> bool {
         let mut cores =
             self.profile.nodes.iter().filter_map(|node| self.cluster.replica(*node, PartitionId::CORE));
-        !cores.any(|core| core.is_leader() && core.member_of(NodeId(id)).is_some())
+        !cores.any(|core| core.is_leader() && core.configuration().member(NodeId(id)).is_some())
     }
 }

@@ -238,7 +238,7 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
 
     // The old leader reaches one follower, which elects it and denies the lost entry. One denial is not enough.
     stage.heal(&[(old, one)]);
-    assert!(stage.until(8 * timeout, |stage| stage.replica(old).is_deciding()), "it is elected");
+    assert!(stage.until(8 * timeout, |stage| stage.replica(old).status().deciding), "it is elected");
     stage.run_for(8 * timeout);
     let alone = |said: &&Said| {
         said.from == one
@@ -298,7 +298,7 @@ fn a_committed_tail_waits_for_whoever_has_it() {
 
     // The old leader is elected and asks for the entry. The follower that it reaches keeps denying it.
     stage.heal(&[(old, without)]);
-    assert!(stage.until(8 * timeout, |stage| stage.replica(old).is_deciding()), "it is elected");
+    assert!(stage.until(8 * timeout, |stage| stage.replica(old).status().deciding), "it is elected");
     stage.run_for(20 * timeout);
     assert!(stage.said.iter().any(|said| said.from == without && matches!(said.repair, Repair::Missing { damaged: false, .. })));
     assert_eq!((stage.replica(old).log().last(), stage.replica(old).is_leader()), (lost, false));

@@ -275,18 +275,18 @@ fn states(world: &World) -> String {
             return format!("\n  {id}: no replica, runs: {}", node.runs());
         };
         format!(
-            "\n  {id} {} g{} led by {:?}: last {:?} {:?}, {} damaged, wants {:?}, added {:?}, {} of {:?} {}",
+            "\n  {id} {} g{} led by {:?}: last {:?} {:?}, {} damaged, wants {:?}, added {:?}, {} of {:?} {:?}",
             replica.role(),
             replica.generation(),
             replica.leader(),
             replica.log().last(),
             replica.marks(),
             replica.log().damaged_entries(),
-            replica.repair_wanted(),
+            replica.repair_wanted(Index(1)),
             replica.member().added,
             name(replica.configuration()),
             replica.log().configured_at(),
-            replica.describe_peers()
+            replica.followers().collect::<Vec<_>>()
         )
     };
     world.nodes.iter().map(state).collect()

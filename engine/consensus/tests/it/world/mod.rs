@@ -28,7 +28,7 @@ use show::show_no_transfer;
 use std::collections::BTreeMap;
 use tidelog_consensus::{
     Asserting, Config, Configuration, DamagedRange, Effects, Entries, Free, LogOp, LogOpKind, Member,
-    Message, Outgoing, ReadOutcome, Reconfiguration, Refused, Repair, Replica,
+    Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Refused, Repair, Replica,
 };
 use tidelog_types::{
     Clock, EntryMeta, Expect, Fence, Generation, Index, Monotonic, NodeId, PartitionId, Position, Ticket,
@@ -313,7 +313,7 @@ impl World {
         };
         let replica = node.replica.insert(Replica::new(config, restored, clock));
         if self.lease_promises {
-            replica.keep_earlier_lease_promises(clock.now);
+            replica.observe(clock.now, Observation::EarlierLeasePromises);
         }
         self.checker.look(id, self.nodes[&id].replica(), &self.nodes[&id].disk, &self.event);
     }
@@ -532,7 +532,7 @@ impl World {
                 Some((fits, bytes))
             };
             if let Some((message, base)) = replica.take_base(clock, peer, BASE_BYTES) {
-                let to = replica.member_of(peer).expect("a peer is a member");
+                let to = replica.configuration().member(peer).expect("a peer is a member");
                 let mut packet = packet(id, own, to, Message::Free(message).into(), Vec::new());
                 packet.base = base;
                 self.checker.sent(&packet, &node.disk, &self.event);
@@ -544,15 +544,15 @@ impl World {
                     .map(|i| node.disk.entry(Index(i)).unwrap().clone())
                     .collect();
                 let message = Message::Free(Free::Append(append)).into();
-                let to = replica.member_of(peer).expect("a peer is a member");
+                let to = replica.configuration().member(peer).expect("a peer is a member");
                 let packet = packet(id, own, to, message, entries);
                 self.checker.sent(&packet, &node.disk, &self.event);
                 self.wire.push(packet);
             }
         }
-        if self.inquires && replica.is_deciding() && node.inquired < replica.generation() {
+        if self.inquires && replica.status().deciding && node.inquired < replica.generation() {
             node.inquired = replica.generation();
-            if let Some(DamagedRange { first, last, generation }) = replica.repair_wanted() {
+            if let Some(DamagedRange { first, last, generation }) = replica.repair_wanted(Index(1)) {
                 for to in replica.helpers() {
                     let message = Body::Repair(Repair::Fetch { generation, first, last });
                     self.wire.push(packet(id, own, to, message, Vec::new()));
@@ -620,12 +620,16 @@ impl World {
     }
 
     pub fn paused(&mut self, id: u64) {
-        self.input(id, &[], |replica, clock, _| replica.paused(clock));
+        self.input(id, &[], |replica, clock, _| replica.observe(clock.now, Observation::Paused));
     }
 
     pub fn channel(&mut self, id: u64, peer: u64, up: bool) {
         self.input(id, &[], |replica, clock, _| {
-            if up { replica.peer_up(clock, NodeId(peer)) } else { replica.peer_down(clock, NodeId(peer)) }
+            if up {
+                replica.observe(clock.now, Observation::ChannelUp(NodeId(peer)))
+            } else {
+                replica.observe(clock.now, Observation::ChannelDown(NodeId(peer)))
+            }
         });
     }
 

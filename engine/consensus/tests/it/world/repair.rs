@@ -110,7 +110,7 @@ impl World {
     pub fn fetch_from(&mut self, id: u64, peer: u64, from: Index) -> bool {
         let replica = self.node(id).replica.as_ref();
         let helper = replica.and_then(|r| r.helpers().into_iter().find(|helper| helper.node.0 == peer));
-        let wanted = replica.and_then(|replica| replica.repair_wanted_from(from));
+        let wanted = replica.and_then(|replica| replica.repair_wanted(from));
         let Some(DamagedRange { first, last, generation }) = wanted else { return false };
         let message = Body::Repair(Repair::Fetch { generation, first, last });
         let numbers = (self.node(id).disk.added, helper.map_or(Position::ZERO, |helper| helper.added));

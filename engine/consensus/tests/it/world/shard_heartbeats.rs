@@ -2,7 +2,7 @@
 
 use super::{ELECTION, Node, World};
 use std::time::Duration;
-use tidelog_consensus::{AnsweredHeartbeat, Disk};
+use tidelog_consensus::{AnsweredHeartbeat, Disk, Observation};
 use tidelog_types::{Generation, NodeId};
 
 impl World {
@@ -16,8 +16,8 @@ impl World {
         self.lease_promises |= !time.is_zero();
         self.input(peer, &[], |replica, clock, _| {
             if replica.leader() == Some(NodeId(id)) {
-                replica.quiesce(clock.now);
-                replica.promise_lease(clock.now, NodeId(id), clock.now.after(time));
+                replica.observe(clock.now, Observation::LeaderAlive);
+                replica.observe(clock.now, Observation::LeasePromised(NodeId(id), clock.now.after(time)));
             }
         });
         self.input(id, &[], |replica, clock, effects| {
@@ -31,7 +31,7 @@ impl World {
                 disk: Disk::default(),
                 lease_promised_until: clock.now.after(time),
             };
-            replica.shard_heartbeat_answered(NodeId(peer), &heartbeat);
+            replica.observe(clock.now, Observation::Answered(NodeId(peer), &heartbeat));
             replica.read_by_shard_heartbeats(clock, effects);
         });
     }
@@ -67,15 +67,17 @@ impl World {
     /// `id` has seen that the process of `peer` has ended.
     pub fn process_ended(&mut self, id: u64, peer: u64) {
         let within = ELECTION / 10;
-        self.input(id, &[], |replica, clock, _| replica.process_ended(clock, NodeId(peer), within));
+        self.input(id, &[], |replica, clock, _| {
+            replica.observe(clock.now, Observation::ProcessEnded(NodeId(peer), within))
+        });
     }
 
     /// Stops the shard heartbeats between the two nodes.
     pub fn end_shard_heartbeats(&mut self, id: u64, peer: u64) {
         for (id, peer) in [(id, peer), (peer, id)] {
             self.input(id, &[], |replica, clock, _| {
-                replica.unquiesce(NodeId(peer), clock.now);
-                replica.shard_heartbeats_unanswered(NodeId(peer));
+                replica.observe(clock.now, Observation::Silent(NodeId(peer), clock.now));
+                replica.observe(clock.now, Observation::Unanswered(NodeId(peer)));
             });
         }
     }
@@ -83,10 +85,7 @@ impl World {
     /// The shard of `id` tells that of `peer` that it no longer leads or follows it in this generation.
     pub fn bond_ends(&mut self, id: u64, peer: u64, generation: u64) {
         self.input(peer, &[], |replica, clock, effects| {
-            let (node, generation) = (NodeId(id), Generation(generation));
-            if !replica.unfollowed(node, generation) {
-                replica.leadership_ended(clock, node, Some(generation), effects);
-            }
+            replica.role_ended(clock, NodeId(id), Some(Generation(generation)), effects);
         });
     }
 }

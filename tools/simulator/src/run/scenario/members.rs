@@ -175,9 +175,9 @@ fn the_core_outlives_one_failure_beside_a_drained_node_that_is_off() {
         s.wait(s.client().core().drain(NodeId(1), true)).unwrap();
         s.until(PATIENCE, "the vote has moved", || {
             let run = s.run.borrow();
-            run.cluster
-                .replica(2, CORE)
-                .is_some_and(|core| ids(core.voters()) == [2, 3, 4] && !core.configuration().is_joint())
+            run.cluster.replica(2, CORE).is_some_and(|core| {
+                ids(core.configuration().voters()) == [2, 3, 4] && !core.configuration().is_joint()
+            })
         });
         s.until(PATIENCE, "the replicas have moved", || s.map(|map| !map.holds(NodeId(1))));
         s.stop(1);
@@ -239,11 +239,9 @@ fn a_replacement_is_carried_out_after_its_command_is_gone() {
             s.start(leader);
             wait_replaced(s, 3);
             s.until(PATIENCE, "it votes in the core", || {
-                s.run
-                    .borrow()
-                    .cluster
-                    .replica(3, CORE)
-                    .is_some_and(|core| core.voters().len() == 3 && !core.configuration().is_joint())
+                s.run.borrow().cluster.replica(3, CORE).is_some_and(|core| {
+                    core.configuration().voters().len() == 3 && !core.configuration().is_joint()
+                })
             });
             s.admit(3, true).unwrap();
             s.kill(1);
@@ -489,7 +487,7 @@ fn a_leader_copies_only_two_large_partitions_to_a_node_at_a_time() {
                 let begun = || led().filter(|it| it.configuration().joined_node(NodeId(3)).is_some());
                 let lags = |peer: tidelog_consensus::Peer| peer.node.0 == 3 && peer.matched < Index(10);
                 most = most.max(begun().filter(|it| it.followers().any(lags)).count());
-                begun().filter(|it| it.voters().len() == 3).count() == 4
+                begun().filter(|it| it.configuration().voters().len() == 3).count() == 4
             });
             assert_eq!(most, 2);
         },

@@ -19,7 +19,7 @@ fn a_replica_whose_removal_is_not_committed_hears_that_the_leadership_has_ended(
     };
     change(&mut stage, &[goes]);
     stage.run_for(2000);
-    assert!(stage.leader() == leader && stage.replica(leader).voters().len() == 2);
+    assert!(stage.leader() == leader && stage.replica(leader).configuration().voters().len() == 2);
 
     stage.run.world.hang_disk(stays, Duration::from_secs(60));
     change(&mut stage, &[]);
