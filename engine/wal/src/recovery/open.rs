@@ -428,7 +428,7 @@ impl Opening<'_, '_> {
     ) -> Result<(), OpenError> {
         // The previous batch is known unless it is invalid.
         let mut link = Some(judged.link);
-        // What lies before a checkpoint is proven.
+        // The batches before a checkpoint are known to have been durable.
         let checkpoint = judged.end;
         for part in &chain.parts {
             let before = link.unwrap_or(judged.link);

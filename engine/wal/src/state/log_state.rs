@@ -4,7 +4,7 @@
 //! records before it is an error and is never repaired. Batches are judged before they are replayed.
 
 use crate::error::OpenError;
-use crate::format::{BatchHeader, CheckpointEnd, SummaryHead, visit_summary};
+use crate::format::{BatchHeader, CheckpointEnd, FormatError, SummaryHead, visit_summary};
 use crate::index::partition::Holds;
 use crate::index::partitions::Partitions;
 use crate::index::span::Place;
@@ -131,7 +131,11 @@ impl State {
             if record.kind == RecordKind::Pad {
                 continue;
             }
-            if self.local(batch, offset, &record, payload).map_err(wrong)? {
+            let at = (source.path.as_path(), source.offset(batch.lsn) + offset as u64);
+            if self
+                .local(batch.lsn, offset, &record, payload)
+                .map_err(|error| undecoded(at, &record, &error))?
+            {
                 continue;
             }
             if record.kind == RecordKind::Moved {
@@ -397,23 +401,22 @@ impl State {
     /// Replays a record that concerns no partition. Returns `false` for any other record.
     fn local(
         &mut self,
-        batch: &BatchHeader,
+        batch: Lsn,
         offset: usize,
         record: &RecordHeader,
         payload: &[u8],
-    ) -> Result<bool, &'static str> {
+    ) -> Result<bool, FormatError> {
         match record.kind {
             RecordKind::CheckpointChunk => Ok(true),
             RecordKind::CheckpointEnd => {
-                let end = CheckpointEnd::decode(payload).map_err(|_| "not the end of a checkpoint")?;
-                self.ends.insert(batch.lsn, Kept { at: end.at, batch: batch.lsn, bytes: end.bytes });
+                let end = CheckpointEnd::decode(payload)?;
+                self.ends.insert(batch, Kept { at: end.at, batch, bytes: end.bytes });
                 Ok(true)
             }
             RecordKind::Summary => {
                 let mut first = None;
-                let head = visit_summary(payload, &mut |partition, _| _ = first.get_or_insert(partition));
-                let head = head.map_err(|_| "not a segment's summary")?;
-                let lsn = batch.lsn.plus(offset as u64);
+                let head = visit_summary(payload, &mut |partition, _| _ = first.get_or_insert(partition))?;
+                let lsn = batch.plus(offset as u64);
                 let first = first.unwrap_or(PartitionId(0));
                 let piece = Piece { first, lsn, len: record.payload_len };
                 let pieces = self.pieces.entry(head.base).or_default();
@@ -425,6 +428,35 @@ impl State {
                 Ok(true)
             }
             _ => Ok(false),
+        }
+    }
+}
+
+/// Returns the error for a checkpoint end or a summary that cannot be decoded. It lies at `offset` of `file`.
+fn undecoded((file, offset): (&Path, u64), record: &RecordHeader, error: &FormatError) -> OpenError {
+    let (file, RecordHeader { kind, partition, index, .. }) = (file.to_path_buf(), *record);
+    if error.is_newer() {
+        return OpenError::Newer { file, offset, what: format!("a record of kind {kind:?}: {error}") };
+    }
+    let what =
+        if kind == RecordKind::Summary { "not a segment's summary" } else { "not the end of a checkpoint" };
+    OpenError::Inconsistent { file, offset, partition, index, what }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_summary_or_checkpoint_end_of_a_newer_format_is_not_an_inconsistency() {
+        for kind in [RecordKind::Summary, RecordKind::CheckpointEnd] {
+            let record = RecordHeader::new(kind, PartitionId(0));
+            let replayed = |payload: &[u8]| {
+                let error = State::default().local(Lsn(0), 0, &record, payload).unwrap_err();
+                undecoded((Path::new("segment"), 0), &record, &error)
+            };
+            assert!(matches!(replayed(&[0x7f; 128]), OpenError::Newer { .. }), "{kind:?}");
+            assert!(matches!(replayed(&[]), OpenError::Inconsistent { .. }), "{kind:?}");
         }
     }
 }
