@@ -114,6 +114,8 @@ mod codec;
 pub mod config;
 mod disk;
 pub mod effects;
+#[cfg(test)]
+mod fixtures;
 mod membership;
 pub mod message;
 mod no_transfer;

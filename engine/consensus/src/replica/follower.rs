@@ -369,26 +369,11 @@ fn is_well_formed(append: &Append, entries: &[EntryMeta]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::entry;
     use tidelog_types::{ReplicatedMs, Sequence, SessionId, SessionKey, SessionRef};
 
     fn position(index: u64, generation: u64) -> Position {
         Position::new(Index(index), Generation(generation))
-    }
-
-    fn entry(index: u64, generation: u64, prev: u64) -> EntryMeta {
-        EntryMeta {
-            position: position(index, generation),
-            prev_generation: Generation(prev),
-            kind: RecordKind::Data,
-            session: None,
-            fence: None,
-            session_key: None,
-            session_expiry_ms: 0,
-            log_start: None,
-            timestamp: ReplicatedMs(index),
-            record_bytes: 64,
-            payload_crc: 0,
-        }
     }
 
     fn append(prev: Position, count: u64) -> Append {

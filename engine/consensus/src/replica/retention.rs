@@ -149,26 +149,11 @@ impl Replica {
 mod tests {
     use super::*;
     use crate::config::Config;
+    use crate::fixtures::entry;
     use crate::membership::Configuration;
     use crate::state::damage::DamagedRange;
     use crate::state::restored::{RestoreFault, Restored};
     use tidelog_types::{Generation, NodeId, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
-
-    fn entry(index: u64, generation: u64, prev: u64) -> EntryMeta {
-        EntryMeta {
-            position: Position::new(Index(index), Generation(generation)),
-            prev_generation: Generation(prev),
-            kind: RecordKind::Data,
-            session: None,
-            fence: None,
-            session_key: None,
-            session_expiry_ms: 0,
-            log_start: None,
-            timestamp: ReplicatedMs(10 * index),
-            record_bytes: 128,
-            payload_crc: 0,
-        }
-    }
 
     fn two_entries() -> Restored {
         let mut r = Restored::new();

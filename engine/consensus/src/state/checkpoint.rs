@@ -107,18 +107,10 @@ mod tests {
     fn act(restored: &mut Restored, (what, number): (u8, u64), sessions: &mut Vec<u64>) {
         let last = restored.last();
         let mut entry = EntryMeta {
-            position: Position::new(last.index.next(), restored.generation),
-            prev_generation: last.generation,
-            kind: RecordKind::Data,
-            session: None,
             fence: (what.is_multiple_of(2))
                 .then_some(Fence { resource: ResourceId::own(1 + number % 3), token: last.index.next().0 }),
-            session_key: None,
-            session_expiry_ms: 0,
-            log_start: None,
             timestamp: ReplicatedMs(number),
-            record_bytes: 128,
-            payload_crc: 0,
+            ..crate::fixtures::entry(last.index.next().0, restored.generation.0, last.generation.0)
         };
         match what {
             0 => restored.hard_state(restored.generation.next(), Some(NodeId(number % 3 + 1))),

@@ -614,19 +614,7 @@ mod tests {
     }
 
     fn entry(index: u64) -> EntryMeta {
-        EntryMeta {
-            position: position(index),
-            prev_generation: Generation(u64::from(index > 1)),
-            kind: RecordKind::Data,
-            session: None,
-            fence: None,
-            session_key: None,
-            session_expiry_ms: 0,
-            log_start: None,
-            timestamp: ReplicatedMs(10 * index),
-            record_bytes: 128,
-            payload_crc: 0,
-        }
+        crate::fixtures::entry(index, 1, u64::from(index > 1))
     }
 
     fn request(sequence: u64) -> SessionRef {

@@ -198,22 +198,9 @@ impl LogSize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::{Generation, Position};
 
     fn entry(index: u64, bytes: u32, ms: u64) -> EntryMeta {
-        EntryMeta {
-            position: Position::new(Index(index), Generation(1)),
-            prev_generation: Generation(1),
-            kind: RecordKind::Data,
-            session: None,
-            fence: None,
-            session_key: None,
-            session_expiry_ms: 0,
-            log_start: None,
-            timestamp: ReplicatedMs(ms),
-            record_bytes: bytes,
-            payload_crc: 0,
-        }
+        EntryMeta { timestamp: ReplicatedMs(ms), record_bytes: bytes, ..crate::fixtures::entry(index, 1, 1) }
     }
 
     fn log_size(entries: u64, bytes: u32) -> LogSize {

@@ -128,19 +128,8 @@ mod tests {
     use tidelog_types::{EntryMeta, NodeId, RecordKind, Sequence, SessionId, SessionKey, SessionRef};
 
     fn entry(index: u64) -> EntryMeta {
-        EntryMeta {
-            position: Position::new(Index(index), Generation(4)),
-            prev_generation: Generation(4),
-            kind: RecordKind::Data,
-            session: None,
-            fence: None,
-            session_key: None,
-            session_expiry_ms: 0,
-            log_start: None,
-            timestamp: ReplicatedMs(1000 + index),
-            record_bytes: 64,
-            payload_crc: u32::try_from(index).unwrap(),
-        }
+        let (timestamp, payload_crc) = (ReplicatedMs(1000 + index), u32::try_from(index).unwrap());
+        EntryMeta { timestamp, payload_crc, ..crate::fixtures::entry(index, 4, 4) }
     }
 
     fn sample() -> SnapshotMeta {

@@ -436,22 +436,10 @@ mod tests {
     use super::*;
     use crate::codec::Input;
     use proptest::prelude::*;
-    use tidelog_types::{Generation, Position, ReplicatedMs};
+    use tidelog_types::ReplicatedMs;
 
     pub(super) fn entry(index: u64, kind: RecordKind) -> EntryMeta {
-        EntryMeta {
-            position: Position::new(Index(index), Generation(1)),
-            prev_generation: Generation(1),
-            kind,
-            session: None,
-            fence: None,
-            session_key: None,
-            session_expiry_ms: 0,
-            log_start: None,
-            timestamp: ReplicatedMs(0),
-            record_bytes: 64,
-            payload_crc: 0,
-        }
+        EntryMeta { kind, timestamp: ReplicatedMs(0), ..crate::fixtures::entry(index, 1, 1) }
     }
 
     pub(super) fn open(index: u64, key: u128) -> EntryMeta {
