@@ -89,7 +89,7 @@ pub enum Refused {
     /// The limit of fenced resources is reached.
     #[error("the partition has fences of {FENCES_MAX} resources, as many as it may have")]
     FencesFull,
-    /// The request was appended so long ago that its index is no longer known.
+    /// The request was appended so long ago that its position is no longer known.
     #[error("the request was appended too long ago to know where")]
     SequenceTooOld,
 }

@@ -105,7 +105,7 @@ pub enum RequestError {
         expected: Sequence,
     },
     /// The sequence is in the log, but its index and payload are no longer known. A node remembers them only for a
-    /// session's newest 4096 sequences.
+    /// session's newest 4096 sequences. It forgets the position of a removed record after 1024 further leaderships.
     #[error("the record is in the log already, too long ago to tell its index; do not send it again")]
     SequenceTooOld,
     /// The payload is over the limit.

@@ -42,7 +42,12 @@ impl Replica {
             let at = self.next_timestamp(clock);
             match self.log.sessions().standing(request, at, payload_crc) {
                 Standing::Next => {}
-                Standing::At(index) => return Ok(Admitted::Known(self.position(index))),
+                Standing::At(index) => {
+                    // An answer with a wrong generation would be useless as a token or as an expected end.
+                    let generation = self.log.generations().remembered_generation(index);
+                    let position = generation.map(|generation| Position::new(index, generation));
+                    return position.map(Admitted::Known).ok_or(Refused::SequenceTooOld);
+                }
                 Standing::Reused(index) => return Err(Refused::SequenceReused { index }),
                 Standing::TooOld => return Err(Refused::SequenceTooOld),
                 Standing::Gap { expected } => return Err(Refused::SequenceGap { expected }),
@@ -188,8 +193,8 @@ impl Replica {
         fits || (waiting == 0 && entries <= 1)
     }
 
-    /// Returns the position of a session's entry. The generation is 0 if the entry is so many generations below the
-    /// log's base that its own is no longer known.
+    /// Returns the position of the entry that opened a session. The generation is 0 if the entry is so many generations
+    /// below the log's base that its own is no longer known: see [`Replica::session_id`].
     fn position(&self, index: Index) -> Position {
         Position::new(index, self.log.generations().remembered_generation(index).unwrap_or(Generation::ZERO))
     }
@@ -202,6 +207,7 @@ mod tests {
     use crate::effects::ReadOutcome;
     use crate::membership::Configuration;
     use crate::replica::READS_MAX;
+    use crate::state::generations::RUNS_BELOW_MAX;
     use crate::state::restored::Restored;
     use crate::state::sessions::SESSIONS_MAX;
     use core::time::Duration;
@@ -359,6 +365,33 @@ mod tests {
         );
         assert_eq!((lives[half + half / 2], lives[SESSIONS_MAX - 1]), (1_800_000, 60_000));
         assert!(lives.is_sorted_by(|earlier, later| earlier >= later));
+    }
+
+    /// Such a retry used to be answered with its index and generation 0, which is the position of no entry.
+    #[test]
+    fn a_retry_whose_generation_is_forgotten_gets_no_position() {
+        let (mut replica, _, mut effects) = leader();
+        let open = Proposal { kind: RecordKind::SessionOpen, session_key: Some(SessionKey(7)), ..DATA };
+        let request = SessionRef { session: SessionId(2), sequence: Sequence(1) };
+        let data = Proposal { session: Some(request), ..DATA };
+        let mut propose = |replica: &mut Replica, it| replica.propose(Clock::default(), it, &mut effects);
+        assert!(propose(&mut replica, open).is_ok() && propose(&mut replica, data).is_ok());
+        let mut elect_and_retry = |replica: &mut Replica, elections: usize| {
+            for _ in 0..elections {
+                let Position { index, generation } = replica.log.last();
+                replica
+                    .log
+                    .append(&crate::fixtures::entry(index.0 + 1, generation.0 + 1, generation.0))
+                    .unwrap();
+            }
+            let last = replica.log.last().index;
+            replica.log.commit(last);
+            replica.log.drop_below(last.next());
+            propose(replica, data)
+        };
+        let first = Position::new(Index(3), replica.generation());
+        assert_eq!(elect_and_retry(&mut replica, RUNS_BELOW_MAX), Ok(Admitted::Known(first)));
+        assert_eq!(elect_and_retry(&mut replica, 1), Err(Refused::SequenceTooOld));
     }
 
     #[test]
