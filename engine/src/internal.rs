@@ -4,12 +4,10 @@
 //! removed in any version.
 
 pub use crate::mailbox::inbox::Commands;
-pub use crate::mailbox::shared_view::SharedView;
 pub use crate::model::identity::wal_dir;
 pub use crate::model::options::Options;
 pub use crate::node::Node;
 pub use crate::node::data_dir::MAP_VERSION;
-pub use crate::node::sibling::Sibling;
 pub use crate::shard::{Shard, Turn};
 pub use tidelog_protocol as request;
 

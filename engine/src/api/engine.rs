@@ -25,7 +25,6 @@ use crate::model::error::Error;
 use crate::model::state_machine::StateMachine;
 use crate::model::transport::NoTransport;
 use crate::node::Node;
-use crate::node::sibling::Sibling;
 use crate::request::{NodeStatus, Reply, Request};
 use crate::runtime::{self, MakeTransport, Ready};
 use crate::shard::MachineFactory;
@@ -300,14 +299,9 @@ impl CommandSender {
     }
 
     /// Returns the handles of a node with several shards. `others` lists the shards after shard 0, in order.
-    pub fn handles_with(
-        self,
-        others: Vec<(CommandSender, &Sibling)>,
-        node: &Node,
-        partitions: u64,
-    ) -> Handles {
+    pub fn handles_with(self, others: Vec<(CommandSender, &Node)>, node: &Node, partitions: u64) -> Handles {
         let ready = Ready { address: node.address(), recovery: String::new() };
-        let mut marks = node.shared_marks();
+        let mut marks = node.shard().shared_marks();
         let mut inboxes = Vec::new();
         for (handing, sibling) in others {
             let own = sibling.shard().shared_marks();
@@ -321,11 +315,10 @@ impl CommandSender {
 
 /// Connects the shards of a node before they are opened with these queue ends. The first end belongs to shard 0.
 #[doc(hidden)]
-pub fn connect_shards(ends: &mut [(CommandSender, Commands)]) -> Arc<SharedView> {
+pub fn connect_shards(ends: &mut [(CommandSender, Commands)]) {
     let shared_view = Arc::<SharedView>::default();
     shared_view.set_inboxes(ends.iter().map(|(handing, _)| handing.inbox.clone()).collect());
     ends.iter_mut().for_each(|(_, commands)| commands.shared_view = Some(Arc::clone(&shared_view)));
-    shared_view
 }
 
 /// The handles of an [`Engine`], for a shard that the caller drives itself. They do not keep the node open, and nothing

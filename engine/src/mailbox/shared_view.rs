@@ -18,7 +18,7 @@ type Told = (ShardId, ShardEvent);
 
 /// The view, event queue and inboxes that a node shares with its shards.
 #[derive(Debug)]
-pub struct SharedView {
+pub(crate) struct SharedView {
     /// The number of views published so far.
     posted: AtomicU64,
     view: Mutex<Arc<NodeView>>,
@@ -93,8 +93,8 @@ impl SharedView {
         self.shard_events.1.try_recv().ok()
     }
 
-    /// Whether events wait for the node. A caller that drives the node without threads must then give it a turn.
-    pub fn has_shard_events(&self) -> bool {
+    /// Whether events wait for the node.
+    pub(crate) fn has_shard_events(&self) -> bool {
         !self.shard_events.1.is_empty()
     }
 }

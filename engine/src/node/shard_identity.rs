@@ -21,6 +21,8 @@ pub(super) struct ShardIdentity {
     shard: ShardId,
     data_dir: PathBuf,
     place_checked: bool,
+    /// Whether the configuration names no other node.
+    is_only_node: bool,
     /// Whether this process has recorded an opening of the WAL in the file.
     noted: bool,
 }
@@ -32,8 +34,14 @@ impl ShardIdentity {
             shard: options.shard,
             data_dir: options.data_dir.clone(),
             place_checked: options.place_checked,
+            is_only_node: options.nodes.len() == 1,
             noted: false,
         }
+    }
+
+    /// Whether this node is the only initial member of its cluster.
+    pub(super) fn is_alone(&self) -> bool {
+        self.is_only_node && !self.identity.joined
     }
 
     /// Creates the record of a shard other than 0. The openings come from its file, the rest from the node's identity.

@@ -16,7 +16,6 @@ use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::transport::Transport;
-use crate::node::sibling::Sibling;
 use crate::node::{Node, data_dir};
 use crate::shard::{MachineFactory, Shard, Turn};
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -130,40 +129,43 @@ fn run(
         Ok((io, lock, threads, node, inbox))
     };
     // Dropped in the opposite order: the lock outlives what it protects.
-    let (mut io, lock, mut threads, mut node, inbox) = open()?;
-    let mut marks = node.shared_marks();
-    let mut ready = Ready { address: node.address(), recovery: String::new() };
-    let mut wait = Wait::No;
-    let outcome = loop {
-        if !threads.told && threads.are_open() && (!node.is_alone() || node.shard().is_settled()) {
-            threads.told = true;
-            ready.recovery = describe(node.shard());
-            for (others, recovery) in threads.open.drain(..) {
-                let all = others.iter().chain(&*marks).map(|(id, marks)| (*id, Arc::clone(marks)));
-                marks = Arc::new(all.collect());
-                ready.recovery.push_str(&recovery);
-            }
-            let inboxes = Inboxes::new(inbox.clone(), std::mem::take(&mut threads.inboxes));
-            if opened.send((inboxes, Arc::clone(&marks), ready.clone())).is_err() {
-                break Ok(());
-            }
+    let (mut io, lock, mut threads, node, inbox) = open()?;
+    let outcome = drive(&mut *io, node, |node| {
+        if threads.opening.iter().any(Receiver::is_empty) {
+            return false;
         }
-        match node.turn(&mut *io, wait) {
-            Ok(Turn::Until(deadline)) => wait = Wait::Until(deadline),
-            Ok(Turn::Stopped) => break Ok(()),
-            Err(error) => {
-                tracing::error!(%error, "the node ends");
-                break Err(error);
-            }
+        let (mut marks, mut recovery) = (node.shard().shared_marks(), describe(node.shard()));
+        for (others, found) in threads.opening.iter().flat_map(Receiver::try_iter) {
+            let all = others.iter().chain(&*marks).map(|(id, marks)| (*id, Arc::clone(marks)));
+            marks = Arc::new(all.collect());
+            recovery.push_str(&found);
         }
-    };
-    drop(node);
+        let inboxes = Inboxes::new(inbox.clone(), std::mem::take(&mut threads.inboxes));
+        drop(opened.send((inboxes, marks, Ready { address: node.address(), recovery })));
+        true
+    });
+    if let Err(error) = &outcome {
+        tracing::error!(%error, "the node ends");
+    }
     let outcome = threads.end(&life_cycle, outcome);
     if matches!(outcome, Err(Error::DiskHangs { .. })) {
         // The kernel may still write from this memory into the directory, so both stay held until the process ends.
         std::mem::forget((io, lock));
     }
     outcome
+}
+
+/// Runs the turns of a shard until it ends. Once the shard is ready, `announce` is called before each turn until it
+/// returns `true`.
+fn drive(io: &mut dyn Io, mut node: Node, mut announce: impl FnMut(&Node) -> bool) -> Result<(), Error> {
+    let (mut wait, mut announced) = (Wait::No, false);
+    loop {
+        announced = announced || node.is_ready() && announce(&node);
+        match node.turn(io, wait)? {
+            Turn::Until(deadline) => wait = Wait::Until(deadline),
+            Turn::Stopped => return Ok(()),
+        }
+    }
 }
 
 /// Pins the calling thread to the shard's CPU core, if one is configured.
@@ -188,28 +190,11 @@ struct Threads {
     threads: Vec<JoinHandle<Result<(), Error>>>,
     /// Each shard sends its marks and recovery report here when it is open.
     opening: Vec<Receiver<(AllMarks, String)>>,
-    open: Vec<(AllMarks, String)>,
     inboxes: Vec<Inbox>,
     life_cycle: Option<Arc<LifeCycle>>,
-    /// Whether the handles were sent to the caller.
-    told: bool,
 }
 
 impl Threads {
-    /// Whether all other shards are open.
-    fn are_open(&mut self) -> bool {
-        if !self.opening.is_empty() {
-            self.opening.retain(|opening| match opening.try_recv() {
-                Ok(opened) => {
-                    self.open.push(opened);
-                    false
-                }
-                Err(_) => true,
-            });
-        }
-        self.opening.is_empty()
-    }
-
     /// Stops and joins the threads. Returns the first failure. `own` is the outcome of shard 0.
     fn end(mut self, life_cycle: &LifeCycle, own: Result<(), Error>) -> Result<(), Error> {
         if !self.threads.is_empty() {
@@ -327,33 +312,18 @@ impl ShardThread {
         life_cycle.enlist(io.waker());
         let (inbox, mut commands) = inbox(options.inbox_max, io.waker(), life_cycle);
         (commands.has_threads, commands.shared_view) = (true, Some(shared_view));
-        let alone = options.nodes.len() == 1 && !options.joins;
-        let own_transport = transport(&options)?;
-        let mut sibling = Sibling::new(&mut *io, options, own_transport, commands, machines);
+        let (shard, own_transport) = (options.shard, transport(&options)?);
+        let own = Node::open(&mut *io, options, own_transport, commands, machines)?;
         drop(started_tx.send(inbox));
-        let (mut wait, mut told) = (Wait::No, false);
-        loop {
-            match sibling.turn(&mut *io, wait) {
-                Ok(Turn::Until(deadline)) => wait = Wait::Until(deadline),
-                Ok(Turn::Stopped) => return Ok(()),
-                Err(error) => {
-                    if matches!(error, Error::DiskHangs { .. }) {
-                        std::mem::forget(io); // as for shard 0
-                    }
-                    return Err(error);
-                }
-            }
-            if !told && sibling.is_open() && (!alone || sibling.shard().is_settled()) {
-                told = true;
-                let shard = sibling.shard();
-                drop(
-                    open.send((
-                        shard.shared_marks(),
-                        format!("; shard {}: {}", sibling.id(), describe(shard)),
-                    )),
-                );
-                node.wake();
-            }
+        let outcome = drive(&mut *io, own, |own| {
+            let recovery = format!("; shard {shard}: {}", describe(own.shard()));
+            drop(open.send((own.shard().shared_marks(), recovery)));
+            node.wake();
+            true
+        });
+        if matches!(outcome, Err(Error::DiskHangs { .. })) {
+            std::mem::forget(io); // as for shard 0
         }
+        outcome
     }
 }

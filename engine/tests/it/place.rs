@@ -179,8 +179,8 @@ fn an_identity_that_a_dead_process_left_is_made_durable_before_anything_rests_on
     let mut io = world.node(NODE);
     let node = Node::open(&mut io, options(), Box::new(NoTransport), Commands::none(), no_machines());
     let node = node.unwrap();
-    assert_ne!(node.identity().place, old.place);
-    assert_eq!(durable().as_ref(), Some(node.identity()));
+    assert_ne!(node.identity().unwrap().place, old.place);
+    assert_eq!(durable().as_ref(), node.identity());
 }
 
 /// Regression: one attack restored only an older WAL, and another removed its newest segments. The node then voted

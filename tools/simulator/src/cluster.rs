@@ -15,14 +15,13 @@ use crate::undecided::undecided;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::engine::connect_shards;
 use tidelog::internal::identity::Identity;
 use tidelog::internal::request::PartitionStatus;
 use tidelog::internal::transport::{PeerMessage, owner};
-use tidelog::internal::{Commands, Options, Shard, SharedView, Sibling, Turn};
+use tidelog::internal::{Commands, Options, Shard, Turn};
 use tidelog_consensus::Replica;
 use tidelog_io::{Io, Wait};
 use tidelog_net::internal::{NetOptions, NetTransport};
@@ -43,22 +42,17 @@ pub(crate) enum End {
     Misjudged(String),
 }
 
-/// A shard other than shard 0.
-struct OtherShard {
+/// A shard with its I/O.
+struct Hosted {
     io: TapIo,
-    sibling: Sibling,
+    node: tidelog::internal::Node,
     stopped: bool,
 }
 
 /// A process.
 pub(crate) struct Process {
-    pub(crate) io: TapIo,
-    pub(crate) node: tidelog::internal::Node,
-    others: Vec<OtherShard>,
-    /// The view that the shards share, if there are several.
-    shared_view: Option<Arc<SharedView>>,
-    /// Whether shard 0 has stopped.
-    stopped: bool,
+    /// All shards, in their order.
+    hosted: Vec<Hosted>,
     /// The embedding program, if the node has an active one.
     pub(crate) embedder: Option<Embedder>,
     /// The number of consecutive turns after which the node requested an immediate next turn.
@@ -66,14 +60,24 @@ pub(crate) struct Process {
 }
 
 impl Process {
+    /// The node on shard 0.
+    pub(crate) fn node(&self) -> &tidelog::internal::Node {
+        &self.hosted[0].node
+    }
+
+    /// The I/O of shard 0.
+    pub(crate) fn io(&self) -> &TapIo {
+        &self.hosted[0].io
+    }
+
     /// Shard 0.
     pub(crate) fn shard(&self) -> &Shard {
-        self.node.shard()
+        self.node().shard()
     }
 
     /// All shards, in their order.
     pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
-        std::iter::once(self.node.shard()).chain(self.others.iter().map(|hosted| hosted.sibling.shard()))
+        self.hosted.iter().map(|hosted| hosted.node.shard())
     }
 
     /// A shard by its number.
@@ -83,7 +87,7 @@ impl Process {
 
     /// The number of the shard that holds a partition.
     pub(crate) fn holder(&self, partition: PartitionId) -> u32 {
-        owner(partition, 1 + self.others.len() as u32).get()
+        owner(partition, self.hosted.len() as u32).get()
     }
 
     /// The replica of a partition.
@@ -92,66 +96,45 @@ impl Process {
     }
 
     pub(crate) fn io_of(&mut self, shard: u32) -> &mut TapIo {
-        match shard.checked_sub(1) {
-            None => &mut self.io,
-            Some(at) => &mut self.others[at as usize].io,
-        }
+        &mut self.hosted[shard as usize].io
     }
 
     /// Returns the number of operations and bytes in flight.
     pub(crate) fn load(&self) -> (usize, u64) {
-        let loads =
-            std::iter::once(&self.io).chain(self.others.iter().map(|hosted| &hosted.io)).map(TapIo::load);
+        let loads = self.hosted.iter().map(|hosted| hosted.io.load());
         loads.fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1))
     }
 
     /// Whether `message` quotes an error that the device gave to one of its shards.
     pub(crate) fn explains(&self, message: &str) -> bool {
-        self.io.explains(message) || self.others.iter().any(|hosted| hosted.io.explains(message))
+        self.hosted.iter().any(|hosted| hosted.io.explains(message))
     }
 
     /// Returns the status of the replicas of all shards.
     pub(crate) fn status(&self) -> Vec<PartitionStatus> {
-        let mut all = self.node.status().partitions;
-        all.extend(self.others.iter().flat_map(|hosted| hosted.sibling.status().partitions));
-        all
+        self.hosted.iter().flat_map(|hosted| hosted.node.status().partitions).collect()
     }
 
     /// Gives each shard a turn. Returns the next deadline, or `None` if all have stopped.
     fn turn(&mut self) -> Result<Option<Monotonic>, tidelog::Error> {
         let mut wanted = Monotonic(u64::MAX);
         let mut mail = Vec::new();
-        if !self.stopped {
-            match self.node.turn(&mut self.io, Wait::No)? {
-                Turn::Until(deadline) => wanted = deadline,
-                Turn::Stopped => self.stopped = true,
-            }
-        }
-        mail.push(self.node.shard().mail());
-        for hosted in &mut self.others {
+        for hosted in &mut self.hosted {
             if !hosted.stopped {
-                match hosted.sibling.turn(&mut hosted.io, Wait::No)? {
+                match hosted.node.turn(&mut hosted.io, Wait::No)? {
                     Turn::Until(deadline) => wanted = wanted.min(deadline),
                     Turn::Stopped => hosted.stopped = true,
                 }
             }
-            mail.push(hosted.sibling.shard().mail());
+            mail.push(hosted.node.shard().mail());
         }
-        if self.stopped && self.others.iter().all(|hosted| hosted.stopped) {
+        if self.hosted.iter().all(|hosted| hosted.stopped) {
             return Ok(None);
         }
         // Threads do not wake each other here, and a shard may have a message for one that already had its turn.
         let more = self.shards().zip(&mail).any(|(shard, before)| shard.mail() > *before);
-        let shard_events =
-            self.shared_view.as_ref().is_some_and(|shared_view| shared_view.has_shard_events());
-        let behind =
-            self.others.iter().any(|s| !s.stopped && (s.sibling.is_behind() || s.io.has_completions()));
-        let received = !self.stopped && self.io.has_completions();
-        Ok(Some(if more || shard_events && !self.stopped || behind || received {
-            io_now(&self.io)
-        } else {
-            wanted
-        }))
+        let news = self.hosted.iter().any(|s| !s.stopped && (s.node.has_news() || s.io.has_completions()));
+        Ok(Some(if more || news { io_now(self.io()) } else { wanted }))
     }
 }
 
@@ -312,7 +295,9 @@ impl Cluster {
             let end = |_| tidelog::internal::engine::commands(options.inbox_max, io.waker());
             ends.extend((0..node.shards).map(end));
         }
-        let shared_view = several.then(|| connect_shards(&mut ends));
+        if several {
+            connect_shards(&mut ends);
+        }
         let mut ends = ends.into_iter();
         let (handing, commands) =
             ends.next().map_or((None, Commands::none()), |(handing, commands)| (Some(handing), commands));
@@ -327,12 +312,14 @@ impl Cluster {
             Ok(engine) => {
                 let deadline = io_now(&io);
                 let (boots, partitions) = (node.boots, self.profile.partitions);
-                let (mut others, mut handings) = (Vec::new(), Vec::new());
+                let (mut hosted, mut handings) =
+                    (vec![Hosted { io, node: engine, stopped: false }], Vec::new());
                 for (shard, (handing, commands)) in (1..).zip(ends) {
                     let options = options.of_shard(ShardId(shard), node.shards);
-                    let (mut io, own_transport) = (io.of(shard), transport(&options));
-                    let sibling = Sibling::new(&mut io, options, own_transport, commands, factory());
-                    others.push(OtherShard { io, sibling, stopped: false });
+                    let (mut io, own_transport) = (hosted[0].io.of(shard), transport(&options));
+                    let opened =
+                        tidelog::internal::Node::open(&mut io, options, own_transport, commands, factory());
+                    hosted.push(Hosted { io, node: opened.expect("it opens nothing yet"), stopped: false });
                     handings.push(handing);
                 }
                 let embedder = handing.filter(|_| self.profile.embedded).map(|handing| {
@@ -343,16 +330,14 @@ impl Cluster {
                         partitions,
                         machines.then(|| journal.clone()),
                         handing.handles_with(
-                            handings.into_iter().zip(others.iter().map(|hosted| &hosted.sibling)).collect(),
-                            &engine,
+                            handings.into_iter().zip(hosted[1..].iter().map(|hosted| &hosted.node)).collect(),
+                            &hosted[0].node,
                             partitions,
                         ),
                         random,
                     )
                 });
-                let (node_of, stopped) = (engine, false);
-                node.process =
-                    Some(Process { io, node: node_of, others, shared_view, stopped, embedder, hurried: 0 });
+                node.process = Some(Process { hosted, embedder, hurried: 0 });
                 self.world.sleep_until(id, Some(deadline));
                 None
             }
@@ -387,13 +372,13 @@ impl Cluster {
         let process = node.process.as_mut()?;
         let end = match process.turn() {
             Ok(Some(deadline)) => {
-                let at_once = deadline <= process.io.clock().now;
+                let at_once = deadline <= process.io().clock().now;
                 process.hurried = if at_once { process.hurried + 1 } else { 0 };
                 self.world.sleep_until(id, Some(deadline));
                 return None;
             }
             Ok(None) => End::Stopped,
-            Err(_) if !process.io.is_alive() => End::Crashed,
+            Err(_) if !process.io().is_alive() => End::Crashed,
             Err(error) => End::Failed(error.to_string()),
         };
         Some(end)
@@ -401,19 +386,24 @@ impl Cluster {
 
     /// Returns the hello that a node's process sends to its peers.
     pub(crate) fn hello(&self, id: u64) -> Option<Hello> {
-        Some(self.nodes.get(&id)?.process.as_ref()?.node.hello())
+        self.nodes.get(&id)?.process.as_ref()?.node().hello()
     }
 
     /// Gives the embedder a turn after its node's turn.
     pub(crate) fn embed(&mut self, id: u64, asks: bool, pins: bool, checkers: &mut Checkers) -> Verdict {
-        let Some(Process { io, node, others, embedder: Some(embedder), .. }) =
+        let Some(Process { hosted, embedder: Some(embedder), .. }) =
             self.nodes.get_mut(&id).and_then(|node| node.process.as_mut())
         else {
             return Ok(());
         };
-        let shards = others.iter().map(|hosted| hosted.sibling.shard());
-        let replicas = Replicas(std::iter::once(node.shard()).chain(shards).collect());
-        embedder.turn(io_now(io), asks, pins && self.profile.disk_bytes.is_none(), &replicas, checkers)
+        let replicas = Replicas(hosted.iter().map(|hosted| hosted.node.shard()).collect());
+        embedder.turn(
+            io_now(&hosted[0].io),
+            asks,
+            pins && self.profile.disk_bytes.is_none(),
+            &replicas,
+            checkers,
+        )
     }
 
     /// Returns the totals of all embedders.
@@ -458,8 +448,7 @@ impl Cluster {
     /// Begins a clean stop.
     pub(crate) fn stop(&mut self, id: u64) {
         if let Some(process) = self.nodes.get_mut(&id).and_then(|n| n.process.as_mut()) {
-            process.node.stop();
-            process.others.iter_mut().for_each(|hosted| hosted.sibling.stop());
+            process.hosted.iter_mut().for_each(|hosted| hosted.node.stop());
             self.world.wake(id);
         }
     }
@@ -528,8 +517,8 @@ impl Cluster {
     /// Returns a node's status, or `None` while it is down.
     pub(crate) fn status(&self, id: u64) -> Option<tidelog::internal::request::NodeStatus> {
         let process = self.nodes.get(&id)?.process.as_ref()?;
-        let mut all = process.node.status();
-        for part in process.others.iter().map(|hosted| hosted.sibling.status()) {
+        let mut all = process.node().status();
+        for part in process.hosted[1..].iter().map(|hosted| hosted.node.status()) {
             all.partitions.extend(part.partitions);
             all.scrub.extend(part.scrub);
             all.waits.extend(part.waits);
@@ -617,7 +606,7 @@ impl Cluster {
                 }
                 continue;
             };
-            let status = process.node.status();
+            let status = process.node().status();
             let (ops, bytes) = process.load();
             out.push(format!(
                 "node {}: up {} ms, connected to {:?}, {ops} operations of {bytes} bytes in flight, space {:?} of {} needed ({}), {} bytes wait, stalled {} ms, log {:?}",

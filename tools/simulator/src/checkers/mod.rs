@@ -484,7 +484,7 @@ impl Checkers {
                 format!("node {}: {length} {queue}, where there may be {bound:?}", node.id)
             })?;
         }
-        let held = process.io.buffers().live_bytes();
+        let held = process.io().buffers().live_bytes();
         let most = self.memory_max * node.shards as usize;
         ensure(22, held <= most, || {
             format!("node {} holds {held} bytes of buffers, its budget is {most}", node.id)

@@ -336,7 +336,7 @@ impl Run {
         let limit = self.world.now() + u64::try_from(patience.as_nanos()).unwrap_or(SECOND);
         let excluded = move |run: &mut Run| {
             let process = run.cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
-            process.is_some_and(|process| process.node.identity().excluded.is_some())
+            process.and_then(|process| process.node().identity()?.excluded).is_some()
         };
         let found_out = self.until(limit, excluded)?;
         self.put_own_disk_back(id);

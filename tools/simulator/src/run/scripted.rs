@@ -529,7 +529,7 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
     stage.run.world.set_capacity(full, Some(stage.run.world.disk_used(full)));
     let is_full = |stage: &Stage| {
         let process = stage.run.cluster.nodes[&full].process.as_ref();
-        process.is_some_and(|process| process.node.status().disk_trouble.contains("full"))
+        process.is_some_and(|process| process.node().status().disk_trouble.contains("full"))
     };
     let lag = |stage: &Stage| {
         stage.replica(leader).marks().high_water.0.saturating_sub(stage.replica(full).marks().last.0)
