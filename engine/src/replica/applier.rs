@@ -337,6 +337,7 @@ impl Applier {
     }
 
     /// Prefetches the memory that the next entry touches.
+    #[inline]
     pub(super) fn prefetch<P: Prefetch>(&self) {
         self.waiting.prefetch::<P>();
     }

@@ -212,6 +212,7 @@ impl LogWriter {
     }
 
     /// Prefetches the memory that the next entry touches.
+    #[inline]
     pub(super) fn prefetch<P: Prefetch>(&self) {
         P::ends(&self.held);
     }

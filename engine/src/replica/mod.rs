@@ -749,16 +749,16 @@ impl PartitionReplica {
 
     /// Prefetches the memory that an append touches: at depth 0 the replica itself, then as
     /// [`tidelog_consensus::Replica::prefetch`].
-    pub(crate) fn prefetch(&self, depth: usize) {
-        if depth == 0 {
+    pub(crate) fn prefetch<const DEPTH: usize>(&self) {
+        if DEPTH == 0 {
             return Processor::part(self);
         }
-        if depth == 1 {
+        if DEPTH == 1 {
             Processor::part(&*self.marks);
             self.writer.prefetch::<Processor>();
             self.applier.prefetch::<Processor>();
         }
-        self.replica.prefetch::<Processor>(depth);
+        self.replica.prefetch::<Processor, DEPTH>();
     }
 
     /// See [`tidelog_consensus::Replica::shrink`].

@@ -53,17 +53,34 @@ impl Partitions {
         self.slots.len() >= MANY
     }
 
-    /// Prefetches the parts of these replicas, and of their logs if `wal` is given, that a visit touches. The misses in
-    /// the processor's caches, which visits would take one after the other, then overlap.
-    pub(crate) fn prefetch(&self, ids: impl Iterator<Item = PartitionId> + Clone, wal: Option<&Wal>) {
-        for depth in (0..DEPTHS).filter(|_| self.are_many()) {
-            ids.clone().for_each(|id| self.prefetch_one(id, depth, wal));
+    /// Prefetches the parts of the first [`AHEAD`] of these replicas, and of their logs if `wal` is given, that a visit
+    /// touches. The misses in the processor's caches, which visits would take one after the other, then overlap.
+    pub(crate) fn prefetch(&self, ids: impl Iterator<Item = PartitionId>, wal: Option<&Wal>) {
+        if self.are_many() {
+            let (mut ahead, mut count) = ([PartitionId(0); AHEAD], 0);
+            for (place, id) in ahead.iter_mut().zip(ids) {
+                *place = id;
+                count += 1;
+            }
+            self.prefetch_depths(|_| &ahead[..count], wal);
         }
     }
 
-    fn prefetch_one(&self, id: PartitionId, depth: usize, wal: Option<&Wal>) {
-        self.get(id).into_iter().for_each(|replica| replica.prefetch(depth));
-        wal.into_iter().for_each(|wal| wal.prefetch(id, depth));
+    /// Prefetches, depth by depth, the replicas that `ids` returns for that depth.
+    fn prefetch_depths<'a>(&self, ids: impl Fn(usize) -> &'a [PartitionId], wal: Option<&Wal>) {
+        // Constant depths leave no branches in the loops. The WAL has two depths.
+        self.prefetch_depth::<0>(ids(0), wal);
+        self.prefetch_depth::<1>(ids(1), wal);
+        self.prefetch_depth::<2>(ids(2), None);
+        self.prefetch_depth::<3>(ids(3), None);
+    }
+
+    #[inline]
+    fn prefetch_depth<const DEPTH: usize>(&self, ids: &[PartitionId], wal: Option<&Wal>) {
+        for id in ids {
+            self.get(*id).inspect(|replica| replica.prefetch::<DEPTH>());
+            wal.inspect(|wal| wal.prefetch(*id, DEPTH));
+        }
     }
 
     /// Iterates over all replicas, in the order of their numbers.
@@ -129,17 +146,18 @@ impl Visits {
     }
 
     /// Prefetches before the next visit. `wal` is given if the visits also touch the WAL.
+    #[inline]
     pub(crate) fn next(&mut self, partitions: &Partitions, wal: Option<&Wal>) {
+        if self.visited >= self.ids.len() {
+            return;
+        }
         // Each replica passes through the depths during the visits before its own.
-        for depth in (0..DEPTHS).filter(|_| !self.ids.is_empty()) {
+        let ids = |depth: usize| {
             let last = self.visited + DEPTHS - depth;
             let first = if self.visited == 0 { 0 } else { last };
-            self.ids
-                .iter()
-                .take(last + 1)
-                .skip(first)
-                .for_each(|id| partitions.prefetch_one(*id, depth, wal));
-        }
+            self.ids.get(first..self.ids.len().min(last + 1)).unwrap_or_default()
+        };
+        partitions.prefetch_depths(ids, wal);
         self.visited += 1;
     }
 }

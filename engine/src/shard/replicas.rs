@@ -670,7 +670,9 @@ impl Replicas {
         self.unsent.drain(..).for_each(|id| self.touched.insert(id));
         cx.reads.sweep(cx.load, now).for_each(|id| self.touched.insert(id));
         let touched = self.touched.take(std::mem::take(&mut self.visited));
-        self.visits.begin(&self.partitions, touched.iter().copied());
+        // A single replica was touched a moment ago, so it is in the caches.
+        let cold = if touched.len() > 1 { touched.as_slice() } else { &[] };
+        self.visits.begin(&self.partitions, cold.iter().copied());
         let mut led_otherwise = false;
         for &id in &touched {
             self.visits.next(&self.partitions, Some(cx.wal));

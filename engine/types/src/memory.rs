@@ -84,6 +84,7 @@ pub trait Prefetch {
     fn part<T: ?Sized>(part: &T);
 
     /// Prefetches the first and the last element of a queue, or the next slot of an empty one.
+    #[inline]
     fn ends<T>(queue: &VecDeque<T>) {
         match queue.front().zip(queue.back()) {
             Some((first, last)) => [first, last].into_iter().for_each(Self::part),

@@ -482,15 +482,15 @@ impl Replica {
         }
     }
 
-    /// Prefetches the memory that an append touches, `depth` pointers away from the replica: 1 to 3. Each depth reads
+    /// Prefetches the memory that an append touches, `DEPTH` pointers away from the replica: 1 to 3. Each depth reads
     /// the memory of the one before.
-    pub fn prefetch<P: Prefetch>(&self, depth: usize) {
-        if depth == 1 {
+    pub fn prefetch<P: Prefetch, const DEPTH: usize>(&self) {
+        if DEPTH == 1 {
             self.tickets.prefetch::<P>();
             self.log.prefetch::<P>();
         }
         let State::Leader(leader) = &self.state else { return };
-        match depth {
+        match DEPTH {
             1 => P::part(&**leader),
             2 => {
                 P::part(leader.progress.as_slice());

@@ -590,6 +590,7 @@ impl Log {
     }
 
     /// Prefetches the memory that the next entry touches.
+    #[inline]
     pub(crate) fn prefetch<P: Prefetch>(&self) {
         self.generations.prefetch::<P>();
         self.size.prefetch::<P>();
