@@ -496,7 +496,10 @@ impl Replicas {
         let run = result.map_err(|error| match error {
             ReadError::Busy => RequestError::busy(RETRY_AFTER),
             error => {
-                tracing::warn!(%error, "a read from the WAL failed");
+                // Retention or a truncation may remove entries while they are read. That is no fault.
+                if !matches!(error, ReadError::NotHere { .. }) {
+                    tracing::warn!(%error, "a read from the WAL failed");
+                }
                 RequestError::unavailable(
                     UnavailableReason::Unreadable,
                     format!("the WAL could not be read: {error}"),
