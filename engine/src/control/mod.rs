@@ -3,6 +3,11 @@
 //! | Part | Decides |
 //! |---|---|
 //! | [`Controller`] | the work for the consistent core: its plans and leases, the steps of its orders, and the reports to it |
+//! | `planner` | for the controller: the core's members, the records of nodes, and the next orders |
+//! | `lease_keeper` | for the controller: the work of the core's leader for leases and tasks |
+//! | `moves` | for the controller: the next step of an order, at the leader of its partition |
+//! | `reports` | for the controller: the reports to the core, and their repetition |
+//! | `stalls` | for the controller: the changes that cannot be planned, and the orders that nobody carries out |
 //! | [`LeaderBalancer`] | the leaderships that move to other nodes |
 //! | [`Admission`] | the admission of a node to the cluster |
 //! | [`PeerDirectories`] | whether the reports of peers exclude this node |

@@ -14,7 +14,19 @@
 //! | [`Retainer`] | the times of snapshots, and everything that keeps old entries |
 //!
 //! [`PartitionReplica`] connects them with the protocol, the WAL and the network. This file takes time and the reports
-//! of the WAL, `requests` takes the requests of clients, and `peers` exchanges messages with the other replicas.
+//! of the WAL. The other files are:
+//!
+//! | File | Subject |
+//! |---|---|
+//! | `requests`, `peers` | the requests of clients; the messages of the other replicas |
+//! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
+//! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
+//! | `waiters`, `transfer` | requests that wait for an entry; requests that wait for a leadership transfer |
+//! | `fencing` | the check of an append's fencing token |
+//! | `start`, `apply_share` | the entry at which a state machine begins; its share of a turn |
+//! | `core_machine`, `stall` | the state machine of the consistent core; its failure at an entry |
+//! | `snapshots` | the values that a replica exchanges with the shard's snapshots |
+//! | `waits` | the waits without a time limit, for the status |
 //!
 //! - **Promises.** No message in `send_when_durable` leaves before its ticket is durable (R10). Every waiting
 //!   request is answered exactly once (R20). Nothing above the commit index is read or applied (R18). Entries

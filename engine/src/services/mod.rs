@@ -7,6 +7,8 @@
 //! |---|---|
 //! | [`Liveness`] | shard heartbeats and lease promises |
 //! | [`ReadScheduler`] | the order, the number and the rate of reads |
+//! | [`PendingRead`] | a client's read, from its arrival to its answer |
+//! | `sweeps` | the order in which partitions read for a lagging peer |
 //! | [`BatchDelay`] | batches that wait for writers |
 //! | [`DiskMonitor`] | disks that hang or fail |
 //! | [`SpaceMonitor`] | disks that are full |
