@@ -278,3 +278,40 @@ pub(super) fn fitting(metas: &[EntryMeta], room: usize) -> (usize, usize) {
     }
     (metas.len(), bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{follower, header};
+
+    fn reply(matched: u64) -> Outgoing<Asserting> {
+        let message = Asserting::AppendReply { generation: Generation(1), matched: Index(matched), round: 1 };
+        Outgoing { to: follower(|_| {}).member(), message }
+    }
+
+    #[test]
+    fn a_message_is_held_until_its_ticket_is_durable() {
+        let mut writer = LogWriter::new();
+        writer.hold(Ticket(1), reply(1));
+        writer.hold(Ticket(2), reply(2));
+        assert_eq!(writer.release(), None);
+        writer.note_durable(Ticket(1));
+        assert_eq!((writer.release(), writer.release()), (Some(reply(1)), None));
+    }
+
+    #[test]
+    fn a_held_reply_is_replaced_only_by_one_that_says_as_much() {
+        let mut writer = LogWriter::new();
+        [1, 3, 2].into_iter().for_each(|matched| writer.hold(Ticket(1), reply(matched)));
+        writer.note_durable(Ticket(1));
+        assert_eq!(std::iter::from_fn(|| writer.release()).collect::<Vec<_>>(), [reply(3), reply(2)]);
+    }
+
+    #[test]
+    fn a_change_of_generation_needs_room_beyond_its_record() {
+        let metas = [1, 2, 3].map(|index| header(index).meta());
+        let record = metas[0].record_bytes as usize;
+        assert_eq!(fitting(&metas[1..], 2 * record), (2, 2 * record));
+        assert_eq!(fitting(&metas, record), (0, 0), "entry 1 begins a generation");
+    }
+}

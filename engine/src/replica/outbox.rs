@@ -125,3 +125,26 @@ impl Outbox {
         self.failure.take()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_failure_is_reported_once() {
+        let mut outbox = Outbox::default();
+        ["first", "second"].into_iter().for_each(|why| outbox.fail(Error::Host { why: why.into() }));
+        assert!(matches!(outbox.take_failure(), Some(Error::Host { why }) if why == "first"));
+        assert!(outbox.take_failure().is_none());
+    }
+
+    #[test]
+    fn damage_is_reported_until_every_partition_is_repaired() {
+        let mut outbox = Outbox::default();
+        [0, 1, 1].into_iter().for_each(|id| outbox.damaged(PartitionId(id)));
+        outbox.repaired(PartitionId(1));
+        assert!(outbox.has_damage());
+        outbox.repaired(PartitionId(0));
+        assert!(!outbox.has_damage());
+    }
+}

@@ -11,7 +11,7 @@ pub(super) const ID: PartitionId = PartitionId(0);
 pub(super) const CLOCK: Clock = Clock { now: Monotonic(100_000_000_000), wall: WallMs(0) };
 
 /// The header of an empty entry of generation 1.
-fn header(index: u64) -> RecordHeader {
+pub(super) fn header(index: u64) -> RecordHeader {
     RecordHeader {
         index: Index(index),
         generation: Generation(1),

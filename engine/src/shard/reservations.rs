@@ -154,3 +154,34 @@ impl Reservations {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mailbox::inbox::inbox;
+    use crate::mailbox::reserve::Reserving;
+    use std::sync::Arc;
+    use tidelog_io::{BackEnd, IoOptions, open_back_end};
+
+    #[test]
+    fn room_is_held_from_its_grant_until_the_permit_is_used_or_dropped() {
+        let io = open_back_end(BackEnd::Blocking, &IoOptions::small()).unwrap();
+        let (inbox, commands) = inbox(1, io.waker(), Arc::default());
+        let [used, unused, gone] =
+            [100, 200, 400].map(|bytes| Reserving::new(inbox.clone(), PartitionId(0), bytes));
+        drop(gone);
+        let mut reservations = Reservations::default();
+        reservations.receive(&commands.lane);
+        reservations.grant(&State::Unopened, false);
+        assert_eq!(reservations.held_bytes, cost(100) + cost(200), "a caller that has left gets nothing");
+
+        let _answer = used.wait().unwrap().append("less than reserved");
+        drop(unused.wait().unwrap());
+        reservations.receive(&commands.lane);
+        assert_eq!(reservations.held_bytes, cost(100), "a queued append keeps its room");
+
+        assert!(reservations.next_append(None).is_some() && reservations.lets_in);
+        assert!(reservations.next_append(None).is_none() && !reservations.lets_in);
+        assert_eq!((reservations.held_bytes, reservations.held.len()), (0, 0));
+    }
+}
