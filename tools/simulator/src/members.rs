@@ -1,6 +1,7 @@
 //! The members of a partition, as an entry of its log names them, and what their majorities are.
 //!
-//! It is written from `docs/formats/record.md` and `docs/protocol.md`, and shares no code with the product.
+//! It is written from `docs/formats/record.md` and `docs/design/membership.md`, and shares no code with the
+//! product.
 
 use tidelog_consensus::Configuration;
 use tidelog_types::{NodeId, Position};

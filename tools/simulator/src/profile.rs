@@ -413,7 +413,7 @@ impl Profile {
         if self.large { 4 << 20 } else { 512 << 10 }
     }
 
-    /// Returns the buffer memory that a node's limits add up to. See docs/limits.md.
+    /// Returns the buffer memory that a node's limits add up to. See `docs/guarantees.md`, "Queues".
     pub(crate) fn memory_max(&self) -> usize {
         let peers = self.all_nodes().count() - 1;
         let batch = self.batch_bytes_max().next_power_of_two();

@@ -211,7 +211,7 @@ impl Program {
 }
 
 /// Whether the core recovered from a lost quorum between the grant of a lease and an entry of this generation. The
-/// lease is refused then, although it has not ended yet (`docs/leases.md`).
+/// lease is refused then, although it has not ended yet (`docs/guarantees.md`, "A log that loses its end").
 const fn is_from_before_recovery(lease: u64, generation: Generation) -> bool {
     lease >> 48 < generation.0 >> 16
 }

@@ -4,7 +4,7 @@
 //! Several nodes may stop while they write the same entries, and each may find afterwards that its write
 //! looks like a complete one that was damaged later (a *suspect* end). If a majority may have had an entry
 //! and nobody has its bytes, two histories have left the same bytes, and in one of them the entry was
-//! acknowledged. Such a partition waits (`docs/protocol.md`, "Suspects").
+//! acknowledged. Such a partition waits (`docs/design/damage.md`, "Entries that nobody can decide").
 //!
 //! The simulator sees all replicas and can recognise this situation. Only this situation excuses a partition.
 //! The recovery planner must then make it serve (invariant 36). A replica that could lead and does not is a failure.

@@ -213,8 +213,8 @@ fn the_demo_with_a_file() {
     tidelog(&["demo", "--input", &empty, "--dir", &name("more")]).refused(2, &[&empty, "no lines"]);
 }
 
-/// The demo used to read a node back before it knew that the last lines were
-/// committed, and called them missing.
+/// The demo must wait until a node knows that the last lines are committed before it reads that node back.
+/// Otherwise it reports them as missing.
 #[test]
 fn the_demo_with_a_file_of_a_few_lines() {
     let dir = tempfile::tempdir().expect("a temporary directory");

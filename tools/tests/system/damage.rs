@@ -134,7 +134,8 @@ fn damage_that_nobody_reads() {
         cluster.wait_high_water(node, 0, last);
     }
     let data = cluster.place(2).data.clone();
-    // Hit only every third batch, because neighbours keep each other's lists of contents.
+    // The footer of the next batch repeats which entries a batch holds. Only every third batch is damaged, so
+    // that the neighbours of each stay intact.
     let hits: Vec<u64> = indexes.iter().copied().skip(2).step_by(3).take(8).collect();
     for index in &hits {
         let batch = batch_of(&data, *index);

@@ -113,8 +113,8 @@ pub(crate) struct Checkers {
     lives: BTreeMap<(u64, u32), (u64, u64)>,
 }
 
-/// The maximum lengths of a node's queues, from `docs/limits.md`. At most (tickets in flight) × (members of a
-/// partition) answers wait for the disk, because only the newest of each kind counts.
+/// The maximum lengths of a node's queues, from `docs/guarantees.md`, "Queues". At most (tickets in flight) ×
+/// (members of a partition) answers wait for the disk, because only the newest of each kind counts.
 const QUEUES: [(&str, usize); 8] = [
     ("peer_messages", 0),
     ("disk_reads", 64),

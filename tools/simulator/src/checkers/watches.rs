@@ -8,7 +8,7 @@ use super::{Verdict, ensure};
 use std::collections::BTreeMap;
 use tidelog_metadata::Change;
 
-/// The bytes of keys and values that the history keeps, by `docs/key-space.md`.
+/// The bytes of keys and values that the history keeps, by `docs/guarantees.md`, "Limits".
 const KEPT_BYTES: usize = 4 << 20;
 /// The number of changes that the history keeps.
 const KEPT_CHANGES: u64 = 16_384;
