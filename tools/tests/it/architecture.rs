@@ -1,5 +1,6 @@
 //! `docs/architecture.md` agrees with the repository: its table of edges with the manifests, its table of layers with
-//! the imports of the engine, and every file and folder that it names is there.
+//! the imports of the engine, and every file and folder that it names is there. So are the tests that
+//! `docs/guarantees.md` cites, and the pages that any file names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -238,4 +239,67 @@ fn an_upward_import_is_found_in_every_spelling() {
         let upward = layers.upward(file, source);
         assert_eq!(upward.len(), expected, "{file}: {source}: {upward:?}");
     }
+}
+
+/// Returns the path and content of each text file below `folder`. The files of Git and of builds are left out.
+fn text_files(folder: &str) -> Vec<(String, String)> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(root().join(folder)).expect("a folder") {
+        let entry = entry.expect("an entry");
+        let path = format!("{folder}{}", entry.file_name().to_string_lossy());
+        if path == ".git" || path.starts_with("target") || entry.path().join("CACHEDIR.TAG").exists() {
+            continue;
+        }
+        if entry.file_type().expect("a type").is_dir() {
+            files.extend(text_files(&format!("{path}/")));
+        } else if let Ok(content) = std::fs::read_to_string(entry.path()) {
+            files.push((path, content));
+        }
+    }
+    files
+}
+
+#[test]
+fn every_test_that_the_guarantees_cite_is_there() {
+    let files = text_files("");
+    let mut tests: BTreeSet<&str> = BTreeSet::new();
+    for (path, content) in &files {
+        if let Some(transcript) = path.strip_prefix("engine/consensus/tests/testdata/") {
+            tests.extend(transcript.strip_suffix(".txt"));
+        } else if path.ends_with(".rs") {
+            tests.extend(content.split("fn ").skip(1).filter_map(|rest| rest.split('(').next()));
+        }
+    }
+    let page = text("docs/guarantees.md");
+    let parts: Vec<&str> = page.split('`').skip(1).collect();
+    let mut cited = Vec::new();
+    // A citation is a name in snake case, in a list in parentheses or in the last column of a table.
+    for pair in parts.chunks(2) {
+        let (name, after) = (pair[0], pair[1]);
+        let is_name = name.contains('_') && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
+        if is_name && (after.starts_with(')') || after.trim() == "," || after.starts_with(" |\n")) {
+            cited.push(name);
+        }
+    }
+    assert!(cited.len() > 80, "the citations are found: {cited:?}");
+    cited.retain(|name| !tests.contains(name));
+    assert!(cited.is_empty(), "docs/guarantees.md cites tests that are not there: {cited:?}");
+}
+
+#[test]
+fn every_page_that_a_file_names_is_there() {
+    let (mut count, mut missing) = (0, Vec::new());
+    for (path, content) in text_files("") {
+        for word in content.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c)) {
+            let page = word.trim_start_matches(['.', '/']).trim_end_matches('.');
+            if page.starts_with("docs/") && page.ends_with(".md") {
+                count += 1;
+                if !root().join(page).exists() {
+                    missing.push(format!("{path} names {page}"));
+                }
+            }
+        }
+    }
+    assert!(count > 50, "the names are found: {count}");
+    assert!(missing.is_empty(), "these pages are not there: {missing:#?}");
 }
