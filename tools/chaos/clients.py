@@ -1,255 +1,279 @@
-"""A light load of all kinds of operations. Each outcome goes to the ledger. Formats: docs/formats/wire.md and core.md."""
+"""Clients of all kinds. Each outcome goes to the ledger."""
 
-import asyncio, base64, itertools, json, random, struct, subprocess
-from hosts import BIN, Failure
+import asyncio, collections, itertools, random
+import tidelog
 from ledger import KEYS, Ledger
-from wire import Conn, Gone, crc, now, records
+from rig import require, until
+from tidelog import CORE, Connection, Record, now
 
-CORE = 2**64 - 1
 LEASE_MS = 2000
-# The payload of a read that any replica may keep waiting for a second.
-PATIENCE = struct.pack('<6Q', 1_000_000, 0, 0, 0, 0, 0)
-PATIENCE += struct.pack('<Q', crc(PATIENCE))
-
-
-def encode(*fields):
-    """Numbers and byte strings in postcard."""
-    out = b''
-    for field in fields:
-        if isinstance(field, bytes):
-            out += encode(len(field)) + field
-        else:
-            out += bytes([field]) if field < 128 else bytes([field & 127 | 128]) + encode(field >> 7)
-    return out
-
-
-def decode(data, shape):
-    """The first fields of postcard: `n` in the shape is a number, `b` a byte string."""
-    data, fields = iter(data), []
-    for kind in shape:
-        number = 0
-        for shift, byte in enumerate(data):
-            number |= (byte & 127) << 7 * shift
-            if byte < 128:
-                break
-        fields.append(number if kind == 'n' else bytes(itertools.islice(data, number)))
-    return fields
-
-
-async def pause(mean):
-    await asyncio.sleep(random.uniform(0, 2 * mean))
 
 
 class Clients:
-    """`addresses` returns the present addresses of the nodes."""
+    """A client pauses for `pace` seconds on average, and leaves a node that is silent for `silence` seconds."""
 
-    def __init__(self, root, partitions, addresses, counts):
-        self.root, self.partitions, self.addresses, self.counts = root, range(partitions), addresses, counts
-        self.ledger, self.numbers, self.connections, self.leaders, self.tails = Ledger(), itertools.count(), {}, {}, {}
-        self.last_acked, self.recovered = {}, False
+    def __init__(self, rig, pace=0.025, silence=0.7, sizes=(100,), **ledger):
+        self.rig, self.counts, self.pace, self.silence, self.sizes = rig, rig.counts, pace, silence, sizes
+        self.ledger, self.numbers, self.connections, self.leaders, self.tails = Ledger(**ledger), itertools.count(1), {}, {}, {}
+        self.last_acked, self.ack_times, self.tasks, self.recovered = {}, collections.defaultdict(list), [], False
         # Failures after which the run can go on.
         self.wrong = set()
 
-    def all(self):
-        each = [work(p) for p in self.partitions for work in (self.writer, self.reader, self.tail)]
-        each += [self.session(p) for p in self.partitions[::3]]
-        return each + [self.tail(KEYS)] + [work() for work in (self.keys, self.leases) for _ in range(3)]
+    def start(self, *works):
+        self.tasks += map(self.rig.spawn, works)
+        return self
+
+    def load(self, pinned=True):
+        """Appends and reads of each partition."""
+        for p in self.rig.partitions:
+            self.start(*[work(p) for work in [self.writer] * 3 + [self.session, self.reader] * 2])
+            for address in self.rig.addresses():
+                self.start(self.reader(p, address, 'local'))
+                if pinned:
+                    self.start(*[self.pipeline(0.02, work, p, address) for work in (self.pinned_append, self.pinned_read)])
+        return self
+
+    async def progress(self, count=20):
+        """Waits for further acknowledgements in each partition."""
+        goals = {p: len(self.ack_times[p]) + count for p in self.rig.partitions}
+        await until('acknowledgements', lambda: all(len(self.ack_times[p]) > goal for p, goal in goals.items()))
+
+    def gaps(self, begun, end, p=0):
+        """The spans without an acknowledgement."""
+        return list(itertools.pairwise([begun, *(time for time in self.ack_times[p] if begun < time < end), end]))
+
+    def longest_gap(self, begun, end, p=0):
+        return max(b - a for a, b in self.gaps(begun, end, p))
+
+    async def finish(self, seconds=60):
+        """Stops the clients, and compares every replica with all that they were told."""
+        for task in self.tasks:
+            task.cancel()
+
+        async def read_end(p):
+            """The log may also have records whose answers were lost."""
+            begun, first = now(), max(1, self.ledger.committed[p].before(now()))
+            answer = await self.ask_leader(p, tidelog.read(p, first))
+            self.read(p, 'the leader', begun, first, answer)
+            return answer.code == 'records'
+
+        async def compare(partitions):
+            for p in partitions:
+                await until(f'a linearizable read of partition {p}', lambda: read_end(p), seconds)
+                for id, node in self.rig.nodes.items():
+                    begun = now()
+                    await until(f'partition {p} to catch up on node {id}', lambda: self.audit(p, node.address, begun), seconds)
+
+        await asyncio.gather(*map(compare, [iter(self.rig.partitions)] * 32))
+
+    async def pause(self, factor=1):
+        await asyncio.sleep(random.uniform(0, 2 * factor * self.pace))
 
     def note(self, event, **facts):
         self.ledger.note(now(), event, **facts)
 
     def payload(self, size=None):
-        payload = b'%d ' % next(self.numbers) + b'x' * (size or random.choice((0, 50, 200, 5000)))
+        payload = b'%d ' % next(self.numbers) + b'x' * (size or random.choice(self.sizes))
         self.note('sent', payload=payload)
         return payload
 
-    async def ask(self, address, *request):
-        """One attempt. The answer is ('unsent',) without a connection, and ('unknown',) if the node does not answer."""
-        connection = self.connections.get(address)
-        if not connection or connection.dead:
-            host, port = address.split(':')
-            try:
-                connection = await Conn.open(host, int(port))
-            except (OSError, EOFError, asyncio.TimeoutError):
-                return ('unsent',)
-            other = self.connections.get(address)
-            if other and not other.dead:
+    async def ask(self, address, request, pinned=False):
+        """One attempt. A pinned one has a connection that outlasts a long stop of the node."""
+        key = address, pinned
+        if key not in self.connections or self.connections[key].dead:
+            if not (connection := await Connection.open(address, 1 if self.silence < 1 else 2)):
+                return tidelog.UNSENT
+            if key in self.connections and not self.connections[key].dead:
                 connection.close()
-                connection = other
-            elif not connection.hello[1]:
-                connection.close()
-                return ('unsent',)
-            self.connections[address] = connection
-        try:
-            return await asyncio.wait_for(connection.send(*request), 5)
-        except (Gone, asyncio.TimeoutError):
-            return ('unknown',)
+            else:
+                self.connections[key] = connection
+        return await self.connections[key].ask(request, *((90, 90) if pinned else (5, self.silence)))
 
-    async def ask_leader(self, p, *request):
-        address = self.leaders.get(p) or random.choice(self.addresses())
-        answer = await self.ask(address, *request)
-        if answer[0] == 'notleader':
-            self.leaders[p] = answer[3].decode()
+    async def ask_leader(self, p, request):
+        address = self.leaders.get(p) or random.choice(self.rig.addresses())
+        answer = await self.ask(address, request)
+        if answer.code == 'notleader':
+            self.leaders[p] = answer.extra.decode()
         else:
-            self.leaders[p] = None if answer[0] in ('unsent', 'unknown', 'unavailable', 'nopart') else address
-        if answer[0] in ('invalid', 'crc', 'toolarge', 'expired', 'gap', 'old', 'reused', 'full'):
-            raise Failure(f'{address} answers the request {request[:4]} with {answer}')
+            self.leaders[p] = None if answer.code in ('unsent', 'unknown', 'unavailable', 'nopart') else address
+        unfounded = 'invalid', 'crc', 'toolarge', 'expired', 'gap', 'old', 'reused', 'full'
+        require(answer.code not in unfounded, 'a refusal has no reason', address, request[:4], answer)
         return answer
 
-    def acked(self, p, answer, payload, kind, fence=None):
-        self.note('acked', log=p, index=answer[1], entry=(answer[2], payload), fence=fence)
-        self.last_acked[p] = max(answer[1], self.last_acked.get(p, 0))
-        self.counts[kind] += 1
+    def told(self, p, payload, answer, kind='append', fence=None):
+        """Notes the outcome of an append, from the wire or from the command line. Returns whether it was acknowledged."""
+        if acked := answer.code in ('appended', 'acked'):
+            self.note('acked', log=p, index=answer.index, entry=(answer.generation, payload), fence=fence)
+            self.last_acked[p] = max(answer.index, self.last_acked.get(p, 0))
+            self.ack_times[p].append(now())
+        elif answer.code != 'unknown':
+            self.note('refused', payload=payload)
+        other = {'unknown': 'append unknown', 'unsent': 'append not sent', 'fenced': 'stale fence refused'}
+        self.counts[kind if acked else other.get(answer.code, 'append refused')] += 1
+        return acked
 
     async def append(self, p, fence=None, size=None):
         """Each attempt has a payload of its own, so the ledger checks every refusal."""
         payload = self.payload(size)
-        if fence:
-            conditions = bytes(24) + fence[0].to_bytes(16, 'little') + struct.pack('<Q16x', fence[1])
-            answer = await self.ask_leader(p, 44, p, 0, 0, crc(payload) | crc(conditions) << 32, conditions + payload)
-        else:
-            answer = await self.ask_leader(p, 32, p, 0, 0, crc(payload), payload)
-        if answer[0] == 'appended':
-            self.acked(p, answer, payload, 'append with a fence' if fence else 'append', fence)
-        elif answer[0] == 'unknown':
-            self.counts['append unknown'] += 1
-        else:
-            self.note('refused', payload=payload)
-            self.counts['stale fence refused' if answer[0] == 'fenced' else 'append refused'] += answer[0] != 'unsent'
-        return answer[0]
+        answer = await self.ask_leader(p, tidelog.append(p, payload, fence=fence))
+        return self.told(p, payload, answer, 'append with a fence' if fence else 'append', fence)
 
     async def writer(self, p):
         while True:
             await self.append(p)
-            await pause(0.4)
+            await self.pause()
 
     async def session(self, p):
         """Repeats each append until it is acknowledged."""
-        while (opened := await self.ask_leader(p, 33, p, 1, 1))[0] != 'opened':
-            await pause(0.2)
+        request = tidelog.open_session(p, next(self.numbers))
+        while (opened := await self.ask_leader(p, request)).code != 'opened':
+            await self.pause(0.5)
         for sequence in itertools.count(1):
             payload = self.payload()
-            while (answer := await self.ask_leader(p, 32, p, *struct.unpack('<Q', opened[3]), sequence, crc(payload), payload))[0] != 'appended':
-                await pause(0.2)
-            self.acked(p, answer, payload, 'append in a session')
-            await pause(0.4)
+            while (answer := await self.ask_leader(p, tidelog.append(p, payload, opened.extra, sequence))).code != 'appended':
+                await self.pause(0.5)
+            self.told(p, payload, answer, 'append in a session')
+            await self.pause()
 
-    def read(self, p, address, begun, first, answer):
-        entries = [(index, (generation, payload if kind == 2 else None)) for kind, index, generation, payload, *_ in records(answer[4])]
-        self.note('read', log=p, node=address, begun=begun, first=first, end=answer[1], high_water=answer[2], entries=entries)
+    async def pipeline(self, interval, work, *arguments):
+        """Begins `work` again and again, with up to 200 under way. A stopped leader so wakes up to requests that its successor has overtaken."""
+        room = asyncio.Semaphore(200)
+        while await room.acquire():
+            self.rig.spawn(work(*arguments)).add_done_callback(lambda _: room.release())
+            await asyncio.sleep(interval)
 
-    async def reader(self, p):
-        """Linearizable reads at any node. Each begins at an entry that is known to be committed."""
-        first = 1
+    async def pinned_append(self, p, address):
+        payload = self.payload()
+        self.told(p, payload, await self.ask(address, tidelog.append(p, payload), pinned=True))
+
+    async def pinned_read(self, p, address):
+        begun, first = now(), max(1, self.last_acked.get(p, 0) - 5)
+        self.read(p, address, begun, first, await self.ask(address, tidelog.read(p, first, most=4096), pinned=True))
+
+    async def stream(self, rate, stopped):
+        """Feeds `tidelog append` with `rate` records a second, until the event `stopped`. It then waits for each outcome."""
+        process, payloads, begun = await self.rig.commands.appender(), [], now()
+
+        async def feed():
+            while not stopped.is_set():
+                payloads.extend(self.payload() for _ in range(16))
+                process.stdin.write(b'\n'.join(payloads[-16:]) + b'\n')
+                await process.stdin.drain()
+                await asyncio.sleep(begun + len(payloads) / rate - now())
+            process.stdin.close()
+
+        self.rig.spawn(feed())
+        async for line in process.stdout:
+            said = tidelog.outcome(line)
+            self.told(0, payloads[said.sequence - 1], said)
+
+    def read(self, p, address, begun, first, answer, fresh=True):
+        """Notes the answer to a read. Returns where the next read begins: at an entry that is known to be committed."""
+        if answer.code == 'truncated':
+            self.note('begins', log=p, first=answer.first)
+            return answer.first
+        if answer.code in ('records', 'ahead'):
+            end, records = (answer.end, answer.records) if answer.code == 'records' else (first, [])
+            self.note('read', log=p, node=address, begun=begun, first=first, end=end, high_water=answer.high_water, records=records, fresh=fresh)
+            self.counts['read'] += answer.code == 'records'
+            return max(first, end - 1)
+        return first
+
+    async def reader(self, p, only=None, level='linearizable'):
+        first, fresh = 1, level == 'linearizable'
         while True:
-            await pause(0.4)
-            begun, address = now(), random.choice(self.addresses())
-            answer = await self.ask(address, 52, p, first, 0, 2 << 20, PATIENCE)
-            if answer[0] == 'records':
-                self.read(p, address, begun, first, answer)
-                self.counts['read'] += 1
-                first = max(first, answer[1] - 1)
-            elif answer[0] == 'truncated':
-                self.note('begins', log=p, first=(first := answer[1]))
-            elif answer[0] == 'ahead':
-                self.note('read', log=p, node=address, begun=begun, first=first, end=first, high_water=answer[2], entries=[])
+            await self.pause(1 if fresh else 2)
+            begun, address = now(), only or random.choice(self.rig.addresses())
+            answer = await self.ask(address, tidelog.read(p, first, level, wait=tidelog.patience() if fresh else b''))
+            first = self.read(p, address, begun, first, answer, fresh)
 
     async def audit(self, p, address, begun):
         """Reads the whole log of a replica. Returns whether the replica had all that was known before `begun`."""
         first = start = 1
         while True:
-            answer = await self.ask(address, 34, p, first, 0, 2 << 20 | 1 << 32)
-            if answer[0] == 'truncated':
-                first = start = answer[1]
-                self.note('begins', log=p, first=first)
+            answer = await self.ask(address, tidelog.read(p, first, 'local'))
+            if answer.code == 'truncated':
+                first = start = self.read(p, address, begun, first, answer)
                 continue
-            if answer[0] != 'records' or answer[2] < self.ledger.highest[p].before(begun):
+            if answer.code != 'records' or answer.high_water < self.ledger.committed[p].before(begun):
                 return False
             self.read(p, address, begun, first, answer)
-            if (first := answer[1]) > answer[2]:
+            if (first := answer.end) > answer.high_water:
                 break
         self.counts['replica compared'] += 1
         self.counts['replica shortened by retention'] += start > 1
         return True
 
-    async def command(self, *fields):
-        """The result of a command of the core. It is b'' if the outcome is unknown, and None after a refusal."""
-        command = encode(*fields)
-        answer = await self.ask_leader(CORE, 51, 0, 0, 0, crc(command), command)
-        return answer[3] if answer[0] == 'appended' else b'' if answer[0] == 'unknown' else None
+    async def command(self, request):
+        return tidelog.result(await self.ask_leader(CORE, request))
 
     async def keys(self):
         while True:
-            await pause(0.3)
+            await self.pause(0.75)
             key, begun, expected = b'k/%d' % random.randrange(3), now(), None
-            question = encode(2, key)
-            answer = await self.ask(random.choice(self.addresses()), 45, CORE, 0, 0, crc(question), PATIENCE + question)
-            if answer[0] == 'answer':
-                *_, value, expected = decode(answer[3], 'nnnbbn') if decode(answer[3], 'nnn')[2] else (None, 0)
+            answer = await self.ask(random.choice(self.rig.addresses()), tidelog.get(key))
+            if answer.code == 'answer':
+                value, expected = tidelog.found(answer)
                 self.note('got', key=key, begun=begun, value=value, version=expected)
                 self.counts['key read'] += 1
-            await pause(0.2)
+            await self.pause(0.5)
             value = self.payload()
-            result = await self.command(10, key, value, *([0] if expected is None else [1, expected]), 0)
-            if result and result[0] == 0:
-                version = decode(result, 'nn')[1]
-                self.note('put', key=key, value=value, expected=expected, version=version)
-                self.last_acked[KEYS] = max(version, self.last_acked.get(KEYS, 0))
-                self.counts['key put'] += 1
-            elif result != b'':
-                self.note('refused', payload=value)
-                self.counts['key conflict'] += bool(result) and result[0] == 2
+            match await self.command(tidelog.put(key, value, expected)):
+                case 'put', version:
+                    self.note('put', key=key, value=value, expected=expected, version=version)
+                    self.last_acked[KEYS] = max(version, self.last_acked.get(KEYS, 0))
+                    self.counts['key put'] += 1
+                case kind, *_ if kind != 'unknown':
+                    self.note('refused', payload=value)
+                    self.counts['key conflict'] += kind == 'conflict'
 
     async def leases(self):
         """Gets a lease, raises the fence, and tries the fence of its lease before. It then revokes the lease, or lets it expire."""
         earlier = {}
         while True:
-            await pause(0.4)
+            await self.pause()
             name, holder, begun = random.randrange(2), b'h%d' % next(self.numbers), now()
-            result = await self.command(12, b'r%d' % name, holder, LEASE_MS)
-            if not result or result[0] != 3:
+            kind, *lease = await self.command(tidelog.grant(b'r%d' % name, holder, LEASE_MS))
+            if kind != 'granted':
                 continue
-            _, token, resource = decode(result, 'nnn')
+            token, resource = lease
             self.note('granted', holder=holder, begun=begun, token=token)
             self.counts['lease granted'] += 1
-            since, p = now(), random.choice(self.partitions[:4])
-            if await self.append(p, (resource, token)) == 'appended' and name in earlier:
+            since, p = now(), random.choice(self.rig.partitions[:4])
+            if await self.append(p, (resource, token)) and name in earlier:
                 await self.append(p, (resource, earlier[name]))
             earlier[name] = token
-            await pause(0.5)
+            await self.pause(1.25)
             asked = now()
-            if await self.command(14, 1, token) == encode(5, 0):
+            if await self.command(tidelog.keep(token)) == ('kept',):
                 begun = asked
                 self.counts['lease kept'] += 1
-            until, revoke = begun + LEASE_MS / 1000 * 0.99, random.random() < 0.5
-            self.note('held', resource=resource, token=token, since=since, until=min(until, now()) if revoke else until)
+            end, revoke = begun + LEASE_MS / 1000 * 0.99, random.random() < 0.5
+            self.note('held', resource=resource, token=token, since=since, until=min(end, now()) if revoke else end)
             if revoke:
-                await self.command(15, token)
+                await self.command(tidelog.revoke(token))
 
     async def tail(self, log):
         """`tidelog tail`, or `tidelog core watch`. One process runs until `restart_tails`."""
-        command = ['core', 'watch', 'k/'] if log == KEYS else ['tail', '--partition', str(log), '--timeout', '10min']
+        commands = self.rig.commands
         while True:
-            options = ['--from', str(self.ledger.position(log) + 1), '--output', 'json', '--cluster', ','.join(self.addresses())]
-            with open(f'{self.root}/tail-{log}.log', 'a') as errors:
-                process = self.tails[log] = await asyncio.create_subprocess_exec(BIN, *command, *options, stdout=subprocess.PIPE, stderr=errors)
+            first = self.ledger.position(log) + 1
+            with open(f'{self.rig.root}/tail-{log}.log', 'a') as errors:
+                started = commands.watch('k/', first, errors) if log == KEYS else commands.tail(log, first, seconds=600, errors=errors)
+                process = self.tails[log] = await started
             while (line := await process.stdout.readline()).endswith(b'\n'):
-                said = json.loads(line)
-                if 'key' in said:
-                    self.note('tailed', log=log, index=said['version'], entry=(said['key'].encode(), said['value'].encode()))
-                    self.counts['change watched'] += 1
-                elif 'payload' in said:
-                    self.note('tailed', log=log, index=said['index'], entry=(said['generation'], base64.b64decode(said['payload'])))
-                    self.counts['record tailed'] += 1
+                if isinstance(said := tidelog.printed(line), Record):
+                    self.note('tailed', log=log, index=said.index, entry=(said.generation, said.payload))
+                    self.counts['change watched' if log == KEYS else 'record tailed'] += 1
                 elif said['event'] == 'lagged':
                     self.note('lagged', log=log, first=said['first'])
                     self.counts['tail overtaken by retention'] += 1
-                elif said['event'] != 'caught_up' and not self.recovered:
-                    raise Failure(f'the tail of {log} says {said}, and nothing was recovered')
+                else:
+                    require(said['event'] == 'caught_up' or self.recovered, 'a tail reports an event, and nothing was recovered', log, said)
             # A recovery of the core ends a watch.
             if await process.wait() >= 0 and not (log == KEYS and self.recovered):
                 self.wrong.add(f'the tail of {log} has ended by itself: see tail-{log}.log')
-            await pause(0.5)
+            await self.pause(1.25)
 
     def restart_tails(self):
         """A client cannot find a cluster whose addresses have all changed."""

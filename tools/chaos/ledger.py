@@ -4,19 +4,9 @@ A log is a partition, or KEYS: the changes of the key space, with versions for i
 payload is sent by one operation only, and is None for an entry that Tidelog has made. Times are monotonic."""
 
 import bisect, collections
+from rig import Failure, require
 
 KEYS = 'keys'
-# Seconds for which a partition keeps its records.
-RETENTION = 60
-
-
-class Violation(Exception):
-    pass
-
-
-def require(holds, rule, *facts):
-    if not holds:
-        raise Violation(rule, *facts)
 
 
 class Highest:
@@ -35,10 +25,14 @@ class Highest:
 
 
 class Ledger:
-    """`note` calls the method that judges an event. The first events are kept in `history`, for `falsify`."""
+    """`note` calls the method that judges an event. The first events are kept in `history`, for `falsify`.
 
-    def __init__(self):
-        self.history, self.now = [], 0
+    A partition keeps its records for `retention` seconds."""
+
+    def __init__(self, retention=10**9):
+        self.history, self.now, self.retention = [], 0, retention
+        # The marks of all answers, also of those that promise no freshness.
+        self.committed, self.rests = collections.defaultdict(Highest), {}
         self.logs, self.highest = collections.defaultdict(dict), collections.defaultdict(Highest)
         self.sent_at, self.places, self.refusals, self.successors, self.holders = {}, {}, set(), {}, {}
         self.holdings, self.tails, self.left_out = (collections.defaultdict(list) for _ in range(3))
@@ -61,6 +55,7 @@ class Ledger:
             require(payload in self.sent_at, 'a record that nobody sent', log, index, payload)
             require(payload not in self.refusals, 'a refused record is in the log', log, index, payload)
             require(self.places.setdefault(payload, (log, index)) == (log, index), 'a record is in the log twice', log, index, payload)
+            require(index > self.committed[log].before(self.sent_at[payload]), 'an index was committed before its record was sent', log, index)
 
     def sent(self, payload):
         self.sent_at[payload] = self.now
@@ -73,22 +68,29 @@ class Ledger:
         begun = self.sent_at[entry[1]]
         self.rises(log, begun, index, 'an index or version does not rise', by=1)
         self.entry(log, index, entry)
+        self.committed[log].add(self.now, index)
         if fence:
             self.rises((log, fence[0]), begun, fence[1], 'a stale fence was accepted')
 
-    def read(self, log, node, begun, first, end, high_water, entries):
-        """A linearizable read, or a read of a replica that has caught up. The answer stops before `end`."""
-        self.rises(log, begun, high_water, 'a stale read', node)
-        require([index for index, _ in entries] == list(range(first, end)), 'a read has a gap', log, node, first, end)
-        for index, entry in entries:
-            self.entry(log, index, entry)
+    def read(self, log, node, begun, first, end, high_water, records, fresh):
+        """The answer stops before `end`. A linearizable read is `fresh`, and so is a read of a replica that has caught up."""
+        if fresh:
+            self.rises(log, begun, high_water, 'a stale read', node)
+        self.committed[log].add(self.now, high_water)
+        require([record.index for record in records] == list(range(first, end)), 'a read has a gap', log, node, first, end)
+        for index, generation, payload, rest in records:
+            self.entry(log, index, (generation, payload))
+            require(self.rests.setdefault((log, index), rest) == rest, 'two replicas differ', log, index, node)
+
+    def records(self, log):
+        return sorted((index, *entry) for index, entry in self.logs[log].items() if entry[1] is not None)
 
     def begins(self, log, first):
         """Retention has removed the entries before `first`. Replicated time may differ a little from the clients' time."""
-        young = self.highest[log].before(self.now - RETENTION * 0.75) + 1
+        young = self.highest[log].before(self.now - self.retention * 0.75) + 1
         for index in range(young, first):
             _, payload = self.logs[log].get(index, (0, None))
-            require(self.now - self.sent_at.get(payload, float('-inf')) > RETENTION * 0.75, 'a record was removed early', log, index)
+            require(self.now - self.sent_at.get(payload, float('-inf')) > self.retention * 0.75, 'a record was removed early', log, index)
 
     def put(self, key, value, expected, version):
         self.acked(KEYS, version, (key, value))
@@ -131,7 +133,7 @@ class Ledger:
             require(not missed, 'a tail has left out a record', log, missed[:5])
 
 
-def falsify(history):
+def falsify(history, **settings):
     """Changes one event of a true history in each of several ways. Returns the number of ways, which the ledger must all notice."""
 
     def events(name, when=lambda facts: True):
@@ -152,16 +154,29 @@ def falsify(history):
     def of_0(facts):
         return facts['log'] == 0
 
+    def fresh(facts):
+        return of_0(facts) and facts['fresh']
+
+    def with_payload(facts):
+        return any(record.payload for record in facts['records'])
+
+    def again(**fields):
+        return lambda a, b: [b, {**b, 'records': [record._replace(**fields) for record in b['records']]}]
+
     def unsent(log, fence=None):
-        return [extra('sent', payload=b'false'), dict(log=log, index=1 << 60, entry=(1, b'false'), fence=fence)]
+        return [extra('sent', payload=b'false'), extra('acked', log=log, index=1 << 60, entry=(1, b'false'), fence=fence)]
 
     ways = [
         ('two entries at one index', changed('tailed', lambda a, b: [{**b, 'entry': (b['entry'][0] + 1, b['entry'][1])}], of_0)),
         ('a record is in the log twice', changed('tailed', lambda a, b: [b, {**b, 'index': 1 << 60}], of_0)),
         ('a refused record is in the log', changed('acked', lambda a, b: [extra('refused', payload=b['entry'][1])], of_0)),
         ('an index or version does not rise', changed('put', lambda a, b: [{**b, 'version': a['version']}])),
-        ('a stale read', changed('read', lambda a, b: [{**a, 'begun': b['begun']}], of_0)),
-        ('a read has a gap', changed('read', lambda a, b: [{**b, 'entries': b['entries'][1:]}], lambda facts: facts['entries'])),
+        ('an index or version does not rise', changed('acked', lambda a, b: [b, extra('sent', payload=b['entry'][1]), dict(b)])),
+        ('two entries at one index', changed('read', again(payload=None), with_payload)),
+        ('two replicas differ', changed('read', again(rest=None), with_payload)),
+        ('a stale read', changed('read', lambda a, b: [{**a, 'begun': b['begun']}], fresh)),
+        ('an index was committed before its record was sent', changed('read', lambda a, b: [{**b, 'high_water': 1 << 61, 'fresh': False}, *unsent(0)], of_0)),
+        ('a read has a gap', changed('read', lambda a, b: [{**b, 'records': b['records'][1:]}], with_payload)),
         ('a record was removed early', changed('acked', lambda a, b: [b, extra('begins', log=0, first=b['index'] + 1)], of_0)),
         ('a stale read of a key', changed('got', lambda a, b: [{**b, 'version': 0}], lambda facts: facts['version'])),
         ('a put with an old version was made', changed('put', lambda a, b: [{**b, 'expected': 0}], lambda facts: facts['expected'])),
@@ -174,13 +189,13 @@ def falsify(history):
     ]
     ways = [(rule, false) for rule, false in ways if false]
     for rule, false in ways:
-        ledger, noticed = Ledger(), None
+        ledger, noticed = Ledger(**settings), None
         try:
             # No two events have the same time.
             for step, (now, event, facts) in enumerate(false):
                 ledger.note(now + step * 1e-9, event, **facts)
             ledger.settled()
-        except Violation as violation:
-            noticed = violation.args[0]
+        except Failure as failure:
+            noticed = failure.args[0]
         require(noticed == rule, 'the ledger has not noticed a falsified history', rule, noticed)
     return len(ways)

@@ -1,14 +1,15 @@
-"""Changes of the members during faults, under a load that a ledger checks. members.py SECONDS SEED fresh|aged
+"""The scenario `members`: changes of the members during faults, under a load of all kinds of operations.
 
 Each round begins on a healthy cluster and destroys at most one disk, so nothing that was acknowledged may be lost."""
 
-import asyncio, collections, contextlib, datetime, glob, json, os, random, signal, subprocess, sys, traceback
-from clients import CORE, Clients
-from hosts import BIN, PORT, Failure, Network, Node, host, isolate, must, run
-from ledger import KEYS, RETENTION, falsify
-from wire import now
+import asyncio, collections, contextlib, json, signal
+import tidelog
+from clients import Clients
+from ledger import KEYS, falsify
+from rig import CachedDisk, Failure, require, say
+from tidelog import CORE, now
 
-PARTITIONS, FOUNDERS = 12, range(1, 6)
+PARTITIONS, FOUNDERS, SHARDS, RETENTION = 12, range(1, 6), 2, 60
 # Seconds after the last fault: until the commands that `status` names are given, and until the round fails.
 HELP_AFTER, BOUND = 30, 120
 # A run of this many seconds must have had everything that is listed below.
@@ -18,55 +19,16 @@ FAULTS = ['kill', 'SIGTERM', 'SIGSTOP', 'one-way cut', 'power cut of one', 'powe
 OTHERS = ['command killed', 'fault during a command', 'packet dropped', 'torn write found', 'snapshot of the core', 'replica shortened by retention']
 OPERATIONS = ['append', 'append in a session', 'append with a fence', 'append refused', 'append unknown', 'stale fence refused', 'read']
 OPERATIONS += ['record tailed', 'replica compared', 'key put', 'key conflict', 'key read', 'change watched', 'lease granted', 'lease kept']
-COMMON = f'''[cluster]
-name = "members"
-nodes = [{', '.join(f'{{ id = {i}, address = "{host(i)}:{PORT}" }}' for i in FOUNDERS)}]
-partitions = {PARTITIONS}
-replication = 3
-[wal]
-sync = "fdatasync"
-budget = "64MiB"
-checkpoint_every = "1MiB"
-[replication]
-balance_after = "10s"
-[snapshot]
-interval = "20s"
-[retention]
-age = "{RETENTION}s"
-follower_bytes = "16KiB"
-removed_age = "30s"
-'''
-
-
-def say(*words):
-    """With the time of the nodes' logs."""
-    print(datetime.datetime.now(datetime.timezone.utc).strftime('%H:%M:%S.%f')[:-3], *words)
+SETTINGS = {'wal.sync': 'fdatasync', 'wal.budget': '64MiB', 'wal.checkpoint_every': '1MiB', 'replication.balance_after': '10s'}
+SETTINGS |= {'snapshot.interval': '20s', 'retention.age': f'{RETENTION}s', 'retention.follower_bytes': '16KiB', 'retention.removed_age': '30s'}
 
 
 class Run:
-    def __init__(self, root, seed):
-        self.root, self.random, self.counts = root, random.Random(seed), collections.Counter()
-        self.zones = self.random.random() < 0.5
-        self.nodes, self.drained, self.left, self.last_id = {}, set(), [], max(FOUNDERS)
-        self.network, self.clients = Network(), Clients(root, PARTITIONS, self.addresses, self.counts)
+    def __init__(self, rig):
+        self.rig, self.random, self.counts, self.nodes = rig, rig.random, rig.counts, rig.nodes
+        self.zones, self.drained, self.left, self.last_id = self.random.random() < 0.5, set(), [], max(FOUNDERS)
+        self.clients = Clients(rig, pace=0.4, silence=5, sizes=(0, 50, 200, 5000), retention=RETENTION)
         self.commands, self.command_begins, self.status, self.leaders = 0, asyncio.Event(), [], {}
-
-    def addresses(self, but=None):
-        return [node.address for node in self.nodes.values() if node is not but]
-
-    def rarest(self, kinds):
-        return min(kinds, key=lambda kind: self.counts[kind] + 3 * self.random.random())
-
-    async def tidelog(self, *args):
-        return await run(BIN, *args, '--cluster', ','.join(self.addresses()))
-
-    async def json(self, *args):
-        return [json.loads(line) for line in (await self.tidelog(*args, '--output', 'json'))[1].splitlines()]
-
-    async def new_node(self, id):
-        node = Node(self.root, id, f'zone-{id % 3}' if self.zones else 'none', COMMON)
-        await node.disk.create()
-        return node
 
     @contextlib.asynccontextmanager
     async def holding(self, nodes):
@@ -78,22 +40,23 @@ class Run:
 
     # Changes
 
-    async def attempt(self, *args):
+    async def attempt(self, kind, **values):
         """Gives a command once, and may kill it. Returns whether it has succeeded."""
         self.commands += 1
         self.command_begins.set()
         try:
-            code, out, err = await asyncio.wait_for(self.tidelog(*args), self.random.expovariate(4) if self.random.random() < 0.35 else None)
-            say('   ', *args, '->', code, (err if code else out).strip()[-400:].replace('\n', ' | '))
+            async with asyncio.timeout(self.random.expovariate(4) if self.random.random() < 0.35 else None):
+                code, out, err = await self.rig.commands.order(kind, **values)
+            say('   ', kind, values, '->', code, (err if code else out).strip()[-400:].replace('\n', ' | '))
             return code == 0
         except asyncio.TimeoutError:
-            say('   ', *args, '-> killed')
+            say('   ', kind, values, '-> killed')
             self.counts['command killed'] += 1
         finally:
             self.commands -= 1
 
-    async def order(self, *args):
-        while not await self.attempt(*args, '--timeout', '15s'):
+    async def order(self, kind, node):
+        while not await self.attempt(kind, node=node.id, address=node.address, seconds=15):
             await asyncio.sleep(0.5)
 
     async def retire(self, node):
@@ -106,30 +69,28 @@ class Run:
         say('change:', kind, node.id if node else '')
         if kind in ('add', 'add again'):
             self.last_id += kind == 'add'
-            node = await self.new_node(self.last_id if kind == 'add' else self.left.pop())
-            node.seeds, node.network = ','.join(self.addresses()), self.random.randint(1, 250)
+            node = await self.rig.new_node(self.last_id if kind == 'add' else self.left.pop(), SHARDS)
+            node.seeds, node.network = self.rig.addresses(), self.random.randint(1, 250)
             node.start()
             self.nodes[node.id] = node
-            await self.order('member', 'add', node.id, '--address', node.address)
+            await self.order('add', node)
         elif kind in ('drain', 'undrain'):
-            await self.order('node', kind, node.id)
+            await self.order(kind, node)
             self.drained ^= {node.id}
         elif kind in ('remove', 'remove a lost node'):
             if kind != 'remove':
                 await self.retire(node)
-            await self.order('member', 'remove', node.id)
+            await self.order('remove', node)
             if kind == 'remove':
                 await self.retire(node)
             self.drained.discard(node.id)
             self.left.append(node.id)
         elif kind == 'replace':
             async with self.holding([node]):
-                await node.end()
-                await node.disk.destroy()
-                await node.disk.create()
-                node.seeds, node.network = ','.join(self.addresses(but=node)), self.random.choice((node.network, self.random.randint(1, 250)))
+                await node.wipe()
+                node.network = self.random.choice((node.network, self.random.randint(1, 250)))
                 node.start()
-            await self.order('member', 'replace', node.id, '--address', node.address)
+            await self.order('replace', node)
         elif kind in ('new address', 'all new addresses'):
             async with self.holding([node] if kind == 'new address' else list(self.nodes.values())) as nodes:
                 await asyncio.gather(*(each.end(self.random.choice((signal.SIGKILL, signal.SIGTERM))) for each in nodes))
@@ -139,7 +100,7 @@ class Run:
                     self.clients.restart_tails()
                     # Each node gets one right address.
                     for before, each in zip(nodes[-1:] + nodes, nodes):
-                        each.seeds = before.address
+                        each.seeds = [before.address]
                 for each in nodes:
                     each.start()
             self.command_begins.set()
@@ -149,16 +110,16 @@ class Run:
         self.counts[kind] += 1
 
     async def move(self, cancel):
-        places = [place for place in await self.json('partition', 'list') if place['partition'] != CORE]
+        places = [place for place in await self.rig.commands.places() if place['partition'] != CORE]
         if not places:
             return False
         place = self.random.choice(places)
         p, targets = place['partition'], sorted(self.nodes.keys() - self.drained - set(place['voters']))
-        if not targets or not await self.attempt('partition', 'move', p, '--from', self.random.choice(place['voters']), '--to', self.random.choice(targets)):
+        if not targets or not await self.attempt('move', partition=p, source=self.random.choice(place['voters']), node=self.random.choice(targets)):
             return False
         if cancel:
             # The command fails if the move is too far on.
-            self.counts['move taken back'] += bool(await self.attempt('partition', 'cancel', p))
+            self.counts['move taken back'] += bool(await self.attempt('cancel', partition=p))
         return True
 
     def plan(self):
@@ -174,7 +135,7 @@ class Run:
             allowed -= {'drain'} if self.drained else {'drain', 'remove', 'remove a lost node'}
         allowed -= {'drain'} if self.drained else {'undrain'}
         for _ in range(self.random.randint(1, 2)):
-            kind = self.rarest(sorted(allowed & {'add', 'add again'} if len(self.nodes) < 5 and not changes else allowed))
+            kind = self.rig.rarest(sorted(allowed & {'add', 'add again'} if len(self.nodes) < 5 and not changes else allowed), 3)
             of_drained = kind == 'undrain' or kind.startswith('remove') and not spare
             fit = [node for node in free if node.id in self.drained or not of_drained]
             if not fit:
@@ -195,13 +156,13 @@ class Run:
     async def fault(self, kind, preferred):
         everyone = list(self.nodes.values())
         first = self.random.choice([node for node in everyone if node.id in preferred] * 2 + everyone)
-        others = self.random.sample([node for node in everyone if node is not first], len(everyone) - 1)
+        others = self.rig.others(first)
         more = {'power cut of one': 0, 'power cut of several': self.random.randint(1, 2), 'power cut of all': len(others)}
         seconds = self.random.choice((0.1, 1, 2, 4, 7, 13))
         if kind == 'one-way cut':
             pairs = [(first.id, other.id) for other in others[: self.random.choice((1, 2, len(others)))]]
             pairs = pairs if self.random.random() < 0.5 else [pair[::-1] for pair in pairs]
-            with self.network.cut(pairs):
+            with self.rig.network.cut(pairs):
                 self.begins(kind, pairs, seconds + 1)
                 return await asyncio.sleep(seconds + 1)
         async with self.holding([first] + others[: more.get(kind, self.random.choice((0, 0, 1)))]) as nodes:
@@ -220,7 +181,7 @@ class Run:
                 self.signal(nodes, signal.SIGSTOP)
                 for node in nodes:
                     node.disk.cut_power()
-                with self.network.cut([(node.id, other.id) for node in nodes for other in everyone if other is not node]):
+                with self.rig.network.cut([(node.id, other.id) for node in nodes for other in everyone if other is not node]):
                     await asyncio.gather(*(node.end() for node in nodes))
                     await asyncio.gather(asyncio.sleep(seconds), *(node.disk.restore_power() for node in nodes))
             for node in nodes:
@@ -228,15 +189,15 @@ class Run:
 
     async def tear(self, nodes):
         """Has the nodes write records of several pages, of which only some become durable. This needs `sync = "fdatasync"`."""
-        await asyncio.gather(*(asyncio.to_thread(node.disk.hold_writes) for node in nodes))
+        await asyncio.gather(*(node.disk.freeze() for node in nodes))
         for p in self.random.sample(range(PARTITIONS), PARTITIONS):
-            self.tasks.create_task(self.clients.append(p, size=9000))
+            self.rig.spawn(self.clients.append(p, size=9000))
         await asyncio.sleep(0.2)
         await asyncio.gather(*(asyncio.to_thread(node.disk.tear, node.process) for node in nodes))
 
     def signal(self, nodes, number):
         for node in nodes:
-            node.process.send_signal(number)
+            node.send(number)
 
     def begins(self, kind, victims, seconds):
         say('fault:', kind, victims, f'for {seconds} s')
@@ -250,13 +211,15 @@ class Run:
                 await asyncio.wait_for(self.command_begins.wait(), 15)
         for _ in range(2):
             await asyncio.sleep(self.random.expovariate(6 if aimed else 0.6))
-            await self.fault(self.rarest(FAULTS), preferred)
+            await self.fault(self.rig.rarest(FAULTS, 3), preferred)
 
     # Convergence
 
     async def unsettled(self):
         """Why the cluster has not converged, or None."""
-        self.status = await self.json('status')
+        self.status = await self.rig.commands.status()
+        with open(f'{self.rig.root}/status.json', 'w') as file:
+            json.dump(self.status, file, indent=1)
         members, undrained, replicas = set(self.nodes), self.nodes.keys() - self.drained, collections.defaultdict(dict)
         seen = {(node['node'], node['address'], node['reachable']) for node in self.status}
         if differ := seen ^ {(node.id, node.address, True) for node in self.nodes.values()}:
@@ -269,7 +232,7 @@ class Run:
         for node in self.status:
             if node['waiting'] or node['waits'] or set(node['connected']) != members - {node['node']}:
                 return f'node {node["node"]}: connected to {node["connected"]}, {node["waiting"]} {node["waits"]}'
-        places = {place['partition']: place for place in await self.json('partition', 'list')}
+        places = {place['partition']: place for place in await self.rig.commands.places()}
         for p in [*range(PARTITIONS), CORE]:
             views = {(r['leader'], tuple(r['voters']), tuple(r['learners']), bool(r.get('outgoing') or r['damaged'])) for r in replicas[p].values()}
             if len(views) != 1:
@@ -289,13 +252,13 @@ class Run:
         """Gives the commands that `status` names for its long waits."""
         waits = [wait for node in self.status for wait in node.get('waits', []) if wait['waited_ms'] > HELP_AFTER * 1000]
         for kind, command in {(wait['kind'], wait['command']) for wait in waits}:
-            _, out, err = await self.tidelog(*command.split()[1:])
-            say(f'status names `{command}` for a wait of the kind {kind}:\n{out}{err}')
-            self.counts[f'named by status: {" ".join(command.split()[1:3])}'] += 1
-            if apply := out.partition('to accept this: tidelog ')[2].split():
+            output, offer = await self.rig.commands.follow(command)
+            say(f'status names `{command}` for a wait of the kind {kind}:\n{output}')
+            self.counts[f'command for a wait of the kind {kind}'] += 1
+            if offer:
                 self.clients.recovered = True
-                say(*apply, await self.tidelog(*apply, '--timeout', '30s'))
-                self.counts['named by status: recover apply'] += 1
+                say(*offer, await self.rig.commands.accept(offer))
+                self.counts['recovery'] += 1
 
     async def converge(self, changes=()):
         """Waits until the changes are done and the cluster is whole, every log takes writes, and replicas and tails have them."""
@@ -339,7 +302,7 @@ class Run:
         plan = self.plan()
         preferred = {self.leaders[CORE], *(node.id for _, node in plan if node)} | {self.last_id + 1}
         self.command_begins.clear()
-        changes = [self.tasks.create_task(later(*change)) for change in plan]
+        changes = [self.rig.spawn(later(*change)) for change in plan]
         await asyncio.gather(self.faults(preferred, True), self.faults(preferred, False))
         say('healed')
         return await self.converge(changes)
@@ -348,7 +311,7 @@ class Run:
         """No data directory of an initial member is left afterwards, and each replica of the core begins behind a snapshot."""
         for id in FOUNDERS:
             for change in [('add',), ('remove', self.nodes[id])] if id % 2 else [('replace', self.nodes[id])]:
-                await self.converge([self.tasks.create_task(self.change(*change))])
+                await self.converge([self.rig.spawn(self.change(*change))])
         end = now() + BOUND
         while not all(replica['snapshot'] and replica['first_readable'] > 1 for replica in self.replicas[CORE].values()):
             if now() > end:
@@ -356,73 +319,32 @@ class Run:
             await self.converge()
         self.counts.clear()
 
-    async def watch_nodes(self):
-        while True:
-            for node in self.nodes.values():
-                node.check()
-            await asyncio.sleep(0.5)
-
     async def main(self, seconds, aged):
-        self.network.verify()
-        for id in FOUNDERS:
-            node = self.nodes[id] = await self.new_node(id)
-            node.configure()
-            await must(BIN, 'init', '--config', node.config)
-            node.start()
-        await must(BIN, 'status', '--cluster', ','.join(self.addresses()), patience=BOUND)
-        async with asyncio.TaskGroup() as self.tasks:
-            background = [self.tasks.create_task(work) for work in (self.watch_nodes(), *self.clients.all())]
-            await self.converge()
-            if aged:
-                await self.age()
-            end, times = now() + seconds, []
-            while now() < end:
-                times.append(await self.round())
-                self.counts['round'] += 1
-                say(f'round {len(times)} has converged in {times[-1]:.1f} s: nodes {sorted(self.nodes)}, drained {sorted(self.drained)}')
-            for task in background:
-                task.cancel()
-        say(f'convergence: median {sorted(times)[len(times) // 2]:.1f} s, longest {max(times):.1f} s')
-        self.counts['falsified history noticed'] = falsify(self.clients.ledger.history)
-
-    def finish(self, complete):
-        """Prints the counts. Returns what else is wrong."""
-        wrong = sorted(self.clients.wrong)
-        for path in glob.glob(f'{self.root}/*.log'):
-            for line in open(path, errors='replace'):
-                self.counts['snapshot of the core'] += 'snapshot taken partition=core' in line
-                self.counts['torn write found'] += 'WAL opened epoch=' in line and 'findings=0' not in line
-                if 'panicked' in line:
-                    wrong.append(f'{path}: {line}')
-        self.counts['packet dropped'] = self.network.dropped()
-        listed = CHANGES + FAULTS + OTHERS + OPERATIONS
-        for kinds in CHANGES, FAULTS, OTHERS, OPERATIONS, sorted(self.counts.keys() - set(listed)):
-            print(', '.join(f'{kind}: {self.counts[kind]}' for kind in kinds))
-        return wrong + [f'never happened: {kind}' for kind in listed if complete and not self.counts[kind]]
-
-    def keep_evidence(self):
-        with open(f'{self.root}/status.json', 'w') as file:
-            json.dump(self.status, file, indent=1)
-        self.signal([node for node in self.nodes.values() if node.process], signal.SIGSTOP)
-        if os.environ.get('KEEP'):
-            for node in self.nodes.values():
-                subprocess.run(['cp', '-a', '--sparse=always', f'{node.disk.at}/data', f'{self.root}/data-{node.id}'])
+        say('three zones' if self.zones else 'no zones')
+        zone, clients = lambda id: f'zone-{id % 3}' if self.zones else 'none', self.clients
+        await self.rig.start(PARTITIONS, [SHARDS] * len(FOUNDERS), SETTINGS, CachedDisk, cuts=True, zone=zone)
+        clients.start(*(work(p) for p in range(PARTITIONS) for work in (clients.writer, clients.reader, clients.tail)))
+        clients.start(*map(clients.session, range(0, PARTITIONS, 3)), clients.tail(KEYS), *(work() for work in [clients.keys, clients.leases] * 3))
+        await self.converge()
+        if aged:
+            await self.age()
+        end = now() + seconds
+        while now() < end:
+            took = await self.round()
+            self.counts['round'] += 1
+            say(f'round {self.counts["round"]} has converged in {took:.1f} s: nodes {sorted(self.nodes)}, drained {sorted(self.drained)}')
+        self.counts['falsified history noticed'] = falsify(clients.ledger.history, retention=RETENTION)
+        self.counts['packet dropped'] = self.rig.network.dropped()
+        for line in self.rig.lines():
+            self.counts['snapshot of the core'] += tidelog.CORE_SNAPSHOT in line
+            self.counts['torn write found'] += tidelog.reports_torn_write(line)
+        missing = [kind for kind in CHANGES + FAULTS + OTHERS + OPERATIONS if not self.counts[kind]]
+        require(not clients.wrong, 'a client has failed', *clients.wrong)
+        require(seconds < COMPLETE or not missing, 'these have never happened', *missing)
 
 
-async def main(root, seconds, seed, aged):
-    test, wrong = Run(root, seed), []
-    say(f'seed {seed}, {"aged" if aged else "fresh"}, {"three zones" if test.zones else "no zones"}, in {root}')
-    try:
-        await test.main(seconds, aged)
-    except Exception:
-        wrong.append(traceback.format_exc())
-        test.keep_evidence()
-    wrong += test.finish(complete=seconds >= COMPLETE and not wrong)
-    say('\n'.join(wrong) or 'passed')
-    # The namespace ends with this process, and all other processes with it.
-    os._exit(1 if wrong else 0)
+async def members(rig, seconds=60, aged=False):
+    """Changes of the members during kills, stops, one-way cuts and power cuts. Needs root.
 
-
-if len(sys.argv) != 4 or sys.argv[3] not in ('fresh', 'aged'):
-    sys.exit(__doc__)
-asyncio.run(main(isolate('members'), int(sys.argv[1]), int(sys.argv[2]), sys.argv[3] == 'aged'))
+    With --aged, all initial members are removed or replaced first, and the core takes snapshots."""
+    await Run(rig).main(seconds, aged)

@@ -1,0 +1,11 @@
+"""Chaos tests with real nodes. TIDELOG names the program, and CHAOS_DIR the folder for work files. See tools/chaos/README.md."""
+
+import sys
+
+sys.dont_write_bytecode = True
+import rig
+from commands import proxy, replace, tails
+from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops
+from members import members
+
+rig.main(__doc__, [selftest, mix, cuts, stops, restarts, hang, levels, shards, replace, tails, proxy, members])

@@ -1,0 +1,288 @@
+"""Scenarios of three nodes whose processes, links and disks fail, under clients that speak the wire format."""
+
+import asyncio, contextlib, functools, itertools, signal
+from typing import Literal
+import tidelog
+from clients import Clients
+from ledger import falsify
+from rig import CLIENTS, Disk, must, require, say, until
+from tidelog import now
+
+GAP_MAX = 5
+# `limits.client_bytes` and `limits.peer_bytes` of the profile, the WAL's batches and cache, two peers' lanes, and the program itself.
+RESIDENT_MIB_MAX = 420
+# The directions that each cut drops. L is the leader, and a and b are the followers.
+CUTS = {'deaf leader': 'aL bL', 'mute leader': 'La Lb', 'isolated leader': 'aL bL La Lb', 'bridge': 'La aL'}
+FOLLOWER_CUTS = {'deaf follower': 'La', 'mute follower': 'aL ab', 'isolated follower': 'La ba aL ab'}
+FLAPS = {'flapping leader': 'aL bL', 'flapping follower': 'La ab', 'flapping links': None}
+
+
+def links(rig, leader, directions):
+    ids = dict(zip('Lab', [node.id for node in (leader, *rig.others(leader))]))
+    return [(ids[source], ids[target]) for source, target in directions.split()]
+
+
+def numbers(text):
+    return [int(number) for number in text.split(',')]
+
+
+async def stop(nodes, seconds):
+    for node in nodes:
+        node.send(signal.SIGSTOP)
+    await asyncio.sleep(seconds)
+    for node in nodes:
+        node.send(signal.SIGCONT)
+
+
+async def loaded(rig, shards, partitions=1, pinned=True, **cluster):
+    await rig.start(partitions, numbers(shards), **cluster)
+    clients = Clients(rig).load(pinned)
+    await clients.progress()
+    return clients
+
+
+@contextlib.asynccontextmanager
+async def episode(clients, name):
+    """Appends must go on after the fault in this context. Prints the longest time without an acknowledgement."""
+    begun = now()
+    yield
+    await asyncio.sleep(2)
+    await clients.progress()
+    say(f'{name}: longest gap {clients.longest_gap(begun, now()):.2f} s')
+
+
+async def selftest(rig):
+    """Falsifies a true history in several ways. The ledger must notice each."""
+    clients = await loaded(rig, '1,1,1')
+    await asyncio.sleep(3)
+    await clients.finish()
+    rig.counts['falsified history noticed'] = ways = falsify(clients.ledger.history)
+    require(ways >= 8, 'the history is too short to be falsified', ways)
+
+
+class Health:
+    """Notes the spans in which a majority is well: two nodes that run, whose disks take writes, linked to each other and to the clients."""
+
+    def __init__(self, ids):
+        self.ids, self.troubles, self.spans, self.since = ids, [], [], now()
+
+    @contextlib.contextmanager
+    def trouble(self, *troubles):
+        """Each is the id of a node, or a direction that is cut."""
+        self.troubles += troubles
+        self.look()
+        yield
+        for each in troubles:
+            self.troubles.remove(each)
+        self.look()
+
+    def look(self):
+        if self.since:
+            self.spans.append((self.since, now()))
+        needs = ({a, b, (a, b), (b, a), (CLIENTS, a), (CLIENTS, b)} for a, b in itertools.combinations(self.ids, 2))
+        well = any(each.isdisjoint(self.troubles) for each in needs)
+        self.since = well and (self.spans.pop()[0] if self.since else now())
+
+
+async def mix(rig, seconds=60, shards='1,1,1'):
+    """Kills, stops, cuts and frozen disks, at random. Needs root.
+
+    Also checks resident memory, `wal verify`, and that no gap between acknowledgements exceeds 5 s while a majority is well."""
+    clients = await loaded(rig, shards, 2, disk=Disk, cuts=True, settings={'wal.segment_size': '16MiB', 'retention.bytes': '256MiB'})
+    draw, health, begun = rig.random, Health(list(rig.nodes)), now()
+
+    async def kill(node):
+        async def until_ready(down, process):
+            with down:
+                await until(f'node {node.id} to be ready', lambda: node.process is not process or node.is_ready(), seconds + 60)
+
+        # A process with writes in a frozen file system does not end before the thaw.
+        if node.disk not in Disk.frozen:
+            down = contextlib.ExitStack()
+            down.enter_context(health.trouble(node.id))
+            await node.end()
+            await asyncio.sleep(draw.choice([0, 0.1, 1, 3]))
+            node.start()
+            rig.spawn(until_ready(down, node.process))
+
+    async def pause(node):
+        with health.trouble(node.id):
+            await stop([node], draw.choice([0.2, 0.6, 1.5, 5]))
+
+    async def freeze(node):
+        with health.trouble(node.id):
+            await node.disk.freeze()
+            await asyncio.sleep(draw.choice([0.5, 2, 6, 15]))
+            node.disk.thaw()
+
+    async def cut(node):
+        (pairs,) = draw.choices([links(rig, node, 'La'), links(rig, node, CUTS['isolated leader']), [(CLIENTS, node.id)]], [5, 3, 2])
+        with health.trouble(*pairs), rig.network.cut(pairs):
+            await asyncio.sleep(draw.uniform(0.1, 5))
+
+    async def repeat(fault, *pauses):
+        while now() < begun + seconds:
+            await asyncio.sleep(draw.uniform(*pauses))
+            rig.counts[fault.__name__] += 1
+            await fault(draw.choice(list(rig.nodes.values())))
+
+    async def watch_memory():
+        while True:
+            resident = max((node.usage()[1] for node in rig.nodes.values() if node.process), default=0)
+            rig.counts['resident MiB'] = max(resident, rig.counts['resident MiB'])
+            await asyncio.sleep(0.2)
+
+    clients.start(watch_memory())
+    await asyncio.gather(repeat(kill, 0.5, 5), repeat(pause, 0.5, 5), repeat(freeze, 2, 8), repeat(cut, 0.3, 4))
+    await clients.progress()
+    spans = health.spans + [(health.since, now())] * bool(health.since)
+    await clients.finish()
+    gaps = [(b - a, p, a - begun) for p in rig.partitions for span in spans for a, b in clients.gaps(*span, p)]
+    say(f'a majority was well for {sum(b - a for a, b in spans):.0f} s; its longest gap was {max(gaps)[0]:.2f} s')
+    require(max(gaps)[0] <= GAP_MAX, 'a gap while a majority was well (length, partition, time)', [gap for gap in gaps if gap[0] > GAP_MAX])
+    require(rig.counts['resident MiB'] <= RESIDENT_MIB_MAX, 'a node exceeds its budget of memory')
+    for node in rig.nodes.values():
+        await node.end()
+    for node in rig.nodes.values():
+        await must(*tidelog.verify(node.data))
+
+
+async def cuts(rig, rounds=1, seconds=6, shards='1,1,1'):
+    """One-way cuts, a bridge and isolation for some seconds each, then links that come and go. Needs root."""
+    clients = await loaded(rig, shards, cuts=True)
+    for name, directions in [*(CUTS | FOLLOWER_CUTS).items()] * rounds:
+        pairs = links(rig, await rig.leader(), directions)
+        async with episode(clients, name):
+            with rig.network.cut(pairs):
+                await asyncio.sleep(seconds)
+    for name, directions in FLAPS.items():
+        pairs = directions and links(rig, await rig.leader(), directions)
+        async with episode(clients, name):
+            for _ in range(8 * seconds):
+                with rig.network.cut(pairs or [tuple(rig.random.sample(list(rig.nodes), 2))]):
+                    await asyncio.sleep(0.2)
+                await asyncio.sleep(0.2)
+    await clients.finish()
+
+
+async def stops(rig, rounds=6, seconds=30, shards='1,1,1'):
+    """SIGSTOP of the leader and of two nodes in each round, then of all nodes for some seconds."""
+    clients = await loaded(rig, shards)
+    for length in itertools.islice(itertools.cycle([5, 1.5]), rounds):
+        async with episode(clients, f'the leader for {length} s'):
+            await stop([await rig.leader()], length)
+        async with episode(clients, 'two nodes'):
+            one, two = rig.random.sample(list(rig.nodes.values()), 2)
+            await asyncio.gather(stop([one], 3), stop([two], rig.random.choice([3, 3, 5])))
+    async with episode(clients, 'all nodes'):
+        await stop(rig.nodes.values(), seconds)
+    await clients.finish()
+
+
+async def restarts(rig, seconds=60, shards='1,1,1'):
+    """SIGKILL of a random node every two seconds."""
+    clients = await loaded(rig, shards, 4, pinned=False)
+    async with episode(clients, 'restarts'):
+        for node in rig.random.choices(list(rig.nodes.values()), k=seconds // 2):
+            await node.end()
+            node.start()
+            await asyncio.sleep(2)
+    await clients.finish()
+
+
+async def hang(rig, who: Literal['leader', 'follower', 'two'] = 'leader', seconds=20, backend='uring', bulk=0, shards='1,1,1'):
+    """The disks of one or two nodes hang. Needs root.
+
+    --bulk adds so many records of 32 KiB a second."""
+    clients = await loaded(rig, shards, disk=Disk, settings={'io.backend': backend})
+    if bulk:
+        clients.start(clients.pipeline(1 / bulk, clients.append, 0, None, 32768))
+    leader = await rig.leader()
+    follower = rig.others(leader)[0]
+    disks = [node.disk for node in {'leader': [leader], 'follower': [follower], 'two': [leader, follower]}[who]]
+    async with episode(clients, who):
+        await asyncio.gather(*(disk.freeze() for disk in disks))
+        await asyncio.sleep(seconds)
+        say('resident MiB:', [node.usage()[1] for node in rig.nodes.values()])
+        for disk in disks:
+            disk.thaw()
+    await clients.finish()
+
+
+async def levels(rig, reads=1000, rounds=5, seconds=3600, shards='1,1,1'):
+    """Reads of every level while leaders are stopped, killed, cut off and replaced. None may be stale. Needs root.
+
+    Within the seconds, so many reads of each level must be answered, and each fault must occur in so many rounds. Local reads
+    promise nothing: some of them must be seen to be old, or the check would prove nothing."""
+    await rig.start(1, numbers(shards), {'replication.lease_reads': 'on'}, cuts=True)
+    clients, counts, faults, stale, end = Clients(rig, pace=0.01), rig.counts, ['stop', 'kill', 'replace', *CUTS], [], now() + seconds
+
+    def judge(level, node, floor, future):
+        answer = future.result()
+        counts[level] += answer.code == 'records'
+        old = answer.high_water < floor if answer.code == 'records' else answer.code == 'ahead' and level != 'session'
+        if level == 'local':
+            counts['old local read'] += old
+        elif old:
+            stale.append((level, node.id, floor, answer))
+
+    async def reader(level, node):
+        """Asks for the entry after the newest one that the read must reflect, and does not wait for the answers."""
+        connection, bound = None, 0.2 if level == 'stale' else 0
+        while True:
+            await asyncio.sleep(0.025)
+            if not connection or connection.dead:
+                connection = await tidelog.Connection.open(node.address)
+            floor = clients.ledger.highest[0].before(now() - bound)
+            if connection and floor and len(connection.pending) < 2048:
+                token = [connection.token(0, floor, clients.ledger.logs[0][floor][0])] * (level == 'session')
+                # Only leaders answer a lease read that does not wait.
+                request = tidelog.read(0, floor + 1, level, 64, b'' if level in ('lease', 'local') else tidelog.patience(bound, *token))
+                for _ in range(1 if level == 'local' else 16):
+                    connection.send(request).add_done_callback(functools.partial(judge, level, node, floor))
+
+    clients.start(clients.writer(0), clients.writer(0), *(reader(level, node) for level in tidelog.LEVELS for node in rig.nodes.values()))
+    while any(counts[level] < reads for level in tidelog.LEVELS if level != 'local') or any(counts[fault] < rounds for fault in faults):
+        require(now() < end, 'too few reads or faults in the time')
+        leader, fault, length = await rig.leader(), rig.rarest(faults), rig.random.uniform(0.3, 2.5)
+        if fault == 'stop':
+            await stop([leader], length)
+        elif fault == 'kill':
+            await leader.end()
+            await asyncio.sleep(length)
+            leader.start()
+        elif fault == 'replace':
+            await rig.replace(leader)
+        else:
+            with rig.network.cut(links(rig, leader, CUTS[fault])):
+                await asyncio.sleep(length)
+        await asyncio.sleep(rig.random.uniform(0.5, 1.5))
+        counts[fault] += 1
+        require(not stale, 'a stale read', stale[:5])
+    await clients.finish()
+    require(not stale, 'a stale read', stale[:5])
+    require(counts['old local read'], 'no local read was old, so the run proves nothing')
+
+
+async def shards(rig, rounds=1, partitions=10000):
+    """Nodes of 2, 1 and 4 shards with many partitions are killed in turn."""
+    await rig.start(partitions, (2, 1, 4))
+    clients, turns = Clients(rig, silence=2), itertools.cycle(rig.partitions)
+
+    async def writer():
+        for p in turns:
+            while not await clients.append(p):
+                await clients.pause(0.2)
+
+    async def more():
+        goal = rig.counts['append'] + partitions // 2
+        await until('acknowledgements', lambda: rig.counts['append'] >= goal, 120)
+
+    clients.start(*(writer() for _ in range(32)))
+    for node in [*rig.nodes.values()] * rounds:
+        await more()
+        await node.end()
+        await more()
+        node.start()
+        await node.ready()
+    await clients.finish(120)

@@ -1,0 +1,363 @@
+"""Tidelog from outside: its command line, its configuration file and its wire format. No other module spells a command or a byte.
+
+The wire client is written from docs/formats/wire.md, record.md and core.md, and shares no code with the product."""
+
+import asyncio, base64, collections, contextlib, itertools, json, os, signal, struct, subprocess
+from time import monotonic as now
+from types import SimpleNamespace as Answer
+from google_crc32c import value as crc
+
+BIN = os.environ.get('TIDELOG', 'target/release/tidelog')
+CORE = 2**64 - 1
+# `payload` is None for an entry that Tidelog has made. `rest` has the other fields that all replicas must agree on.
+Record = collections.namedtuple('Record', 'index generation payload rest', defaults=[None])
+
+# The command line
+
+# Texts in a node's output.
+READY, PANICKED, ELECTED = '"event":"ready"', 'panicked', 'role=Leader'
+CORE_SNAPSHOT, REPLICA_BEGUN = 'snapshot taken partition=core', 'has a replica on this node from now on'
+# In the error of a command that was interrupted.
+REPEAT = 'give the command again'
+ORDERS = {
+    'add': 'member add {node} --address {address} --timeout {seconds}s',
+    'replace': 'member replace {node} --address {address} --timeout {seconds}s',
+    'replace in place': 'member replace {node} --timeout {seconds}s',
+    'remove': 'member remove {node} --timeout {seconds}s',
+    'drain': 'node drain {node} --timeout {seconds}s',
+    'undrain': 'node undrain {node} --timeout {seconds}s',
+    'move': 'partition move {partition} --from {source} --to {node}',
+    'cancel': 'partition cancel {partition}',
+    'transfer': 'leader transfer --partition {partition} --to {node}',
+}
+
+
+def reports_torn_write(line):
+    return 'WAL opened epoch=' in line and 'findings=0' not in line
+
+
+def configuration(node, founders, settings):
+    """The text of a node's file. `founders` maps ids to addresses, and `settings` maps dotted keys to values."""
+    own = {'id': node.id, 'shards': node.shards, 'data_dir': node.data, 'listen': node.address, 'zone': node.zone}
+    keys = {'profile': ['laptop', 'balanced'], 'cluster.name': 'chaos', **{f'node.{key}': value for key, value in own.items()}, **settings}
+    nodes = ', '.join(f'{{ id = {id}, address = "{address}" }}' for id, address in founders.items())
+    return ''.join(f'{key} = {json.dumps(value)}\n' for key, value in keys.items() if value is not None) + f'cluster.nodes = [{nodes}]\n'
+
+
+def options(**values):
+    """`a_b=1` becomes `--a-b 1`. None is left out."""
+    return [word for name, value in values.items() if value is not None for word in ('--' + name.replace('_', '-'), str(value))]
+
+
+def init(config):
+    return BIN, 'init', '--config', config
+
+
+def serve(config, seeds):
+    return BIN, 'serve', *options(config=config, join=','.join(seeds) or None)
+
+
+def verify(directory):
+    return BIN, 'wal', 'verify', directory
+
+
+async def run(*command, input=b''):
+    """The exit code, stdout and stderr. The process is killed if the task is cancelled."""
+    pipe = subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(*map(str, command), stdin=pipe, stdout=pipe, stderr=pipe)
+    try:
+        out, err = await process.communicate(input)
+    finally:
+        if process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGKILL)
+    return process.returncode, out.decode(), err.decode()
+
+
+def printed(line):
+    """A line of `read`, `tail` or `core watch`: a Record, or the dict of an event. A change of a key has the key for a generation."""
+    said = json.loads(line)
+    if 'key' in said:
+        return Record(said['version'], said['key'].encode(), said['value'].encode())
+    return Record(said['index'], said['generation'], base64.b64decode(said['payload'])) if 'payload' in said else said
+
+
+def outcome(line):
+    """A line of `append`. Its `code` is acked, refused or unknown."""
+    said = json.loads(line)
+    fields = {name: said.get(name) for name in ('sequence', 'index', 'generation', 'error')}
+    return Answer(code=said['outcome'], conflict='end_index' in said, **fields)
+
+
+class Commands:
+    """Commands for the cluster whose present addresses `addresses` returns. Appends and reads concern partition 0."""
+
+    def __init__(self, addresses):
+        self.addresses = addresses
+
+    def line(self, *words, **values):
+        return BIN, *words, *options(**values, cluster=','.join(self.addresses()))
+
+    async def json(self, *words, **values):
+        return [json.loads(line) for line in (await run(*self.line(*words, **values, output='json')))[1].splitlines()]
+
+    async def spawn(self, *words, errors=None, **values):
+        line = self.line(*words, **values, output='json')
+        return await asyncio.create_subprocess_exec(*line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors)
+
+    async def order(self, kind, **values):
+        return await run(*self.line(*ORDERS[kind].format(**values).split()))
+
+    async def follow(self, advice):
+        """Gives a command that `status` names. Returns its output, and the `recover apply` that it may offer, for `accept`."""
+        _, out, err = await run(*self.line(*advice.split()[1:]))
+        return out + err, out.partition('to accept this: tidelog ')[2].split()
+
+    async def accept(self, offer):
+        return await run(*self.line(*offer, timeout='30s'))
+
+    async def status(self):
+        return await self.json('status')
+
+    async def places(self, moving=False):
+        return await self.json('partition', 'list', *['--moving'] * moving)
+
+    async def read(self, first=None, node=None):
+        """The records and the high-water mark, or None after a failure. With `node`, it reads that node's own copy."""
+        code, out, _ = await run(*self.line('read', **{'from': first}, node=node, level=node and 'local', output='json'))
+        lines = [printed(line) for line in out.splitlines()]
+        return None if code else (lines[:-1], lines[-1]['high_water'])
+
+    async def append(self, payloads, seconds=None, in_flight=None, expect=None, sequence=None):
+        """The outcomes. With `sequence`, the records go into a session, from that number on."""
+        values = dict(timeout=seconds and f'{seconds}s', in_flight=in_flight, expect=expect, session=sequence and 's1', first_sequence=sequence)
+        _, out, _ = await run(*self.line('append', **values, output='json'), input=b''.join(payload + b'\n' for payload in payloads))
+        return [outcome(line) for line in out.splitlines()]
+
+    async def appender(self):
+        """A process that takes a record on each line, and prints an `outcome` for each."""
+        return await self.spawn('append', in_flight=16, timeout='30s')
+
+    async def tail(self, partition=0, first='first', node=None, seconds=None, errors=None):
+        return await self.spawn('tail', partition=partition, **{'from': first}, node=node, timeout=seconds and f'{seconds}s', errors=errors)
+
+    async def watch(self, prefix, first, errors):
+        return await self.spawn('core', 'watch', prefix, **{'from': first}, errors=errors)
+
+    async def bench(self, **values):
+        """The report of one round of `bench append`."""
+        (report,) = await self.json('bench', 'append', '--no-device', rounds=1, **values)
+        return report
+
+
+# The wire format
+
+HEADER, ANSWER, RECORD = struct.Struct('<4sBBHIII5Q'), struct.Struct('<QB3xIQQ'), struct.Struct('<8xIBxH8xQQ24x')
+REFUSED, CLIENT_HELLO, SERVER_HELLO, ANSWERS, RECORDS = 2, 16, 17, 48, 49
+LEVELS = ['linearizable', 'local', 'stale', 'session', 'lease']
+CODES = {1: 'appended', 2: 'opened', 4: 'appended', 10: 'answer', 16: 'notleader', 17: 'busy', 18: 'fenced', 19: 'truncated', 20: 'unknown'}
+CODES |= {21: 'expired', 22: 'gap', 23: 'old', 24: 'toolarge', 25: 'crc', 26: 'nopart', 27: 'ahead', 28: 'unavailable', 29: 'invalid'}
+CODES |= {30: 'full', 31: 'full', 32: 'reused'}
+UNKNOWN, UNSENT = Answer(code='unknown'), Answer(code='unsent')
+
+
+def padded(data, unit=64):
+    return data + bytes(-len(data) % unit)
+
+
+def frame(kind, fields=(0, 0, 0, 0, 0), meta=b'', payload=b''):
+    header = HEADER.pack(b'TIDW', 1, kind, 0, len(meta), crc(padded(meta)), len(payload), *fields)
+    return struct.pack('<I', crc(header)) + header + padded(meta) + padded(payload)
+
+
+async def read_frame(stream):
+    """The arguments of `frame`."""
+    magic, _, kind, _, meta, _, payload, *fields = HEADER.unpack((await stream.readexactly(64))[4:])
+    assert magic == b'TIDW', magic
+    return kind, fields, *[(await stream.readexactly(length + -length % 64))[:length] for length in (meta, payload)]
+
+
+def answers(meta):
+    """Each answer of an Answers frame: its request, the answer, and its bytes."""
+    at = 0
+    while at < len(meta):
+        request, code, length, a, b = ANSWER.unpack_from(meta, at)
+        raw = meta[at : at + ANSWER.size + length]
+        code, extra = CODES.get(code, f'code {code}'), raw[ANSWER.size :]
+        fields = {'appended': dict(index=a, generation=b), 'truncated': dict(first=a), 'ahead': dict(high_water=b)}.get(code, {})
+        yield request, Answer(code=code, extra=extra, **fields), padded(raw, 8)
+        at += len(padded(raw, 8))
+
+
+def records(data):
+    at = 0
+    while at < len(data):
+        length, kind, flags, index, generation = RECORD.unpack_from(data, at)
+        at += 64
+        session = data[at : at + 16] if flags & 1 else b''
+        at += 64 * (flags & 1)
+        payload = data[at : at + length]
+        yield Record(index, generation, payload if kind == 2 else None, (kind, session, crc(payload)))
+        at += length + -length % 64
+
+
+def relayed(kind, fields, meta, payload, rename, keep):
+    """A node's frame as a proxy passes it on, and whether it has answers. `rename` keeps the length of each address in its bytes."""
+    if kind == ANSWERS and not (meta := b''.join(raw for _, _, raw in answers(meta) if keep())):
+        return b'', False
+    return frame(kind, fields, rename(meta), payload), kind == ANSWERS
+
+
+def patience(staleness=0, token=(0, 0, 0, 0)):
+    """The payload of a read that any replica may keep waiting for a second."""
+    words = struct.pack('<6Q', 1_000_000, int(staleness * 1e6), *token)
+    return words + struct.pack('<Q', crc(words))
+
+
+# A request is its kind, the fields f1 to f4, and its payload.
+
+
+def open_session(partition, key):
+    return 33, partition, key, 1, 0, b''
+
+
+def append(partition, payload, session=b'', sequence=0, fence=None):
+    """`session` is the `extra` of the answer to `open_session`. A fence is (resource, token)."""
+    if not fence:
+        return 32, partition, int.from_bytes(session, 'little'), sequence, crc(payload), payload
+    conditions = bytes(24) + fence[0].to_bytes(16, 'little') + struct.pack('<Q16x', fence[1])
+    return 44, partition, 0, 0, crc(payload) | crc(conditions) << 32, conditions + payload
+
+
+def read(partition, first, level='linearizable', most=2 << 20, wait=b''):
+    """`wait` comes from `patience`."""
+    return 52 if wait else 34, partition, first, 0, most | LEVELS.index(level) << 32, wait
+
+
+def flood(count):
+    """The bytes of a client that asks `count` times for the whole of partition 0."""
+    kind, *fields, _ = read(0, 1, most=3 << 20)
+    return frame(CLIENT_HELLO) + b''.join(frame(kind, (number, *fields)) for number in range(count))
+
+
+def encode(*fields):
+    """Numbers and byte strings in postcard."""
+    out = b''
+    for field in fields:
+        if isinstance(field, bytes):
+            out += encode(len(field)) + field
+        else:
+            out += bytes([field]) if field < 128 else bytes([field & 127 | 128]) + encode(field >> 7)
+    return out
+
+
+def decode(data, shape):
+    """The first fields of postcard: `n` in the shape is a number, `b` a byte string."""
+    data, fields = iter(data), []
+    for kind in shape:
+        number = 0
+        for shift, byte in enumerate(data):
+            number |= (byte & 127) << 7 * shift
+            if byte < 128:
+                break
+        fields.append(number if kind == 'n' else bytes(itertools.islice(data, number)))
+    return fields
+
+
+def command(*fields):
+    return 51, 0, 0, 0, crc(encode(*fields)), encode(*fields)
+
+
+def get(key):
+    return 45, CORE, 0, 0, crc(encode(2, key)), patience() + encode(2, key)
+
+
+def put(key, value, expected):
+    return command(10, key, value, *([0] if expected is None else [1, expected]), 0)
+
+
+def grant(resource, holder, ttl_ms):
+    return command(12, resource, holder, ttl_ms)
+
+
+def keep(token):
+    return command(14, 1, token)
+
+
+def revoke(token):
+    return command(15, token)
+
+
+def found(answer):
+    """The value and the version in the answer to `get`."""
+    return decode(answer.extra, 'nnnbbn')[-2:] if decode(answer.extra, 'nnn')[2] else (None, 0)
+
+
+def result(answer):
+    """The result of a command of the core, as a name and numbers."""
+    if answer.code != 'appended' or not answer.extra:
+        return ('unknown',) if answer.code in ('appended', 'unknown') else ('refused',)
+    kind, a, b = decode(answer.extra, 'nnn')
+    return {0: ('put', a), 2: ('conflict',), 3: ('granted', a, b), 5: ('refused',) if a else ('kept',)}.get(kind, ('refused',))
+
+
+class Connection:
+    """A client's connection. When it ends, each open request gets the answer UNKNOWN."""
+
+    @classmethod
+    async def open(cls, address, seconds=1):
+        """None if the node does not greet, or has not joined a cluster yet."""
+        self = cls()
+        self.pending, self.numbers, self.dead, self.heard, self.writer = {}, itertools.count(1), False, now(), None
+        with contextlib.suppress(OSError, EOFError):
+            async with asyncio.timeout(seconds):
+                reader, self.writer = await asyncio.open_connection(*address.split(':'))
+                self.writer.write(frame(CLIENT_HELLO))
+                kind, fields, _, _ = await read_frame(reader)
+            if kind == SERVER_HELLO and fields[1]:
+                self.tag, self.task = fields[1] & 0xFFFFFFFF, asyncio.create_task(self.receive(reader))
+                return self
+        if self.writer:
+            self.writer.close()
+
+    async def receive(self, reader):
+        with contextlib.closing(self), contextlib.suppress(OSError, EOFError):
+            while (got := await read_frame(reader))[0] != REFUSED:
+                (kind, fields, meta, payload), self.heard = got, now()
+                if kind == RECORDS:
+                    self.resolve(fields[0], Answer(code='records', end=fields[1], high_water=fields[2], records=list(records(payload))))
+                elif kind == ANSWERS:
+                    for request, answer, _ in answers(meta):
+                        self.resolve(request, answer)
+
+    def resolve(self, request, answer):
+        if future := self.pending.pop(request, None):
+            future.set_result(answer)
+
+    def close(self):
+        self.dead = True
+        self.writer.close()
+        for request in list(self.pending):
+            self.resolve(request, UNKNOWN)
+
+    def token(self, partition, index, generation):
+        return self.tag, partition, generation, index
+
+    def send(self, request):
+        """The future of the answer. It must not be cancelled."""
+        number, (kind, *fields, payload) = next(self.numbers), request
+        future = self.pending[number] = asyncio.get_running_loop().create_future()
+        if self.writer.is_closing():
+            self.close()
+        else:
+            self.writer.write(frame(kind, (number, *fields), payload=payload))
+        return future
+
+    async def ask(self, request, seconds=5, silence=5):
+        """A node sends keep-alives to a client that waits, so the connection is closed after `silence` seconds without a frame."""
+        answer, end = self.send(request), now() + seconds
+        while not answer.done() and now() < end:
+            await asyncio.wait([answer], timeout=min(silence, end - now()))
+            if not answer.done() and now() - self.heard >= silence:
+                self.close()
+        return answer.result() if answer.done() else UNKNOWN
