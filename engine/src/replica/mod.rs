@@ -283,6 +283,10 @@ impl PartitionReplica {
 
     // --- time and effects -----------------------------------------------------------------------------------
 
+    pub(crate) fn note_disk(&mut self, disk: tidelog_consensus::Disk) {
+        self.replica.environment_mut().disk = disk;
+    }
+
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         self.retainer.ticked(cx.clock.now);
         self.read_again_at = self.read_again_at.filter(|at| *at > cx.clock.now);

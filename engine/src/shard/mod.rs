@@ -649,6 +649,7 @@ impl Shard {
                     "the disk has stalled: it reports no error, and does not complete the oldest write. Partitions that this node leads are transferred to nodes with healthy disks"
                 );
                 events.publish(crate::Event::DiskStalled { oldest });
+                open.replicas.note_stall(self.disk.disk());
             }
             Some(DiskChange::Back { stalled, behind }) => {
                 tracing::warn!(

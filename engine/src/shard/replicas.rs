@@ -20,7 +20,7 @@ use crate::services::{Liveness, ReadFor};
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use tidelog_consensus::{DamagedRange, Free, Message, Observation, Restored, Role};
+use tidelog_consensus::{DamagedRange, Disk, Free, Message, Observation, Restored, Role};
 use tidelog_metadata::Map;
 use tidelog_types::memory::QUEUE_KEPT;
 use tidelog_types::{Clock, Incarnation, Monotonic, NodeId, PartitionId, Position, Ticket};
@@ -90,6 +90,13 @@ impl Replicas {
 
     pub(super) fn touch_all(&mut self) {
         self.partitions.iter().for_each(|(id, _)| self.touched.insert(id));
+    }
+
+    /// Tells every replica that the disk has stalled. A quiesced leader would not notice: it has no tick due, and its
+    /// requests may wait for room in the WAL.
+    pub(super) fn note_stall(&mut self, disk: Disk) {
+        self.partitions.iter_mut().for_each(|partition| partition.note_disk(disk));
+        self.touch_all();
     }
 
     /// The replicas of the partitions that this shard has in common with a peer's.
