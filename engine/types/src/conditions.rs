@@ -1,6 +1,6 @@
 //! The conditions of appends: an expected end of the log, and fences.
 
-use crate::{Generation, Index, Position, SessionRef};
+use crate::{At, SessionRef};
 use core::num::NonZeroU128;
 
 /// The number of a resource in fences. Numbers from 2^127 on are hashes of the names that the consistent core knows.
@@ -23,6 +23,9 @@ const _: () = assert!(size_of::<Option<Fence>>() == 24 && align_of::<Fence>() <=
 impl ResourceId {
     /// The lowest number of a resource of the consistent core.
     pub const NAMED_FROM: ResourceId = ResourceId::named(0);
+
+    /// The right to write a partition. Only a take-over raises its token.
+    pub const WRITER: ResourceId = ResourceId::new((1 << 127) - 1).expect("bits are set");
 
     /// The resource with this number; none for 0.
     pub const fn new(number: u128) -> Option<ResourceId> {
@@ -92,7 +95,7 @@ impl core::fmt::Display for ResourceId {
 
 /// A resource that the writer holds, with the writer's fencing token. Later holders have higher tokens. A log accepts
 /// no entry whose token is below its highest token of the same resource.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Fence {
     /// The resource.
     pub resource: ResourceId,
@@ -100,39 +103,10 @@ pub struct Fence {
     pub token: u64,
 }
 
-/// The end that a log has to have for an entry to be appended.
-///
-/// # Examples
-/// ```
-/// use tidelog_types::{Expect, Generation, Index, Position};
-/// let end = Position::new(Index(7), Generation(2));
-/// assert!(Expect::from(end).is(end) && Expect::from(Index(7)).is(end));
-/// assert!(!Expect::from(Position::new(Index(7), Generation(1))).is(end));
-/// ```
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Expect {
-    /// The last index, 0 for an empty log. All kinds of entries count.
-    pub index: Index,
-    /// The generation of that entry, if it matters.
-    pub generation: Option<Generation>,
-}
-
-impl Expect {
-    /// Whether a log with this last entry ends as expected.
-    pub fn is(&self, end: Position) -> bool {
-        self.index == end.index && self.generation.is_none_or(|generation| generation == end.generation)
-    }
-}
-
-impl From<Position> for Expect {
-    fn from(end: Position) -> Expect {
-        Expect { index: end.index, generation: Some(end.generation) }
-    }
-}
-
-impl From<Index> for Expect {
-    fn from(index: Index) -> Expect {
-        Expect { index, generation: None }
+impl Fence {
+    /// The fence of the writer that has taken a partition over with this token.
+    pub const fn writer(token: u64) -> Fence {
+        Fence { resource: ResourceId::WRITER, token }
     }
 }
 
@@ -140,18 +114,18 @@ impl From<Index> for Expect {
 ///
 /// # Examples
 /// ```
-/// use tidelog_types::{AppendOptions, Fence, Index, ResourceId};
+/// use tidelog_types::{AppendOptions, Fence, Offset, ResourceId};
 /// let fence = Fence { resource: ResourceId::own(3), token: 12 };
-/// let options = AppendOptions::new().expect(Index(7)).fence(fence);
-/// assert_eq!(options.expected.map(|end| end.index), Some(Index(7)));
+/// let options = AppendOptions::new().expect(Offset(7)).fence(fence);
+/// assert_eq!(options.expected.map(|end| end.offset), Some(Offset(7)));
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct AppendOptions {
     /// The session and sequence under which the record enters the log at most once.
     pub session: Option<SessionRef>,
-    /// The end that the log has to have.
-    pub expected: Option<Expect>,
+    /// The end that the log has to have: the offset that the first record is to get.
+    pub expected: Option<At>,
     /// The resource that the writer holds.
     pub fence: Option<Fence>,
 }
@@ -170,9 +144,9 @@ impl AppendOptions {
         self
     }
 
-    /// The log has to end here: at a position, or at an index of any generation.
+    /// The log has to end here, so that the first record gets this offset.
     #[must_use]
-    pub fn expect(mut self, end: impl Into<Expect>) -> AppendOptions {
+    pub fn expect(mut self, end: impl Into<At>) -> AppendOptions {
         self.expected = Some(end.into());
         self
     }

@@ -47,8 +47,8 @@ id!(
     ShardId(u32)
 );
 id!(
-    /// The unit of placement and replication. Dense from 0; the count is fixed when a cluster is created.
-    /// [`PartitionId::CORE`] is no part of that count.
+    /// The internal id of a partition, the unit of placement and replication. It is never used twice. The partitions
+    /// that the bootstrap creates have the ids from 0 on; users name a partition by its log and its number there.
     PartitionId(u64), CORE as "core"
 );
 id!(

@@ -6,6 +6,7 @@
 //!   accept any bytes and return a typed error.
 
 mod address;
+mod batch;
 mod checksum;
 mod clock;
 mod conditions;
@@ -15,19 +16,24 @@ mod hash;
 mod ids;
 pub mod limits;
 mod little_endian;
+mod log;
 pub mod memory;
+mod offset;
 mod position;
 pub mod record;
 
 pub use address::{Address, InvalidAddress};
+pub use batch::{BatchError, BatchHead, BatchRecords, frame_record, framed_bytes};
 pub use checksum::{checksum, copy_and_check};
 pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs};
-pub use conditions::{AppendOptions, Expect, Fence, ResourceId};
+pub use conditions::{AppendOptions, Fence, ResourceId};
 pub use coverage::Branch;
 pub use hash::{FixedMap, FixedSet};
 pub use ids::{
     ClusterId, Incarnation, NodeId, PartitionId, Sequence, SessionId, SessionKey, ShardId, Ticket,
 };
 pub use little_endian::{u32_at, u64_at};
+pub use log::{CursorName, InvalidName, LogId, LogName, LogSettings};
+pub use offset::{At, Era, Offset, Offsets};
 pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
-pub use record::{EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};
+pub use record::{Control, EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};

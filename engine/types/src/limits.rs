@@ -4,8 +4,12 @@
 pub const PAGE_BYTES: usize = 4096;
 /// Records start at multiples of this within a batch, and their headers are this long.
 pub const RECORD_ALIGN: usize = 64;
-/// Largest payload of one record. Larger values are for the caller to chunk.
+/// Largest payload of one entry: one record, or a batch of records with their lengths.
 pub const PAYLOAD_BYTES_MAX: usize = 2 << 20;
+/// Most records of one batch.
+pub const RECORDS_MAX: u32 = 1 << 16;
+/// Most cursors of one partition.
+pub const CURSORS_MAX: usize = 64;
 /// Largest result of a state machine that is sent to the client that appended the entry.
 pub const RESULT_BYTES_MAX: usize = 32 << 10;
 /// Largest batch, header and footer included. One sync makes at most this much durable.
@@ -24,7 +28,7 @@ pub const VOTERS_MAX: usize = 9;
 pub const LEARNERS_MAX: usize = 64;
 /// Most bytes of a zone's name.
 pub const ZONE_BYTES_MAX: usize = 64;
-/// Most partitions of a cluster.
+/// Most partitions that the logs of a cluster have together.
 pub const PARTITIONS_MAX: u64 = 1 << 16;
 
 const _: () = assert!(PAYLOAD_BYTES_MAX + 64 * 1024 <= APPEND_BYTES_MAX, "any record fits an append message");

@@ -1,7 +1,9 @@
-//! The record: the unit that is written to disk and sent to followers. It has exactly one encoding.
+//! The WAL record: the unit that is written to disk and sent to followers. It has exactly one encoding. It is an entry of
+//! a partition, or a control record of one WAL. The records of users lie in the payloads of data entries
+//! ([`BatchHead`]).
 //!
-//! A record begins at a multiple of 64 bytes within its batch. It has a 64-byte header, a 64-byte extension
-//! if [`FLAG_EXTENDED`] is set, the payload, and zeros up to the next multiple of 64. Numbers are
+//! A WAL record begins at a multiple of 64 bytes within its batch. It has a 64-byte header, a 64-byte extension
+//! if a flag is set, the payload, and zeros up to the next multiple of 64. Numbers are
 //! little-endian. `docs/formats/record.md` has the table and a worked example.
 //!
 //! Nothing in a record depends on its place, so the followers write the same bytes that the leader encoded. A
@@ -11,17 +13,20 @@
 
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
-    Fence, Generation, Index, NodeId, PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId,
-    SessionKey,
+    BatchHead, CursorName, Fence, Generation, Index, LogSettings, NodeId, Offset, Offsets, PartitionId,
+    Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
 };
 
 /// Length of the header, and of the extension.
 pub const HEADER_BYTES: usize = 64;
 /// The record format written now.
-pub const RECORD_VERSION: u8 = 1;
-/// Flag: a 64-byte extension follows the header.
-pub const FLAG_EXTENDED: u16 = 1;
-const FLAGS_KNOWN: u16 = FLAG_EXTENDED;
+pub const RECORD_VERSION: u8 = 2;
+/// Flag: the extension follows the header, and has the numbers of [`Extension`].
+const FLAG_EXTENDED: u8 = 1;
+/// Flag: the extension follows the header, and has the generation of the entry before.
+const FLAG_PREVIOUS: u8 = 2;
+/// The offset of a cursor entry that deletes its cursor.
+const NO_OFFSET: u64 = u64::MAX;
 
 /// The kind of a record. Kinds below 64 are log entries: they have an index and are replicated. The others are
 /// local to one shard's WAL. An unknown kind stops the reader; it is never skipped.
@@ -30,15 +35,25 @@ const FLAGS_KNOWN: u16 = FLAG_EXTENDED;
 pub enum RecordKind {
     /// Entry that opens a generation; no payload.
     Noop = 1,
-    /// Entry with a client's payload. Extended with (session, sequence) if it belongs to a session.
+    /// Entry with a batch of records. Extended with (session, sequence) if it belongs to a session.
     Data = 2,
     /// Entry that opens a session: its index becomes the session's id. Extended with the session's key.
     SessionOpen = 3,
     /// Entry that moves the log start: readers no longer see the entries below it, on any replica. Extended with the
-    /// first index kept.
+    /// first index and the first offset kept.
     LogStart = 4,
     /// Entry that changes the members of the partition. Its payload names them.
     Configuration = 5,
+    /// Entry that opens a session and makes its client the only writer: [`Control::TakeOver`].
+    TakeOver = 6,
+    /// Entry after which the partition takes no record.
+    Seal = 7,
+    /// Entry after which the partition serves nothing, because its log is deleted.
+    Delete = 8,
+    /// Entry with the settings of the log: [`Control::Settings`].
+    Settings = 9,
+    /// Entry that sets or deletes a cursor: [`Control::Cursor`].
+    Cursor = 10,
     /// The hard state: generation and vote, durable before anything asserts them. `index` holds the voted node (0:
     /// none).
     HardState = 64,
@@ -80,6 +95,12 @@ pub enum RecordKind {
     /// The partition does not have this replica any more. Its entries stay, unused, until [`RecordKind::Left`]
     /// or [`RecordKind::Joined`] follows. `index`, `generation`: the entry that added it.
     Removed = 81,
+    /// The partition was deleted. All its state is dropped, including the hard state.
+    Forget = 82,
+    /// How far the shard has followed the catalog, in `index` and `generation`. It belongs to no partition.
+    CatalogMark = 83,
+    /// An initial replica of a created partition begins. The payload is its origin, which the WAL does not interpret.
+    Created = 84,
 }
 
 impl RecordKind {
@@ -92,6 +113,11 @@ impl RecordKind {
             3 => K::SessionOpen,
             4 => K::LogStart,
             5 => K::Configuration,
+            6 => K::TakeOver,
+            7 => K::Seal,
+            8 => K::Delete,
+            9 => K::Settings,
+            10 => K::Cursor,
             64 => K::HardState,
             65 => K::Truncate,
             66 => K::HighWater,
@@ -110,6 +136,9 @@ impl RecordKind {
             79 => K::Base,
             80 => K::KnownBase,
             81 => K::Removed,
+            82 => K::Forget,
+            83 => K::CatalogMark,
+            84 => K::Created,
             _ => return None,
         })
     }
@@ -121,7 +150,7 @@ impl RecordKind {
     /// answer a read, the log could not shrink, and no partition could move off a full node. They have no payload, or a
     /// small one.
     pub const fn has_reserved_space(self) -> bool {
-        matches!(self, RecordKind::Noop | RecordKind::LogStart | RecordKind::Configuration)
+        self.is_entry() && !matches!(self, RecordKind::Data | RecordKind::SessionOpen)
     }
     /// Whether it is a log entry: has an index of the partition's log and is replicated.
     pub const fn is_entry(self) -> bool {
@@ -151,6 +180,10 @@ pub struct RecordHeader {
     pub generation: Generation,
     /// Entry: the generation of the entry before it.
     pub prev_generation: Generation,
+    /// Entry: the offset of its first record. An entry without records has the offset of the next record.
+    pub offset: Offset,
+    /// Data entry: the format and the number of its records.
+    pub batch: BatchHead,
     /// Entry: replicated time at the leader.
     pub timestamp: ReplicatedMs,
     /// [`crate::ClusterId::tag`] of the cluster.
@@ -163,19 +196,141 @@ pub struct RecordHeader {
     pub extension: Option<Extension>,
 }
 
-/// The 64 bytes after an extended record's header.
+/// The numbers after an extended record's header. A data entry has its session, its sequence, the low and the high half
+/// of its fence's resource, and the fence's token. Other entries have their [`Control`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Extension {
-    /// `Data`: session id (0: none). `SessionOpen`: low half of the session's key.
-    /// `LogStart`: the first index kept.
-    pub a: u64,
-    /// `Data`: sequence. `SessionOpen`: high half of the session's key.
-    pub b: u64,
-    /// `Data`: the low and the high half of the resource that the writer holds (0: no fence). `SessionOpen`: the first
-    /// element is the session's idle time-out in ms of replicated time (0: it never expires).
-    pub fence_resource: [u64; 2],
-    /// `Data` with a fence: the writer's fencing token.
-    pub fence_token: u64,
+pub struct Extension(pub [u64; 7]);
+
+impl Extension {
+    /// Returns the extension of a data entry, or `None` if it needs none.
+    #[inline]
+    pub fn of_data(session: Option<SessionRef>, fence: Option<Fence>) -> Option<Extension> {
+        let [id, sequence] = session.map_or([0; 2], |s| [s.session.0, s.sequence.0]);
+        let ([low, high], token) = fence.map_or(([0; 2], 0), |fence| (fence.resource.halves(), fence.token));
+        (session.is_some() || fence.is_some()).then_some(Extension([id, sequence, low, high, token, 0, 0]))
+    }
+}
+
+/// The content of an entry that changes the state of its partition. It fits into the extension, so the replication
+/// protocol needs no payload.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Control {
+    /// The entry is data, a no-op or a configuration.
+    #[default]
+    None,
+    /// Opens a session.
+    Session {
+        /// The client's name for the session.
+        key: SessionKey,
+        /// The idle time-out in ms of replicated time, or 0 if the session never expires.
+        expiry_ms: u64,
+    },
+    /// Opens a session, and raises the token of [`ResourceId::WRITER`].
+    TakeOver {
+        /// The client's name for the session.
+        key: SessionKey,
+        /// The idle time-out in ms of replicated time, or 0 if the session never expires.
+        expiry_ms: u64,
+        /// The token that every later append must have.
+        token: u64,
+    },
+    /// Moves the start of the log.
+    LogStart {
+        /// The first entry kept. No earlier entry has a record from `offset` on.
+        index: Index,
+        /// The first record that readers see.
+        offset: Offset,
+    },
+    /// Ends the log.
+    Seal,
+    /// Deletes the partition.
+    Delete,
+    /// Replaces the settings.
+    Settings {
+        /// The version that the consistent core gave them. Later settings have higher versions.
+        version: u64,
+        /// The settings.
+        settings: LogSettings,
+    },
+    /// Sets or deletes a cursor.
+    Cursor {
+        /// The cursor.
+        name: CursorName,
+        /// The first record that it holds, or `None` to delete it.
+        offset: Option<Offset>,
+        /// The ms of replicated time after this entry at which the cursor expires, or 0 if it never does.
+        expiry_ms: u64,
+    },
+}
+
+impl Control {
+    /// The kind of an entry with this content, or `None` for [`Control::None`].
+    pub const fn kind(&self) -> Option<RecordKind> {
+        Some(match self {
+            Control::None => return None,
+            Control::Session { .. } => RecordKind::SessionOpen,
+            Control::TakeOver { .. } => RecordKind::TakeOver,
+            Control::LogStart { .. } => RecordKind::LogStart,
+            Control::Seal => RecordKind::Seal,
+            Control::Delete => RecordKind::Delete,
+            Control::Settings { .. } => RecordKind::Settings,
+            Control::Cursor { .. } => RecordKind::Cursor,
+        })
+    }
+
+    /// The key and the idle time-out in ms of the session that the entry opens.
+    #[inline]
+    pub const fn session(&self) -> Option<(SessionKey, u64)> {
+        match *self {
+            Control::Session { key, expiry_ms } | Control::TakeOver { key, expiry_ms, .. } => {
+                Some((key, expiry_ms))
+            }
+            _ => None,
+        }
+    }
+
+    /// The extension of an entry with this content. Every content but [`Control::None`] has one.
+    pub fn extension(&self) -> Option<Extension> {
+        // The truncation is intended: these are the two halves.
+        let opening = |key: SessionKey, ms, token| [key.0 as u64, (key.0 >> 64) as u64, ms, token, 0, 0, 0];
+        Some(Extension(match *self {
+            Control::None => return None,
+            Control::Session { key, expiry_ms } => opening(key, expiry_ms, 0),
+            Control::TakeOver { key, expiry_ms, token } => opening(key, expiry_ms, token),
+            Control::LogStart { index, offset } => [index.0, offset.0, 0, 0, 0, 0, 0],
+            Control::Seal | Control::Delete => [0; 7],
+            Control::Settings { version, settings } => {
+                let [a, b, c, d, e] = settings.to_numbers();
+                [version, a, b, c, d, e, 0]
+            }
+            Control::Cursor { name, offset, expiry_ms } => {
+                let [a, b, c, d, e] = name.to_numbers();
+                [offset.map_or(NO_OFFSET, Offset::get), expiry_ms, a, b, c, d, e]
+            }
+        }))
+    }
+
+    /// Reads the result of [`Self::extension`]. Returns `None` if the kind has no content, or the numbers are invalid.
+    pub fn decode(kind: RecordKind, extension: &Extension) -> Option<Control> {
+        let [a, b, c, d, e, f, g] = extension.0;
+        let key = SessionKey(u128::from(b) << 64 | u128::from(a));
+        Some(match kind {
+            RecordKind::SessionOpen => Control::Session { key, expiry_ms: c },
+            RecordKind::TakeOver => Control::TakeOver { key, expiry_ms: c, token: d },
+            RecordKind::LogStart => Control::LogStart { index: Index(a), offset: Offset(b) },
+            RecordKind::Seal => Control::Seal,
+            RecordKind::Delete => Control::Delete,
+            RecordKind::Settings => {
+                Control::Settings { version: a, settings: LogSettings::from_numbers([b, c, d, e, f])? }
+            }
+            RecordKind::Cursor => Control::Cursor {
+                name: CursorName::from_numbers([c, d, e, f, g])?,
+                offset: (a != NO_OFFSET).then_some(Offset(a)),
+                expiry_ms: b,
+            },
+            _ => return None,
+        })
+    }
 }
 
 /// Why bytes are not a record.
@@ -232,12 +387,13 @@ pub struct EntryMeta {
     pub session: Option<SessionRef>,
     /// Fence of a `Data` entry.
     pub fence: Option<Fence>,
-    /// Key of a `SessionOpen` entry.
-    pub session_key: Option<SessionKey>,
-    /// For a `SessionOpen` entry: the session's idle time-out in ms of replicated time, or 0 if it never expires.
-    pub session_expiry_ms: u64,
-    /// First index kept, of a `LogStart` entry.
-    pub log_start: Option<Index>,
+    /// The offset of its first record. An entry without records has the offset of the next record.
+    pub offset: Offset,
+    /// The format and the number of its records; [`BatchHead::NONE`] unless it is `Data`.
+    pub batch: BatchHead,
+    /// The content of an entry that changes the state of the partition. An entry from a peer or a disk may have
+    /// [`Control::None`] although its kind needs a content.
+    pub control: Control,
     /// Replicated time.
     pub timestamp: ReplicatedMs,
     /// Bytes of the whole record, padding included.
@@ -246,7 +402,15 @@ pub struct EntryMeta {
     pub payload_crc: u32,
 }
 
-/// Bytes that a record takes in a batch or a message: header, extension, payload, zeros.
+impl EntryMeta {
+    /// The offsets of its records.
+    pub const fn offsets(&self) -> Offsets {
+        Offsets::new(self.offset, self.batch.count)
+    }
+}
+
+/// Bytes that a record takes in a batch or a message: header, extension, payload, zeros. The first entry of a
+/// generation is always `extended`.
 pub const fn record_bytes(payload_len: usize, extended: bool) -> usize {
     let head = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
     (head + payload_len).next_multiple_of(RECORD_ALIGN)
@@ -254,12 +418,6 @@ pub const fn record_bytes(payload_len: usize, extended: bool) -> usize {
 
 fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
     out[at..at + bytes.len()].copy_from_slice(bytes);
-}
-
-fn u16_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u16 {
-    let mut b = [0; 2];
-    b.copy_from_slice(&bytes[at..at + 2]);
-    u16::from_le_bytes(b)
 }
 
 fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
@@ -275,7 +433,7 @@ fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
 }
 
 impl RecordHeader {
-    /// A header for `kind` in `partition` with everything else zero.
+    /// A header for `kind` in `partition` with everything else zero. A data entry has one record.
     pub const fn new(kind: RecordKind, partition: PartitionId) -> RecordHeader {
         RecordHeader {
             kind,
@@ -283,6 +441,8 @@ impl RecordHeader {
             index: Index::ZERO,
             generation: Generation::ZERO,
             prev_generation: Generation::ZERO,
+            offset: Offset::ZERO,
+            batch: if matches!(kind, RecordKind::Data) { BatchHead::ONE } else { BatchHead::NONE },
             timestamp: ReplicatedMs(0),
             cluster: 0,
             payload_len: 0,
@@ -300,14 +460,24 @@ impl RecordHeader {
         }
     }
 
+    /// The value of `prev_generation` that needs no room. Only the first entry of a generation has another one.
+    const fn usual_previous(kind: RecordKind, generation: Generation) -> Generation {
+        if kind.is_entry() { generation } else { Generation::ZERO }
+    }
+
+    const fn flags(&self) -> u8 {
+        let differs = self.prev_generation.0 != Self::usual_previous(self.kind, self.generation).0;
+        (if self.extension.is_some() { FLAG_EXTENDED } else { 0 }) | if differs { FLAG_PREVIOUS } else { 0 }
+    }
+
     /// Length of header and extension.
     pub const fn head_bytes(&self) -> usize {
-        if self.extension.is_some() { 2 * HEADER_BYTES } else { HEADER_BYTES }
+        if self.flags() != 0 { 2 * HEADER_BYTES } else { HEADER_BYTES }
     }
 
     /// Bytes of the whole record, padding included.
     pub const fn record_bytes(&self) -> usize {
-        record_bytes(self.payload_len as usize, self.extension.is_some())
+        record_bytes(self.payload_len as usize, self.flags() != 0)
     }
 
     /// Writes header and extension to the start of `out`.
@@ -322,20 +492,20 @@ impl RecordHeader {
         put(out, 8, &self.payload_len.to_le_bytes());
         out[12] = self.kind.code();
         out[13] = RECORD_VERSION;
-        let flags = if self.extension.is_some() { FLAG_EXTENDED } else { 0 };
-        put(out, 14, &flags.to_le_bytes());
+        out[14] = self.flags();
+        out[15] = self.batch.format;
         put(out, 16, &self.partition.0.to_le_bytes());
         put(out, 24, &self.index.0.to_le_bytes());
         put(out, 32, &self.generation.0.to_le_bytes());
-        put(out, 40, &self.prev_generation.0.to_le_bytes());
+        put(out, 40, &self.offset.0.to_le_bytes());
         put(out, 48, &self.timestamp.0.to_le_bytes());
         put(out, 56, &self.cluster.to_le_bytes());
-        if let Some(x) = &self.extension {
-            put(out, 64, &x.a.to_le_bytes());
-            put(out, 72, &x.b.to_le_bytes());
-            put(out, 80, &x.fence_resource[0].to_le_bytes());
-            put(out, 88, &x.fence_resource[1].to_le_bytes());
-            put(out, 96, &x.fence_token.to_le_bytes());
+        put(out, 60, &self.batch.count.to_le_bytes());
+        if let Some(extension) = &self.extension {
+            put(out, 64, extension.0.map(u64::to_le_bytes).as_flattened());
+        }
+        if self.flags() & FLAG_PREVIOUS != 0 {
+            put(out, 120, &self.prev_generation.0.to_le_bytes());
         }
         let crc = crc32c::crc32c(&out[4..head]);
         put(out, 0, &crc.to_le_bytes());
@@ -349,8 +519,8 @@ impl RecordHeader {
     pub fn decode(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
         let short = |need| RecordError::Short { have: bytes.len(), need };
         let h: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or(short(HEADER_BYTES))?;
-        let flags = u16_at(h, 14);
-        let extended = flags & FLAG_EXTENDED != 0;
+        let flags = h[14];
+        let extended = flags & (FLAG_EXTENDED | FLAG_PREVIOUS) != 0;
         let head = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
         let covered = bytes.get(4..head).ok_or(short(head))?;
         let (found, computed) = (u32_at(h, 0), crc32c::crc32c(covered));
@@ -365,30 +535,34 @@ impl RecordHeader {
         if payload_len as usize > PAYLOAD_BYTES_MAX {
             return Err(RecordError::TooLarge(payload_len));
         }
-        if flags & !FLAGS_KNOWN != 0 || u32_at(h, 60) != 0 {
+        if flags & !(FLAG_EXTENDED | FLAG_PREVIOUS) != 0 {
             return Err(RecordError::Reserved);
         }
-        let extension = if extended {
+        let generation = Generation(u64_at(h, 32));
+        let (mut extension, mut prev_generation) = (None, Self::usual_previous(kind, generation));
+        if extended {
             let x: &[u8; HEADER_BYTES] =
                 bytes.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).ok_or(short(head))?;
-            if x[40..].iter().any(|b| *b != 0) {
-                return Err(RecordError::Reserved);
+            let numbers = Extension(core::array::from_fn(|at| u64_at(x, 8 * at)));
+            match flags & FLAG_EXTENDED {
+                0 if numbers != Extension::default() => return Err(RecordError::Reserved),
+                0 => {}
+                _ => extension = Some(numbers),
             }
-            Some(Extension {
-                a: u64_at(x, 0),
-                b: u64_at(x, 8),
-                fence_resource: [u64_at(x, 16), u64_at(x, 24)],
-                fence_token: u64_at(x, 32),
-            })
-        } else {
-            None
-        };
+            match (flags & FLAG_PREVIOUS, Generation(u64_at(x, 56))) {
+                (0, Generation::ZERO) => {}
+                (FLAG_PREVIOUS, previous) if previous != prev_generation => prev_generation = previous,
+                _ => return Err(RecordError::Reserved),
+            }
+        }
         Ok(RecordHeader {
             kind,
             partition: PartitionId(u64_at(h, 16)),
             index: Index(u64_at(h, 24)),
-            generation: Generation(u64_at(h, 32)),
-            prev_generation: Generation(u64_at(h, 40)),
+            generation,
+            prev_generation,
+            offset: Offset(u64_at(h, 40)),
+            batch: BatchHead { format: h[15], count: u32_at(h, 60) },
             timestamp: ReplicatedMs(u64_at(h, 48)),
             cluster: u32_at(h, 56),
             payload_len,
@@ -421,11 +595,16 @@ impl RecordHeader {
         Position::new(self.index, self.generation)
     }
 
+    /// The offsets of an entry's records.
+    pub const fn offsets(&self) -> Offsets {
+        Offsets::new(self.offset, self.batch.count)
+    }
+
     /// (session, sequence), if it is an entry of a session.
     pub fn session(&self) -> Option<SessionRef> {
-        match (self.kind, self.extension) {
-            (RecordKind::Data, Some(x)) if x.a != 0 => {
-                Some(SessionRef { session: SessionId(x.a), sequence: Sequence(x.b) })
+        match (self.kind, &self.extension) {
+            (RecordKind::Data, &Some(Extension([session @ (1..), sequence, ..]))) => {
+                Some(SessionRef { session: SessionId(session), sequence: Sequence(sequence) })
             }
             _ => None,
         }
@@ -433,35 +612,22 @@ impl RecordHeader {
 
     /// The fence under which this entry was appended.
     pub fn fence(&self) -> Option<Fence> {
-        match (self.kind, self.extension) {
-            (RecordKind::Data, Some(x)) => {
-                Some(Fence { resource: ResourceId::from_halves(x.fence_resource)?, token: x.fence_token })
+        match (self.kind, &self.extension) {
+            (RecordKind::Data, &Some(Extension([_, _, low, high, token, ..]))) => {
+                Some(Fence { resource: ResourceId::from_halves([low, high])?, token })
             }
             _ => None,
         }
     }
 
-    /// The key of the session that this entry opens.
-    pub fn session_key(&self) -> Option<SessionKey> {
-        match (self.kind, self.extension) {
-            (RecordKind::SessionOpen, Some(x)) => Some(SessionKey(u128::from(x.b) << 64 | u128::from(x.a))),
-            _ => None,
-        }
-    }
-
-    /// The idle time-out in ms of the session that this entry opens, or 0 if it never expires.
-    pub fn session_expiry_ms(&self) -> u64 {
-        match (self.kind, self.extension) {
-            (RecordKind::SessionOpen, Some(x)) => x.fence_resource[0],
-            _ => 0,
-        }
-    }
-
-    /// The first index kept, if this entry says so.
-    pub fn log_start(&self) -> Option<Index> {
-        match (self.kind, self.extension) {
-            (RecordKind::LogStart, Some(x)) => Some(Index(x.a)),
-            _ => None,
+    /// The content of an entry that changes the state of its partition.
+    #[inline]
+    pub fn control(&self) -> Control {
+        match &self.extension {
+            Some(extension) if self.kind != RecordKind::Data => {
+                Control::decode(self.kind, extension).unwrap_or_default()
+            }
+            _ => Control::None,
         }
     }
 
@@ -473,9 +639,9 @@ impl RecordHeader {
             kind: self.kind,
             session: self.session(),
             fence: self.fence(),
-            session_key: self.session_key(),
-            session_expiry_ms: self.session_expiry_ms(),
-            log_start: self.log_start(),
+            offset: self.offset,
+            batch: self.batch,
+            control: self.control(),
             timestamp: self.timestamp,
             record_bytes: u32::try_from(self.record_bytes()).unwrap_or(u32::MAX),
             payload_crc: self.payload_crc,
@@ -484,26 +650,16 @@ impl RecordHeader {
 
     /// The header of the entry that `meta` describes; the payload's length is still to be set.
     pub fn of_meta(meta: &EntryMeta, partition: PartitionId, cluster: u32) -> RecordHeader {
-        let extension = match (meta.session, meta.session_key, meta.log_start) {
-            (session, None, None) if session.is_some() || meta.fence.is_some() => Some(Extension {
-                a: session.map_or(0, |s| s.session.0),
-                b: session.map_or(0, |s| s.sequence.0),
-                fence_resource: meta.fence.map_or([0; 2], |fence| fence.resource.halves()),
-                fence_token: meta.fence.map_or(0, |fence| fence.token),
-            }),
-            (_, Some(key), _) => Some(Extension {
-                a: key.0 as u64,
-                b: (key.0 >> 64) as u64,
-                fence_resource: [meta.session_expiry_ms, 0],
-                ..Extension::default()
-            }),
-            (_, None, Some(first)) => Some(Extension { a: first.0, ..Extension::default() }),
-            (_, None, None) => None,
+        let extension = match &meta.control {
+            Control::None => Extension::of_data(meta.session, meta.fence),
+            control => control.extension(),
         };
         RecordHeader {
             index: meta.position.index,
             generation: meta.position.generation,
             prev_generation: meta.prev_generation,
+            offset: meta.offset,
+            batch: meta.batch,
             timestamp: meta.timestamp,
             cluster,
             payload_crc: meta.payload_crc,

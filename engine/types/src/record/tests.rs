@@ -10,7 +10,8 @@ fn sample() -> RecordHeader {
         cluster: 0xdead_beef,
         payload_len: 5,
         payload_crc: crc32c::crc32c(b"hello"),
-        extension: Some(Extension { a: 9, b: 4, ..Extension::default() }),
+        extension: Some(Extension([9, 4, 0, 0, 0, 0, 0])),
+        offset: Offset(40),
         ..RecordHeader::new(RecordKind::Data, PartitionId(3))
     }
 }
@@ -35,31 +36,32 @@ fn round_trip() {
 }
 
 #[test]
-fn a_log_start_carries_its_first_index() {
-    let header = RecordHeader {
-        index: Index(90),
-        generation: Generation(2),
-        prev_generation: Generation(2),
-        extension: Some(Extension { a: 71, ..Extension::default() }),
-        ..RecordHeader::new(RecordKind::LogStart, PartitionId(3))
-    };
-    let meta = header.meta();
-    assert_eq!((meta.log_start, meta.session, meta.session_key), (Some(Index(71)), None, None));
-    assert_eq!(RecordHeader::of_meta(&meta, PartitionId(3), 0), header);
+fn every_control_entry_carries_its_content_in_its_extension() {
+    let (key, name) = (SessionKey(1 << 124 | 7), "x".repeat(40).parse().unwrap());
+    let settings = LogSettings::from_numbers([1, 2, 3, 4, 1]).unwrap();
+    for control in [
+        Control::Session { key, expiry_ms: 3_600_000 },
+        Control::TakeOver { key, expiry_ms: 1, token: u64::MAX },
+        Control::LogStart { index: Index(71), offset: Offset(900) },
+        Control::Seal,
+        Control::Delete,
+        Control::Settings { version: 1 << 48, settings },
+        Control::Cursor { name, offset: Some(Offset::ZERO), expiry_ms: 5 },
+        Control::Cursor { name, offset: None, expiry_ms: 0 },
+    ] {
+        let kind = control.kind().unwrap();
+        let meta = EntryMeta { control, record_bytes: 128, ..RecordHeader::new(kind, PartitionId(3)).meta() };
+        let mut bytes = [0; 2 * HEADER_BYTES];
+        RecordHeader::of_meta(&meta, PartitionId(3), 0).encode(&mut bytes);
+        assert_eq!(RecordHeader::decode(&bytes).unwrap().meta(), meta);
+    }
 }
 
 #[test]
-fn a_session_opening_carries_its_key_and_its_expiry() {
-    let extension = Extension { a: 7, b: 1 << 60, fence_resource: [3_600_000, 0], ..Extension::default() };
-    let header = RecordHeader {
-        index: Index(90),
-        extension: Some(extension),
-        ..RecordHeader::new(RecordKind::SessionOpen, PartitionId(3))
-    };
-    let meta = header.meta();
-    assert_eq!(meta.session_key, Some(SessionKey(1 << 124 | 7)));
-    assert_eq!(meta.session_expiry_ms, 3_600_000);
-    assert_eq!(RecordHeader::of_meta(&meta, PartitionId(3), 0), header);
+fn only_the_first_entry_of_a_generation_pays_for_the_previous_one() {
+    let first = RecordHeader { extension: None, ..sample() };
+    let later = RecordHeader { prev_generation: first.generation, ..first };
+    assert_eq!((first.head_bytes(), later.head_bytes()), (128, 64));
 }
 
 #[test]
@@ -91,11 +93,12 @@ proptest! {
     }
 
     #[test]
-    fn any_header_comes_back(partition: u64, index: u64, generation: u64, prev: u64, ts: u64, cluster: u32, len in 0u32..(2 << 20), crc: u32, ext: bool, a: u64, b: u64) {
+    fn any_header_comes_back(partition: u64, index: u64, generation: u64, prev: Option<u64>, ts: u64, cluster: u32, len in 0u32..(2 << 20), crc: u32, ext: bool, a: u64, b: u64) {
         let header = RecordHeader {
-            index: Index(index), generation: Generation(generation), prev_generation: Generation(prev),
+            index: Index(index), generation: Generation(generation), prev_generation: Generation(prev.unwrap_or(generation)),
             timestamp: ReplicatedMs(ts), cluster, payload_len: len, payload_crc: crc,
-            extension: ext.then_some(Extension { a, b, ..Extension::default() }),
+            extension: ext.then_some(Extension([a, b, 0, 0, 0, 0, a])),
+            offset: Offset(b), batch: BatchHead::framed(crc),
             ..RecordHeader::new(RecordKind::Data, PartitionId(partition))
         };
         let mut bytes = [0u8; 128];

@@ -1,0 +1,167 @@
+//! The payload of a data entry: a batch of records. `docs/formats/record.md` has the encoding.
+
+use crate::limits::RECORDS_MAX;
+
+/// The format of a batch and the number of its records. Both travel beside the payload, so a single record needs no
+/// framing.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct BatchHead {
+    /// [`Self::SINGLE`] or [`Self::FRAMED`]. The other values are free for the batches of other protocols.
+    pub format: u8,
+    /// The number of records, and so of offsets that the entry takes.
+    pub count: u32,
+}
+
+/// The reason why a payload is not the batch that its head describes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum BatchError {
+    /// The batch has no record, or more than [`RECORDS_MAX`].
+    #[error("a batch has 1 to {RECORDS_MAX} records, and this one has {0}")]
+    Count(u32),
+    /// The format is not known to this version.
+    #[error("batch format {0} is not known to this version")]
+    Format(u8),
+    /// The lengths of the records do not add up to the payload.
+    #[error("the payload of the batch does not consist of {0} records")]
+    Framing(u32),
+}
+
+impl BatchHead {
+    /// Format: the payload is one record.
+    pub const SINGLE: u8 = 0;
+    /// Format: each record has its length in front, as an unsigned LEB128 number.
+    pub const FRAMED: u8 = 1;
+    /// The head of an entry that is not data.
+    pub const NONE: BatchHead = BatchHead { format: Self::SINGLE, count: 0 };
+    /// The head of a payload that is one record.
+    pub const ONE: BatchHead = BatchHead { format: Self::SINGLE, count: 1 };
+
+    /// The head of `count` records that were written by [`frame_record`].
+    pub const fn framed(count: u32) -> BatchHead {
+        BatchHead { format: Self::FRAMED, count }
+    }
+
+    /// Checks that `payload` is such a batch, and returns the length of its largest record in bytes.
+    ///
+    /// # Errors
+    /// If it is not.
+    #[inline]
+    pub fn check(self, payload: &[u8]) -> Result<usize, BatchError> {
+        if self == BatchHead::ONE {
+            return Ok(payload.len());
+        }
+        if self.format > Self::FRAMED {
+            return Err(BatchError::Format(self.format));
+        }
+        if !(1..=RECORDS_MAX).contains(&self.count) {
+            return Err(BatchError::Count(self.count));
+        }
+        let mut records = self.records(payload);
+        let largest = records.by_ref().map(<[u8]>::len).max();
+        largest
+            .filter(|_| records.left == 0 && records.rest.is_empty())
+            .ok_or(BatchError::Framing(self.count))
+    }
+
+    /// Returns the records of `payload`. The iterator ends early if the payload does not pass [`Self::check`].
+    pub fn records(self, payload: &[u8]) -> BatchRecords<'_> {
+        BatchRecords { head: self, left: self.count, rest: payload }
+    }
+}
+
+/// The records of a batch, in their order.
+#[derive(Clone, Debug)]
+pub struct BatchRecords<'a> {
+    head: BatchHead,
+    left: u32,
+    rest: &'a [u8],
+}
+
+impl<'a> Iterator for BatchRecords<'a> {
+    type Item = &'a [u8];
+
+    #[inline]
+    fn next(&mut self) -> Option<&'a [u8]> {
+        let left = self.left.checked_sub(1)?;
+        let (record, rest) = match self.head {
+            BatchHead::ONE => (self.rest, &[][..]),
+            BatchHead { format: BatchHead::FRAMED, .. } => {
+                let (len, rest) = take_length(self.rest)?;
+                rest.split_at_checked(len)?
+            }
+            _ => return None,
+        };
+        (self.left, self.rest) = (left, rest);
+        Some(record)
+    }
+}
+
+/// Reads a length of at most four bytes, which is enough for any payload.
+fn take_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let mut len = 0;
+    for (at, byte) in bytes.iter().take(4).enumerate() {
+        len |= usize::from(byte & 0x7f) << (7 * at);
+        if *byte < 0x80 {
+            return Some((len, bytes.get(at + 1..)?));
+        }
+    }
+    None
+}
+
+/// Appends a record with its length to the payload of a [framed](BatchHead::FRAMED) batch.
+pub fn frame_record(payload: &mut Vec<u8>, record: &[u8]) {
+    let mut len = record.len();
+    while len >= 0x80 {
+        payload.push(len as u8 | 0x80);
+        len >>= 7;
+    }
+    payload.push(len as u8);
+    payload.extend_from_slice(record);
+}
+
+/// The bytes that [`frame_record`] appends for a record of `len` bytes.
+pub const fn framed_bytes(len: usize) -> usize {
+    len + (len | 1).ilog2() as usize / 7 + 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn records_come_back_and_cost_a_few_bytes() {
+        let records = [0, 1, 127, 128, 16_383, 16_384].map(|len| vec![7; len]);
+        let mut payload = Vec::new();
+        records.iter().for_each(|record| frame_record(&mut payload, record));
+        let bytes: usize = records.iter().map(Vec::len).sum();
+        assert_eq!(payload.len(), bytes + 1 + 1 + 1 + 2 + 2 + 3);
+        assert_eq!(payload.len(), records.iter().map(|record| framed_bytes(record.len())).sum::<usize>());
+        assert_eq!(BatchHead::framed(6).check(&payload), Ok(16_384));
+        assert!(BatchHead::framed(6).records(&payload).eq(records.iter().map(Vec::as_slice)));
+    }
+
+    #[test]
+    fn a_head_that_does_not_describe_its_payload_is_refused() {
+        let two = [1, b'a', 1, b'b'];
+        for count in [1, 3] {
+            assert_eq!(BatchHead::framed(count).check(&two), Err(BatchError::Framing(count)));
+        }
+        assert_eq!(BatchHead::framed(2).check(&two[..3]), Err(BatchError::Framing(2)));
+        assert_eq!(BatchHead { count: 2, ..BatchHead::ONE }.check(&two), Err(BatchError::Framing(2)));
+        assert_eq!(BatchHead::NONE.check(&[]), Err(BatchError::Count(0)));
+        assert_eq!(BatchHead::framed(u32::MAX).check(&two), Err(BatchError::Count(u32::MAX)));
+        assert_eq!(BatchHead { format: 2, count: 1 }.check(&two), Err(BatchError::Format(2)));
+    }
+
+    proptest! {
+        #[test]
+        fn a_batch_that_passes_the_check_has_its_count(
+            payload in proptest::collection::vec(prop_oneof![0u8..3, any::<u8>()], 0..8), format in 0u8..3, count in 0u32..5,
+        ) {
+            let head = BatchHead { format, count };
+            let found = head.records(&payload).count();
+            prop_assert!(found <= count as usize && (head.check(&payload).is_err() || found == count as usize));
+        }
+    }
+}

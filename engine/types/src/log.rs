@@ -1,0 +1,237 @@
+//! The identity and the settings of a log, and the names that users give to logs and cursors.
+
+use crate::limits::PAYLOAD_BYTES_MAX;
+use core::fmt;
+use core::num::NonZeroU64;
+use core::str::FromStr;
+use serde::{Deserialize, Serialize};
+
+/// The random id of a log. A later log of the same name has another id. It is shown as 32 hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct LogId(pub u128);
+
+impl fmt::Display for LogId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+impl fmt::Debug for LogId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "LogId({self})")
+    }
+}
+
+/// A text that is not a valid name.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "{shown:?} is not a valid name for a {noun}: use 1 to {bytes_max} characters from A-Z, a-z, 0-9, '.', '_' and '-', and begin with a letter, a digit or '_'"
+)]
+pub struct InvalidName {
+    /// The beginning of the text.
+    shown: String,
+    noun: &'static str,
+    bytes_max: usize,
+}
+
+/// Names are safe in paths, URLs, shells and the labels of metrics.
+fn check_name(name: &str, noun: &'static str, bytes_max: usize) -> Result<(), InvalidName> {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if (1..=bytes_max).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['.', '-']) {
+        return Ok(());
+    }
+    let mut shown: String = name.chars().take(48).collect();
+    if shown.len() < name.len() {
+        shown.push_str("...");
+    }
+    Err(InvalidName { shown, noun, bytes_max })
+}
+
+macro_rules! name {
+    ($name:ident) => {
+        impl TryFrom<String> for $name {
+            type Error = InvalidName;
+            fn try_from(name: String) -> Result<$name, InvalidName> {
+                name.parse()
+            }
+        }
+        impl From<$name> for String {
+            fn from(name: $name) -> String {
+                name.as_str().to_owned()
+            }
+        }
+        impl AsRef<str> for $name {
+            fn as_ref(&self) -> &str {
+                self.as_str()
+            }
+        }
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(self.as_str())
+            }
+        }
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.as_str().fmt(f)
+            }
+        }
+    };
+}
+
+/// The name of a log.
+///
+/// # Examples
+/// ```
+/// use tidelog_types::LogName;
+/// assert_eq!("region-7".parse::<LogName>()?.as_str(), "region-7");
+/// assert!("a/b".parse::<LogName>().is_err());
+/// # Ok::<(), tidelog_types::InvalidName>(())
+/// ```
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct LogName(Box<str>);
+name!(LogName);
+
+impl LogName {
+    /// Most bytes of a name.
+    pub const BYTES_MAX: usize = 128;
+    /// The name of the log that the bootstrap creates.
+    pub const DEFAULT: &'static str = "default";
+
+    /// The name as text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Default for LogName {
+    /// Returns [`LogName::DEFAULT`].
+    fn default() -> LogName {
+        LogName(LogName::DEFAULT.into())
+    }
+}
+
+impl FromStr for LogName {
+    type Err = InvalidName;
+    fn from_str(name: &str) -> Result<LogName, InvalidName> {
+        check_name(name, "log", LogName::BYTES_MAX).map(|()| LogName(name.into()))
+    }
+}
+
+/// The name of a cursor. It is short enough for the extension of an entry's header, and long enough for a UUID.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct CursorName([u8; CursorName::BYTES_MAX]);
+name!(CursorName);
+
+impl CursorName {
+    /// Most bytes of a name.
+    pub const BYTES_MAX: usize = 40;
+
+    /// The name as text.
+    pub fn as_str(&self) -> &str {
+        core::str::from_utf8(&self.0).unwrap_or_default().trim_end_matches('\0')
+    }
+
+    /// The name as formats have it: followed by zeros, in little-endian numbers.
+    pub fn to_numbers(&self) -> [u64; 5] {
+        core::array::from_fn(|at| crate::u64_at(&self.0, 8 * at))
+    }
+
+    /// Reads the result of [`Self::to_numbers`]. Returns `None` if the numbers are not a valid name.
+    pub fn from_numbers(numbers: [u64; 5]) -> Option<CursorName> {
+        let bytes = numbers.map(u64::to_le_bytes);
+        core::str::from_utf8(bytes.as_flattened()).ok()?.trim_end_matches('\0').parse().ok()
+    }
+}
+
+impl FromStr for CursorName {
+    type Err = InvalidName;
+    fn from_str(name: &str) -> Result<CursorName, InvalidName> {
+        check_name(name, "cursor", CursorName::BYTES_MAX)?;
+        let mut bytes = [0; CursorName::BYTES_MAX];
+        bytes[..name.len()].copy_from_slice(name.as_bytes());
+        Ok(CursorName(bytes))
+    }
+}
+
+/// The settings of a log that its partitions enforce. Sizes count the entries of one partition as they are stored. The
+/// default removes nothing and refuses nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub struct LogSettings {
+    /// Records that are older than this many milliseconds of replicated time are removed.
+    pub retention_age_ms: Option<NonZeroU64>,
+    /// The oldest records are removed while the partition has more bytes than this.
+    pub retention_bytes: Option<NonZeroU64>,
+    /// Appends are refused while the partition has this many bytes.
+    pub quota_bytes: Option<NonZeroU64>,
+    /// The largest record in bytes, at most [`PAYLOAD_BYTES_MAX`].
+    pub record_bytes_max: u32,
+    /// Whether appends without a fence are refused.
+    pub require_fence: bool,
+}
+
+impl LogSettings {
+    /// The default: records stay until they are trimmed.
+    pub const UNTIL_TRIMMED: LogSettings = LogSettings {
+        retention_age_ms: None,
+        retention_bytes: None,
+        quota_bytes: None,
+        record_bytes_max: PAYLOAD_BYTES_MAX as u32,
+        require_fence: false,
+    };
+
+    /// The settings as formats have them.
+    pub fn to_numbers(&self) -> [u64; 5] {
+        let limits = [self.retention_age_ms, self.retention_bytes, self.quota_bytes];
+        let [age, bytes, quota] = limits.map(|limit| limit.map_or(0, NonZeroU64::get));
+        [age, bytes, quota, self.record_bytes_max.into(), self.require_fence.into()]
+    }
+
+    /// Reads the result of [`Self::to_numbers`]. Returns `None` if a number is out of its bounds.
+    pub fn from_numbers([age, bytes, quota, record, fence]: [u64; 5]) -> Option<LogSettings> {
+        (fence <= 1).then_some(LogSettings {
+            retention_age_ms: NonZeroU64::new(age),
+            retention_bytes: NonZeroU64::new(bytes),
+            quota_bytes: NonZeroU64::new(quota),
+            record_bytes_max: record.try_into().ok()?,
+            require_fence: fence == 1,
+        })
+    }
+}
+
+impl Default for LogSettings {
+    fn default() -> LogSettings {
+        LogSettings::UNTIL_TRIMMED
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_that_could_mislead_a_path_or_a_terminal_are_refused() {
+        for name in ["", "a/b", "..", "-x", "a b", "a\n", "a\0", "\u{1b}[0m", "grün", &"x".repeat(129)] {
+            let error = name.parse::<LogName>().unwrap_err().to_string();
+            assert!(error.len() < 250 && !error.contains(char::is_control), "{error}");
+            assert!(name.parse::<CursorName>().is_err());
+        }
+        assert!("x".repeat(128).parse::<LogName>().is_ok() && "x".repeat(41).parse::<CursorName>().is_err());
+    }
+
+    #[test]
+    fn a_cursor_name_has_one_encoding() {
+        for name in ["a", "_backup.1", &"x".repeat(40)] {
+            let cursor: CursorName = name.parse().unwrap();
+            assert_eq!(
+                (cursor.as_str(), CursorName::from_numbers(cursor.to_numbers())),
+                (name, Some(cursor))
+            );
+        }
+        for numbers in [[0; 5], [0x61, 0x61, 0, 0, 0], [0xff, 0, 0, 0, 0]] {
+            assert_eq!(CursorName::from_numbers(numbers), None);
+        }
+    }
+}
