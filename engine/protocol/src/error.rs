@@ -2,7 +2,7 @@
 
 use crate::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 use core::time::Duration;
-use tidelog_types::{Index, NodeId, PartitionId, Position, Sequence};
+use tidelog_types::{CursorName, Index, NodeId, Offset, PartitionId, Sequence};
 
 /// The effect of a request that ended with an error.
 ///
@@ -57,17 +57,74 @@ pub enum RequestError {
     },
     /// The log does not end where the append expected it to end. Nothing was appended.
     #[error(
-        "the log ends at index {} of generation {}, not where the record was to be appended: read what came since, and decide again", .end.index, .end.generation
+        "the log ends at offset {end}, not where the batch was to be appended: read what came since, and decide again"
     )]
     Mismatch {
-        /// The last entry of the log.
-        end: Position,
+        /// The offset that the next record gets.
+        end: Offset,
     },
     /// The records before `first` are gone.
-    #[error("truncated: records before index {first} have been removed; read from index {first} on")]
+    #[error("the records before offset {first} have been removed: go on from offset {first}")]
     Truncated {
-        /// First index that is still kept.
-        first: Index,
+        /// The first offset that is still kept.
+        first: Offset,
+    },
+    /// The offset lies behind the end of the committed records. Nothing was changed.
+    #[error(
+        "offset {asked} lies behind the end of the log, which is at offset {end}: name an offset up to {end}"
+    )]
+    BeyondEnd {
+        /// The offset that was named.
+        asked: Offset,
+        /// The offset after the last committed record.
+        end: Offset,
+    },
+    /// The log has lost records below the place that the request names. Other records may have their offsets by now.
+    /// Nothing was changed.
+    #[error(
+        "the log has lost its records from offset {from} on in a recovery, so the position is not valid any more: go back to offset {from}"
+    )]
+    Diverged {
+        /// The first offset whose record is lost.
+        from: Offset,
+    },
+    /// The partition is sealed. Nothing was appended.
+    #[error("the log is sealed at offset {end} and takes no more records: append to another log")]
+    Sealed {
+        /// The offset after the last record.
+        end: Offset,
+    },
+    /// The log was deleted. A log that has its name now is another log.
+    #[error("the log was deleted: create it again, or open the log that has its name now")]
+    LogDeleted,
+    /// The partition has reached the quota of its log. Nothing was appended.
+    #[error(
+        "the partition has {bytes} bytes, and the quota of its log is {limit}: trim the log, or raise its quota"
+    )]
+    QuotaExceeded {
+        /// The stored bytes of the partition.
+        bytes: u64,
+        /// The quota in bytes.
+        limit: u64,
+    },
+    /// The append lacks a fence: the log requires one, or a writer has taken the partition over. Nothing was appended.
+    #[error("the log takes only appends with its writer's fence: take the partition over, or name the fence")]
+    FenceRequired,
+    /// A cursor holds records that the trim would remove. Nothing was removed.
+    #[error(
+        "the cursor {name} holds the records from offset {offset} on: trim up to there, or move or delete the cursor"
+    )]
+    HeldByCursor {
+        /// The cursor with the lowest offset.
+        name: CursorName,
+        /// Its offset.
+        offset: Offset,
+    },
+    /// The partition's limit of cursors is reached. No cursor was set.
+    #[error("the partition has {limit} cursors, as many as it may have: delete one")]
+    CursorsFull {
+        /// The limit.
+        limit: u64,
     },
     /// The record may or may not enter the log. A retry under the same session and sequence resolves this, and appends
     /// the record at most once.
@@ -91,11 +148,11 @@ pub enum RequestError {
     /// The log has this sequence with another payload. Nothing was appended, and this payload never will be
     /// under this sequence.
     #[error(
-        "another record has this sequence number already, at index {index}. Send this record under the next sequence number"
+        "another batch has this sequence number already, at offset {offset}. Send this batch under the next sequence number"
     )]
     SequenceReused {
-        /// The entry that has the sequence.
-        index: Index,
+        /// The first offset of the batch that has the sequence.
+        offset: Offset,
     },
     /// The sequences of a session begin at 1 and have no gaps: an earlier one is missing, or this one is 0.
     /// Nothing was appended.
@@ -104,12 +161,12 @@ pub enum RequestError {
         /// The session's next sequence.
         expected: Sequence,
     },
-    /// The sequence is in the log, but its index and payload are no longer known. A node remembers them only for a
+    /// The sequence is in the log, but its offsets and payload are no longer known. A node remembers them only for a
     /// session's newest 4096 sequences. It forgets the position of a removed record after 1024 further leaderships.
-    #[error("the record is in the log already, too long ago to tell its index; do not send it again")]
+    #[error("the record is in the log already, too long ago to tell its offset; do not send it again")]
     SequenceTooOld,
-    /// The payload is over the limit.
-    #[error("the payload has {bytes} bytes, and the limit is {limit}: split it into several records")]
+    /// The batch, or one of its records, is over its limit.
+    #[error("the payload has {bytes} bytes, and the limit is {limit}: split it into several appends")]
     TooLarge {
         /// Size of the payload.
         bytes: u64,
@@ -122,7 +179,7 @@ pub enum RequestError {
     /// The partition does not exist, or has no replica on this node.
     #[error("this node has no partition {0}: `tidelog status` lists the partitions")]
     NoSuchPartition(PartitionId),
-    /// The index is above the high-water mark.
+    /// The node has not committed the entry that the read's level or token needs.
     #[error(
         "index {asked} is not committed yet: the last committed index is {high_water}. Try again later or at another node, or ask for less"
     )]
@@ -208,6 +265,14 @@ impl RequestError {
             | E::FencesFull { .. }
             | E::Mismatch { .. }
             | E::Truncated { .. }
+            | E::BeyondEnd { .. }
+            | E::Diverged { .. }
+            | E::Sealed { .. }
+            | E::LogDeleted
+            | E::QuotaExceeded { .. }
+            | E::FenceRequired
+            | E::HeldByCursor { .. }
+            | E::CursorsFull { .. }
             | E::SessionExpired
             | E::SessionsFull { .. }
             | E::SequenceReused { .. }

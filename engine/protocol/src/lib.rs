@@ -11,29 +11,32 @@
 //! # Examples
 //! ```
 //! use tidelog_protocol::{Outcome, RequestError};
-//! use tidelog_types::Index;
-//! let error = RequestError::Truncated { first: Index(500) };
+//! use tidelog_types::Offset;
+//! let error = RequestError::Truncated { first: Offset(500) };
 //! assert_eq!(error.outcome(), Outcome::NotDone);
 //! assert_eq!(RequestError::Unknown.outcome(), Outcome::Unknown);
 //! ```
 
+mod batch;
 mod error;
 pub mod frame;
+mod operation;
 mod read_token;
 mod reason;
 mod reply;
 mod request;
 mod routes;
 mod status;
-pub mod tail;
 
+pub use batch::Batch;
 pub use error::{Outcome, RequestError, SessionScope};
+pub use operation::{Bounds, Cursor, Description, Operation, TakenOver};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
-pub use reply::{Appended, Read, Record, Records, Reply, Response};
-pub use request::{Conditions, Level, Request, Until, WaitPolicy, index_bounds};
+pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response};
+pub use request::{Conditions, Level, Request, Start, Until, WaitPolicy, read_bounds};
 pub use routes::{Host, Routes, Way};
 pub use status::{
-    BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ScrubStatus, SnapshotProgress,
-    WaitStatus,
+    BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, ScrubStatus,
+    SnapshotProgress, WaitStatus,
 };

@@ -63,6 +63,8 @@ pub enum InvalidReason {
     NotPermitted,
     /// The token is of another cluster or partition, or of a record that the log does not have.
     Token,
+    /// The batch is empty, has too many records, or is not encoded as its head says.
+    Batch,
 }
 
 /// The reason why leadership was not transferred.

@@ -1,11 +1,11 @@
 //! Replies to clients, and the records that reads return.
 
-use crate::{NodeStatus, RequestError, Routes, UnavailableReason};
+use crate::{Bounds, Description, NodeStatus, RequestError, Routes, TakenOver, UnavailableReason};
 use bytes::Bytes;
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_types::record::{RecordError, RecordKind, records};
-use tidelog_types::{Generation, Index, NodeId, Position, ReplicatedMs, SessionId};
+use tidelog_types::record::{RecordError, RecordHeader, RecordKind, records};
+use tidelog_types::{At, Generation, Index, NodeId, Offset, Offsets, Position, ReplicatedMs, SessionId};
 
 /// The answer to a request.
 pub type Response = Result<Reply, RequestError>;
@@ -14,11 +14,13 @@ pub type Response = Result<Reply, RequestError>;
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Reply {
-    /// The record is durable on a quorum. [`Appended`] explains the two fields.
+    /// The batch is durable on a quorum. [`Appended`] explains the fields.
     Appended {
-        /// The record's position in the log.
+        /// The offsets of the batch's records.
+        offsets: Offsets,
+        /// The entry that holds the batch.
         position: Position,
-        /// The answer of the partition's state machine to the record, if there is one.
+        /// The answer of the partition's state machine to the last record, if there is one.
         result: Option<Bytes>,
     },
     /// The session is open.
@@ -29,7 +31,13 @@ pub enum Reply {
         position: Position,
     },
     /// Committed records.
-    Records(Records),
+    Records(Box<Records>),
+    /// A trim, a seal or the change of a cursor is committed.
+    Bounds(Bounds),
+    /// A take-over is committed.
+    TakenOver(TakenOver),
+    /// The state of a partition.
+    Described(Box<Description>),
     /// A snapshot is durable, verified, and marked in the log.
     Snapshot {
         /// The last entry that the snapshot covers.
@@ -80,23 +88,15 @@ pub enum Reply {
     Status(Box<NodeStatus>),
 }
 
-/// A record that was appended. It dereferences to its [`Position`].
-///
-/// # Examples
-/// ```
-/// use tidelog_protocol::Appended;
-/// use tidelog_types::{Generation, Index, Position};
-/// let position = Position::new(Index(7), Generation(1));
-/// let done = Appended::new(position, Some("the previous value".into()));
-/// assert_eq!(done.index, Index(7));
-/// assert_eq!(done.result.as_deref(), Some(b"the previous value".as_slice()));
-/// ```
+/// A batch that was appended. It dereferences to the [`Position`] of its entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Appended {
-    /// The record's position in the log.
+    /// The offsets of its records.
+    pub offsets: Offsets,
+    /// The entry that holds the batch.
     pub position: Position,
-    /// The bytes that the partition's state machine returned for this record; they may be empty.
+    /// The bytes that the partition's state machine returned for the last record; they may be empty.
     ///
     /// It is `None` if the partition has no state machine, if the leader did not apply the record while the request
     /// waited, or if there was no room for the result. `docs/guarantees.md` lists the cases. The record is in the log
@@ -105,9 +105,14 @@ pub struct Appended {
 }
 
 impl Appended {
-    /// A record at `position`, with the state machine's result.
-    pub fn new(position: Position, result: Option<Bytes>) -> Appended {
-        Appended { position, result }
+    /// A batch in the entry at `position`, with the state machine's result.
+    pub fn new(offsets: Offsets, position: Position, result: Option<Bytes>) -> Appended {
+        Appended { offsets, position, result }
+    }
+
+    /// The place behind the batch.
+    pub const fn end(&self) -> At {
+        At::new(self.offsets.end, self.position.generation.era())
     }
 }
 
@@ -118,61 +123,77 @@ impl core::ops::Deref for Appended {
     }
 }
 
-/// Records of a read: a contiguous piece of the log, with no-ops and opened sessions, in the log's own
-/// encoding.
+/// The answer to a read, as it travels: consecutive entries in the WAL's own encoding. The first and the last one may
+/// have records outside [`Self::offsets`], which are no part of the answer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Records {
-    /// The index after the last record of this answer: the next read begins there.
-    pub next: Index,
+    /// The records of the answer. The next read begins at their end, also if there are none.
+    pub offsets: Offsets,
+    /// The extent of the partition at the answering node.
+    pub bounds: Bounds,
     /// The answering node's high-water mark. A linearizable read is valid for this mark, or for a lower one.
     pub high_water: Index,
-    /// First index that can be read from the answering node.
-    pub first_readable: Index,
     /// The answer reflects everything that was acknowledged longer ago than this. It is `None` if the node does not
-    /// know, or was not asked to wait ([`crate::WaitPolicy`]).
+    /// know.
     pub staleness: Option<Duration>,
-    /// The encoded records back to back, in one or more pieces of whole records.
+    /// The encoded entries back to back, in one or more pieces of whole entries.
     pub records: Vec<Bytes>,
 }
 
+/// The reason why the entries of an answer are not the records that it announces.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum DamagedAnswer {
+    /// An entry does not match its checksums.
+    #[error(transparent)]
+    Entry(#[from] RecordError),
+    /// The entries do not have this record in its place.
+    #[error("the record at offset {0} is missing")]
+    Missing(Offset),
+}
+
 impl Records {
-    /// The data records of the answer, checked and decoded. Payloads are slices of the answer, not copies.
+    /// The records of the answer, checked and decoded. Payloads are slices of the answer, not copies.
     ///
     /// # Errors
-    /// If a record does not match its checksums: its bytes were changed between the node's log and here.
-    ///
-    /// # Examples
-    /// ```
-    /// use tidelog_protocol::Records;
-    /// assert_eq!(Records::default().decode()?, []);
-    /// # Ok::<(), tidelog_types::record::RecordError>(())
-    /// ```
-    pub fn decode(&self) -> Result<Vec<Record>, RecordError> {
-        let mut out = Vec::new();
+    /// If the bytes were changed between the node's WAL and here.
+    pub fn decode(&self) -> Result<Vec<Record>, DamagedAnswer> {
+        let (mut out, mut next) = (Vec::new(), self.offsets.start);
         for piece in &self.records {
-            for record in records(piece) {
-                let (at, header, payload) = record?;
-                if header.kind == RecordKind::Data {
-                    let start = at + header.head_bytes();
-                    out.push(Record {
-                        index: header.index,
-                        generation: header.generation,
-                        timestamp: header.timestamp,
-                        payload: piece.slice(start..start + payload.len()),
-                    });
+            for entry in records(piece) {
+                let (_, header, payload) = entry?;
+                let payloads = header.batch.records(payload).filter(|_| header.kind == RecordKind::Data);
+                for (offset, payload) in header.offsets().into_iter().zip(payloads) {
+                    if offset == next && next < self.offsets.end {
+                        let RecordHeader { index, generation, timestamp, .. } = header;
+                        out.push(Record {
+                            offset,
+                            index,
+                            generation,
+                            timestamp,
+                            payload: piece.slice_ref(payload),
+                        });
+                        next = next.next();
+                    }
                 }
             }
         }
-        Ok(out)
+        if next < self.offsets.end { Err(DamagedAnswer::Missing(next)) } else { Ok(out) }
+    }
+
+    /// The place at which the next read continues.
+    pub const fn next(&self) -> At {
+        At::new(self.offsets.end, self.bounds.era)
     }
 }
 
-/// One committed record, decoded.
+/// One committed record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Record {
-    /// Its index.
+    /// Its offset.
+    pub offset: Offset,
+    /// The index of the entry that holds it. The records of one batch have the same index.
     pub index: Index,
     /// The generation of the leader that appended it.
     pub generation: Generation,
@@ -182,21 +203,30 @@ pub struct Record {
     pub payload: Bytes,
 }
 
-/// Records of a read.
+impl Record {
+    /// The place behind the record.
+    pub const fn end(&self) -> At {
+        At::new(self.offset.next(), self.generation.era())
+    }
+}
+
+/// The decoded answer to one read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Read {
-    /// The data records, in index order.
+pub struct Page {
+    /// The records, with consecutive offsets.
     pub records: Vec<Record>,
-    /// The index at which the next read continues.
-    pub next: Index,
+    /// The place at which the next read continues.
+    pub next: At,
+    /// The extent of the partition at the answering node.
+    pub bounds: Bounds,
     /// The answering node's high-water mark.
     pub high_water: Index,
     /// The answer reflects everything that was acknowledged longer ago than this; none if that is not known.
     pub staleness: Option<Duration>,
 }
 
-impl IntoIterator for Read {
+impl IntoIterator for Page {
     type Item = Record;
     type IntoIter = std::vec::IntoIter<Record>;
     fn into_iter(self) -> Self::IntoIter {
@@ -204,16 +234,48 @@ impl IntoIterator for Read {
     }
 }
 
-impl TryFrom<&Records> for Read {
+impl TryFrom<&Records> for Page {
     type Error = RequestError;
 
-    /// Fails if a record does not decode: its bytes were changed between the log and here.
-    fn try_from(answer: &Records) -> Result<Read, RequestError> {
+    /// Fails if a record does not decode: its bytes were changed between the WAL and here.
+    fn try_from(answer: &Records) -> Result<Page, RequestError> {
         let records = answer.decode().map_err(|e| {
             let why = format!("a record of the answer is damaged: {e}");
             RequestError::unavailable(UnavailableReason::Unreadable, why)
         })?;
-        let Records { next, high_water, staleness, .. } = *answer;
-        Ok(Read { records, next, high_water, staleness })
+        let Records { bounds, high_water, staleness, .. } = *answer;
+        Ok(Page { records, next: answer.next(), bounds, high_water, staleness })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Batch;
+    use tidelog_types::{PartitionId, checksum};
+
+    fn entry(offset: u64, records: &[&str]) -> Bytes {
+        let batch = Batch::from_iter(records);
+        let header = RecordHeader {
+            offset: Offset(offset),
+            batch: batch.head(),
+            payload_len: batch.payload().len() as u32,
+            payload_crc: checksum(batch.payload()),
+            ..RecordHeader::new(RecordKind::Data, PartitionId(0))
+        };
+        let mut bytes = vec![0; header.record_bytes()];
+        header.encode(&mut bytes);
+        bytes[header.head_bytes()..][..batch.payload().len()].copy_from_slice(batch.payload());
+        bytes.into()
+    }
+
+    #[test]
+    fn an_answer_begins_and_ends_inside_batches_and_has_no_gap() {
+        let records = vec![entry(4, &["a", "b", ""]), entry(7, &["d"]), entry(8, &["e", "f"])];
+        let mut answer = Records { offsets: Offsets::new(Offset(5), 4), records, ..Records::default() };
+        let read: Vec<_> = answer.decode().unwrap().into_iter().map(|r| (r.offset.0, r.payload)).collect();
+        assert_eq!(read, [(5, "b".into()), (6, "".into()), (7, "d".into()), (8, "e".into())]);
+        answer.records.remove(1);
+        assert_eq!(answer.decode(), Err(DamagedAnswer::Missing(Offset(7))));
     }
 }

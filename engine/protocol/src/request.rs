@@ -1,12 +1,12 @@
 //! Requests of clients, in process and over the network.
 
-use crate::ReadToken;
+use crate::{Batch, Operation, ReadToken};
 use bytes::Bytes;
 use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
 use tidelog_types::{
-    Address, AppendOptions, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, SessionKey,
-    SessionRef,
+    Address, AppendOptions, At, Fence, Generation, Index, NodeId, Offset, PartitionId, Position,
+    ReplicatedMs, SessionKey, SessionRef,
 };
 
 /// How fresh a read must be.
@@ -75,11 +75,36 @@ impl WaitPolicy {
     }
 }
 
+/// The place at which a read begins.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Start {
+    /// The first record that is kept.
+    First,
+    /// The record with this offset.
+    At(At),
+    /// The first record that was appended at this replicated time or later.
+    Time(ReplicatedMs),
+    /// The end of the committed records.
+    End,
+}
+
+impl From<At> for Start {
+    fn from(at: At) -> Start {
+        Start::At(at)
+    }
+}
+
+impl From<Offset> for Start {
+    fn from(offset: Offset) -> Start {
+        Start::At(offset.into())
+    }
+}
+
 /// The conditions of an append, beside its session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Conditions {
     /// The end that the log has to have.
-    pub expected: Option<Expect>,
+    pub expected: Option<At>,
     /// The resource that the writer holds.
     pub fence: Option<Fence>,
 }
@@ -90,14 +115,12 @@ pub struct Conditions {
 ///
 /// # Examples
 /// ```
-/// use tidelog_protocol::{Level, Request};
-/// use tidelog_types::{Index, PartitionId};
-/// let payload = bytes::Bytes::from_static(b"hello");
-/// let payload_crc = tidelog_types::checksum(&payload);
-/// let append = Request::Append { partition: PartitionId(0), session: None, conditions: None, payload, payload_crc };
+/// use tidelog_protocol::{Level, Request, Start};
+/// use tidelog_types::{AppendOptions, PartitionId};
+/// let append = Request::append(PartitionId(0), AppendOptions::new(), "hello".into());
 /// let read = Request::Read {
 ///     partition: PartitionId(0),
-///     from: Index(1),
+///     from: Start::First,
 ///     to: None,
 ///     bytes_max: 1 << 20,
 ///     level: Level::Linearizable,
@@ -107,18 +130,18 @@ pub struct Conditions {
 /// ```
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// Append one record.
+    /// Append one batch of records, all or none.
     Append {
-        /// The partition that the record is for.
+        /// The partition that the batch is for.
         partition: PartitionId,
-        /// The session and sequence under which the record enters the log at most once, or `None` for a plain append.
+        /// The session and sequence under which the batch enters the log at most once, or `None` for a plain append.
         session: Option<SessionRef>,
-        /// The conditions under which the record is appended, if any. They are not boxed: a small allocation per record
+        /// The conditions under which the batch is appended, if any. They are not boxed: a small allocation per record
         /// that another thread frees cost 5 % or more of the append rate.
         conditions: Option<Conditions>,
-        /// The record's payload.
-        payload: Bytes,
-        /// CRC32C of the payload, computed by the client.
+        /// The records.
+        batch: Batch,
+        /// CRC32C of the batch's payload, computed by the client.
         payload_crc: u32,
     },
     /// Open a session, or find the one that is open under the same key.
@@ -127,6 +150,13 @@ pub enum Request {
         partition: PartitionId,
         /// The client's name for the session.
         key: SessionKey,
+    },
+    /// Have the leader of a partition change or describe the partition's state.
+    Operate {
+        /// The partition.
+        partition: PartitionId,
+        /// The operation.
+        operation: Operation,
     },
     /// Have the consistent core carry out a command. This is the only way for a client to write to the core. The
     /// answer is that of an append, with the command's outcome as its result.
@@ -138,11 +168,11 @@ pub enum Request {
     Read {
         /// The partition to read.
         partition: PartitionId,
-        /// First index wanted.
-        from: Index,
-        /// The last index wanted, or `None` for the high-water mark.
-        to: Option<Index>,
-        /// Most bytes of records in the answer. The answer holds at least one record, however large it is.
+        /// The first record wanted.
+        from: Start,
+        /// The offset after the last record wanted, or `None` for the end of the committed records.
+        to: Option<Offset>,
+        /// Most bytes of entries in the answer. The answer holds at least one entry, however large it is.
         bytes_max: u32,
         /// How fresh the read must be.
         level: Level,
@@ -249,38 +279,29 @@ pub enum Request {
     },
 }
 
-/// The first and the last index of a range; none where the range has no bound.
-pub fn index_bounds(range: &impl RangeBounds<Index>) -> (Option<Index>, Option<Index>) {
-    let first = match range.start_bound() {
-        Bound::Included(i) => Some(*i),
-        // No index follows the largest one. Saturating gives the same answer as any index above the high-water mark.
-        Bound::Excluded(i) => Some(Index(i.0.saturating_add(1))),
+/// Returns `from` and `to` of a [read](Request::Read) of this range.
+pub fn read_bounds(range: &impl RangeBounds<Offset>) -> (Start, Option<Offset>) {
+    let from = match range.start_bound() {
+        Bound::Included(first) => (*first).into(),
+        Bound::Excluded(before) => before.next().into(),
+        Bound::Unbounded => Start::First,
+    };
+    let to = match range.end_bound() {
+        Bound::Included(last) => Some(last.next()),
+        Bound::Excluded(end) => Some(*end),
         Bound::Unbounded => None,
     };
-    let last = match range.end_bound() {
-        Bound::Included(i) => Some(*i),
-        Bound::Excluded(i) => Some(i.prev()),
-        Bound::Unbounded => None,
-    };
-    (first, last)
+    (from, to)
 }
 
 impl Request {
-    /// Returns a request to append a record with these options.
-    ///
-    /// # Examples
-    /// ```
-    /// use tidelog_protocol::Request;
-    /// use tidelog_types::{AppendOptions, Index, PartitionId};
-    /// let append = Request::append(PartitionId(0), AppendOptions::new().expect(Index(7)), "hello".into());
-    /// assert_eq!(append.partition(), Some(PartitionId(0)));
-    /// ```
-    pub fn append(partition: PartitionId, options: AppendOptions, payload: Bytes) -> Request {
+    /// Returns a request to append a batch with these options.
+    pub fn append(partition: PartitionId, options: AppendOptions, batch: Batch) -> Request {
         let AppendOptions { session, expected, fence, .. } = options;
         let conditional = expected.is_some() || fence.is_some();
         let conditions = conditional.then_some(Conditions { expected, fence });
-        let payload_crc = tidelog_types::checksum(&payload);
-        Request::Append { partition, session, conditions, payload, payload_crc }
+        let payload_crc = tidelog_types::checksum(batch.payload());
+        Request::Append { partition, session, conditions, batch, payload_crc }
     }
 
     /// The partition that the request is sent to; none for a request that concerns the
@@ -289,6 +310,7 @@ impl Request {
         match self {
             Request::Append { partition, .. }
             | Request::OpenSession { partition, .. }
+            | Request::Operate { partition, .. }
             | Request::Snapshot { partition }
             | Request::Reconfigure { partition, .. }
             | Request::Transfer { partition, .. }

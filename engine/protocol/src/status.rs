@@ -1,6 +1,7 @@
 //! The state of a node, as reported to clients. It is sent as JSON, so fields are only ever added.
 
 use serde::{Deserialize, Serialize};
+use tidelog_types::{Generation, Index, NodeId, Offset, PartitionId};
 
 /// State of a node.
 ///
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 #[non_exhaustive]
 pub struct NodeStatus {
     /// The node's configured id.
-    pub node: u64,
+    pub node: NodeId,
     /// The address at which clients and peers reach it.
     pub address: String,
     /// Its zone (`node.zone`). If it is empty, the node shares no zone.
@@ -32,10 +33,10 @@ pub struct NodeStatus {
     /// both.
     #[serde(default)]
     pub waiting: String,
-    /// The cluster's replication factor.
+    /// The replication factor with which the log `default` began.
     #[serde(default)]
     pub replication: u32,
-    /// The number of partitions of the cluster.
+    /// The number of partitions with which the log `default` began.
     #[serde(default)]
     pub cluster_partitions: u64,
     /// The feature level that the node uses.
@@ -46,17 +47,17 @@ pub struct NodeStatus {
     pub feature_level_spoken: u32,
     /// The id of the consistent core. It is the same in every cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub core_partition: Option<u64>,
+    pub core_partition: Option<PartitionId>,
     /// The version of the node's copy of the partition map, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_version: Option<u64>,
     /// Peers to which the node has an established connection.
-    pub connected: Vec<u64>,
+    pub connected: Vec<NodeId>,
     /// The node's replicas, or those that were asked for.
     pub partitions: Vec<PartitionStatus>,
     /// The first partition after those in this answer, if there are more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub next_partition: Option<u64>,
+    pub next_partition: Option<PartitionId>,
     /// The node's wall clock when it answered, in milliseconds since 1970.
     #[serde(default)]
     pub wall_ms: u64,
@@ -112,11 +113,11 @@ impl NodeStatus {
 
     /// Keeps the waits that belong to this piece of a status, which begins at the partition `first`. Of more than 1,024, it
     /// keeps those of the node and of the lowest partitions.
-    pub fn trim_waits(&mut self, first: u64) {
+    pub fn trim_waits(&mut self, first: PartitionId) {
         const WAITS_MAX: usize = 1024;
         let next = self.next_partition;
         let within = |partition| first <= partition && next.is_none_or(|next| partition < next);
-        self.waits.retain(|wait| wait.partition.map_or(first == 0, within));
+        self.waits.retain(|wait| wait.partition.map_or(first == PartitionId(0), within));
         self.waits.sort_by_key(|wait| wait.partition);
         self.waits.truncate(WAITS_MAX);
     }
@@ -138,7 +139,7 @@ pub struct WaitStatus {
     pub kind: String,
     /// The affected partition, or `None` if the wait concerns the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub partition: Option<u64>,
+    pub partition: Option<PartitionId>,
     /// The thing that waits, such as `partition 3`.
     pub subject: String,
     /// The event that it waits for, such as `a leader`.
@@ -189,9 +190,9 @@ pub struct ScrubStatus {
 #[non_exhaustive]
 pub struct FollowerStatus {
     /// Its node.
-    pub node: u64,
+    pub node: NodeId,
     /// The highest index that it has confirmed to this leader, or 0 if it has confirmed nothing in this leadership.
-    pub confirmed: u64,
+    pub confirmed: Index,
     /// Entries of the leader's log that it has not confirmed.
     pub entries_behind: u64,
     /// The size of those entries in bytes, or a little more. `None` if the leader has removed some of them.
@@ -208,7 +209,7 @@ pub struct FollowerStatus {
 #[non_exhaustive]
 pub struct SnapshotProgress {
     /// The node that sends it.
-    pub from: u64,
+    pub from: NodeId,
     /// Bytes received so far.
     pub received_bytes: u64,
     /// Bytes of the whole snapshot.
@@ -223,41 +224,82 @@ pub struct SnapshotProgress {
 #[non_exhaustive]
 pub struct DamageStatus {
     /// Its index.
-    pub index: u64,
+    pub index: Index,
     /// Its generation, or 0 if the entry is no longer kept.
-    pub generation: u64,
+    pub generation: Generation,
     /// The generation of the preceding entry, if a recovery may truncate the log here. `None` if the entry is known to
     /// be committed.
-    pub generation_before: Option<u64>,
+    pub generation_before: Option<Generation>,
     /// Nodes that were asked for it, and do not have its bytes.
-    pub lacked_by: Vec<u64>,
+    pub lacked_by: Vec<NodeId>,
+}
+
+/// The part that a replica plays in its partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReplicaRole {
+    /// A voter that leads.
+    Leader,
+    /// A voter that follows a leader, or waits for one.
+    #[default]
+    Follower,
+    /// A voter that stands for election.
+    Candidate,
+    /// A replica without a vote.
+    Learner,
+}
+
+impl std::fmt::Display for ReplicaRole {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(match self {
+            ReplicaRole::Leader => "leader",
+            ReplicaRole::Follower => "follower",
+            ReplicaRole::Candidate => "candidate",
+            ReplicaRole::Learner => "learner",
+        })
+    }
 }
 
 /// State of one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PartitionStatus {
-    /// The partition.
-    pub partition: u64,
-    /// The replica's role: `leader`, `follower`, `candidate` or `learner`.
-    pub role: String,
+    /// The partition's id.
+    pub partition: PartitionId,
+    /// The name of its log. Empty for the consistent core.
+    #[serde(default)]
+    pub log: String,
+    /// The partition's number in its log.
+    #[serde(default)]
+    pub number: u32,
+    /// The first offset that can be read.
+    #[serde(default)]
+    pub start: Offset,
+    /// The offset after the last record that the replica knows to be committed.
+    #[serde(default)]
+    pub end: Offset,
+    /// Bytes of the entries from the start on, or a little more.
+    #[serde(default)]
+    pub bytes: u64,
+    /// The replica's role.
+    pub role: ReplicaRole,
     /// The partition's leader, if the replica knows one.
-    pub leader: Option<u64>,
+    pub leader: Option<NodeId>,
     /// The replica's generation.
-    pub generation: u64,
+    pub generation: Generation,
     /// Highest index that the replica knows to be committed.
-    pub high_water: u64,
+    pub high_water: Index,
     /// First index that the node keeps, for itself and for its peers.
-    pub low_water: u64,
+    pub low_water: Index,
     /// First index that can be read from this node: the later of low-water mark and log start.
     #[serde(default)]
-    pub first_readable: u64,
+    pub first_readable: Index,
     /// First index that readers may see, as all replicas agreed.
     #[serde(default)]
-    pub log_start: u64,
+    pub log_start: Index,
     /// The highest index that the node's newest snapshot covers, or 0 if there is no snapshot.
     #[serde(default)]
-    pub snapshot: u64,
+    pub snapshot: Index,
     /// The reason why the log does not begin later: `snapshot` or `log_start` (a newer one would free more),
     /// `apply`, `reader` or `backup` (a pin), `repair`, `follower N` (it is behind), `followers` (this node
     /// does not lead, and must be able to), `no snapshot and no log start`.
@@ -272,36 +314,36 @@ pub struct PartitionStatus {
     /// At a leader: replicas that need a snapshot, because the entries that they lack are not
     /// kept any more. They fetch it.
     #[serde(default)]
-    pub needs_snapshot: Vec<u64>,
+    pub needs_snapshot: Vec<NodeId>,
     /// Highest index that is durable on this node.
-    pub durable: u64,
+    pub durable: Index,
     /// The highest index that the state machine has applied, or `None` if the partition has no state machine.
-    pub applied: Option<u64>,
+    pub applied: Option<Index>,
     /// Entries between this replica's high-water mark and the highest mark of any node. Programs that ask
     /// several nodes fill it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
     /// Highest index in the node's log.
-    pub last: u64,
+    pub last: Index,
     /// The generation of the last entry, or 0 if the log is empty.
     #[serde(default)]
-    pub last_generation: u64,
+    pub last_generation: Generation,
     /// The voters. During a change, these are the incoming ones.
-    pub voters: Vec<u64>,
+    pub voters: Vec<NodeId>,
     /// The outgoing voters during a change. They decide together with the incoming ones until the change is finished.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub outgoing: Vec<u64>,
+    pub outgoing: Vec<NodeId>,
     /// Learners: they get the log and have no vote.
-    pub learners: Vec<u64>,
+    pub learners: Vec<NodeId>,
     /// The id of the configuration: the index of its entry, or 0 for the initial configuration.
     #[serde(default)]
-    pub configuration: u64,
+    pub configuration: Index,
     /// Nodes that report that this replica was removed from the partition. A single report is not enough
     /// ([`Request::Forget`]).
     ///
     /// [`Request::Forget`]: crate::Request::Forget
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub dismissed_by: Vec<u64>,
+    pub dismissed_by: Vec<NodeId>,
     /// Number of damaged entries.
     pub damaged: u64,
     /// The first entry that keeps the replica from leading.
@@ -309,14 +351,14 @@ pub struct PartitionStatus {
     pub damage: Option<DamageStatus>,
     /// The newest generation whose hard state is durable on this node.
     #[serde(default)]
-    pub promised: u64,
+    pub promised: Generation,
     /// The replica has had no leader for ten election time-outs. Only then does it take part in a recovery.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaderless: bool,
     /// At a leader: replicas that lost entries which they had confirmed to it, and that no longer count
     /// towards a majority.
     #[serde(default)]
-    pub lost: Vec<u64>,
+    pub lost: Vec<NodeId>,
     /// The leader has other entries at indexes that this replica knows to be committed. The replica does not
     /// follow it.
     #[serde(default)]
@@ -340,12 +382,13 @@ mod tests {
 
     #[test]
     fn each_wait_is_in_one_piece_of_a_status() {
-        let piece = |first, next_partition| {
+        let piece = |first, next: Option<u64>| {
+            let next_partition = next.map(PartitionId);
             let waits = [Some(9), None, Some(0), Some(5)]
-                .map(|partition| WaitStatus { partition, ..WaitStatus::default() });
+                .map(|id| WaitStatus { partition: id.map(PartitionId), ..WaitStatus::default() });
             let mut status = NodeStatus { waits: waits.into(), next_partition, ..NodeStatus::default() };
-            status.trim_waits(first);
-            status.waits.iter().map(|wait| wait.partition).collect::<Vec<_>>()
+            status.trim_waits(PartitionId(first));
+            status.waits.iter().map(|wait| wait.partition.map(PartitionId::get)).collect::<Vec<_>>()
         };
         assert_eq!(piece(0, Some(5)), [None, Some(0)]);
         assert_eq!(piece(5, None), [Some(5), Some(9)]);

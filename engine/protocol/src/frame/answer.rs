@@ -4,13 +4,17 @@ use super::header::{STATUS_BYTES_MAX, TEXT_BYTES_MAX};
 use super::reader::{Reader, cut, text};
 use super::reason::Reason;
 use super::{FrameHeader, WireError, routes};
-use crate::{NodeStatus, Records, Reply, RequestError, Response, SessionScope};
+use crate::{Bounds, NodeStatus, Records, Reply, RequestError, Response, SessionScope};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::{Generation, Index, NodeId, PartitionId, Position, Sequence, SessionId};
+use tidelog_types::{
+    Era, Generation, Index, NodeId, Offset, Offsets, PartitionId, Position, Sequence, SessionId,
+};
 
 const HEAD_BYTES: usize = 32;
+/// Bytes of the first offset, which stands in front of the result of an append.
+const OFFSET_BYTES: usize = 8;
 
 /// An answer, with the client's number for the request.
 #[derive(Clone, Debug)]
@@ -34,10 +38,20 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
     let reason_text = |why| cut(why, TEXT_BYTES_MAX as usize).as_bytes();
     let micros = |d: &Duration| u64::try_from(d.as_micros()).unwrap_or(u64::MAX);
     let (code, a, b, extra): (u8, u64, u64, &[u8]) = match response {
-        Ok(Reply::Appended { position: p, result: None }) => (1, p.index.0, p.generation.0, &[]),
-        Ok(Reply::Appended { position: p, result: Some(result) }) => {
-            assert!(result.len() <= RESULT_BYTES_MAX, "a result of {} bytes is over the limit", result.len());
-            (4, p.index.0, p.generation.0, result)
+        Ok(Reply::Appended { offsets, position, result }) => {
+            return encode_appended(out, number, *offsets, *position, result.as_deref());
+        }
+        Ok(Reply::Bounds(bounds)) => {
+            table = to_bytes(bounds);
+            (64, 0, 0, &table)
+        }
+        Ok(Reply::TakenOver(taken)) => {
+            table = to_bytes(taken);
+            (65, 0, 0, &table)
+        }
+        Ok(Reply::Described(description)) => {
+            table = to_bytes(description);
+            (66, 0, 0, &table)
         }
         Ok(Reply::SessionOpened { session: id, position: p }) => {
             session = id.0.to_le_bytes();
@@ -75,7 +89,15 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
         ),
         Err(E::Busy { retry_after, reason }) => (17, micros(retry_after), reason.code(), &[]),
         Err(E::TokenTooOld { newest }) => (18, *newest, 0, &[]),
-        Err(E::Mismatch { end }) => (40, end.index.0, end.generation.0, &[]),
+        Err(E::Mismatch { end }) => (40, end.0, 0, &[]),
+        Err(E::BeyondEnd { asked, end }) => (42, asked.0, end.0, &[]),
+        Err(E::Diverged { from }) => (43, from.0, 0, &[]),
+        Err(E::Sealed { end }) => (44, end.0, 0, &[]),
+        Err(E::LogDeleted) => (45, 0, 0, &[]),
+        Err(E::QuotaExceeded { bytes, limit }) => (46, *bytes, *limit, &[]),
+        Err(E::FenceRequired) => (47, 0, 0, &[]),
+        Err(E::HeldByCursor { name, offset }) => (48, offset.0, 0, name.as_str().as_bytes()),
+        Err(E::CursorsFull { limit }) => (49, *limit, 0, &[]),
         Err(E::FencesFull { limit }) => (41, *limit, 0, &[]),
         Err(E::Truncated { first }) => (19, first.0, 0, &[]),
         Err(E::Unknown) => (20, 0, 0, &[]),
@@ -94,7 +116,7 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
             };
             (code, *limit, micros(retry_after), &[])
         }
-        Err(E::SequenceReused { index }) => (32, index.0, 0, &[]),
+        Err(E::SequenceReused { offset }) => (32, offset.0, 0, &[]),
         Err(E::MembersUnchanged { current, again, why }) => {
             (33, current.0, u64::from(*again), reason_text(why))
         }
@@ -110,8 +132,33 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
     out.resize(out.len() + extra.len().next_multiple_of(8) - extra.len(), 0);
 }
 
+/// The answer to an append has the count of its records in the three bytes behind its code.
+fn encode_appended(out: &mut Vec<u8>, number: u64, offsets: Offsets, entry: Position, result: Option<&[u8]>) {
+    let len = result.map_or(0, <[u8]>::len);
+    assert!(len <= RESULT_BYTES_MAX, "a result of {len} bytes is over the limit");
+    let code = if result.is_some() { 4 } else { 1 };
+    let sizes = code | (offsets.len() & 0xff_ffff) << 8 | ((OFFSET_BYTES + len) as u64) << 32;
+    let numbers = [number, sizes, entry.index.0, entry.generation.0, offsets.start.0];
+    out.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
+    if let Some(result) = result {
+        out.extend_from_slice(result);
+        out.resize(out.len() + len.next_multiple_of(8) - len, 0);
+    }
+}
+
+fn to_bytes(answer: &impl serde::Serialize) -> Vec<u8> {
+    postcard::to_allocvec(answer).expect("the answer to an operation has only numbers and names")
+}
+
+fn from_bytes<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((answer, [])) => Ok(answer),
+        _ => Err(WireError::Field("answer to an operation")),
+    }
+}
+
 /// Most bytes that [`encode_answer`] appends.
-pub const ANSWER_BYTES_MAX: usize = HEAD_BYTES + RESULT_BYTES_MAX;
+pub const ANSWER_BYTES_MAX: usize = HEAD_BYTES + OFFSET_BYTES + RESULT_BYTES_MAX;
 
 const _: () = assert!(TEXT_BYTES_MAX as usize <= RESULT_BYTES_MAX, "a result is the longest extra part");
 const _: () = assert!(RESULT_BYTES_MAX.is_multiple_of(8), "the longest answer needs no padding");
@@ -119,29 +166,45 @@ const _: () = assert!(RESULT_BYTES_MAX.is_multiple_of(8), "the longest answer ne
 fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
     use RequestError as E;
     let number = r.u64()?;
-    let code = r.u8()?;
-    r.zeros(3, "reserved bytes of an answer")?;
+    let [code, low, middle, high] = r.chunk()?;
+    let count = u32::from_le_bytes([low, middle, high, 0]);
     let extra_len = r.len()?;
     let (a, b) = (r.u64()?, r.u64()?);
     let extra = r.bytes(extra_len)?;
     r.zeros(extra_len.next_multiple_of(8) - extra_len, "padding of an answer")?;
     let (words, extra_max) = match code {
-        1 | 5 | 6 | 17 | 24 | 27 | 30 | 31 | 40 => (2, 0),
+        1 => (2, OFFSET_BYTES),
+        4 => (2, OFFSET_BYTES + RESULT_BYTES_MAX),
+        5 | 6 | 17 | 24 | 27 | 30 | 31 | 42 | 46 => (2, 0),
         33 => (2, TEXT_BYTES_MAX as usize),
         2 | 3 => (2, 8),
-        4 | 11 => (2, RESULT_BYTES_MAX),
-        10 => (0, RESULT_BYTES_MAX),
-        16 | 28 | 29 | 34 => (1, TEXT_BYTES_MAX as usize),
-        7 | 9 | 15 | 18 | 19 | 22 | 26 | 32 | 41 => (1, 0),
+        11 => (2, RESULT_BYTES_MAX),
+        10 | 64..=66 => (0, RESULT_BYTES_MAX),
+        16 | 28 | 29 | 34 | 48 => (1, TEXT_BYTES_MAX as usize),
+        7 | 9 | 15 | 18 | 19 | 22 | 26 | 32 | 40 | 41 | 43 | 44 | 49 => (1, 0),
         _ => (0, 0),
     };
-    if (words < 1 && a != 0) || (words < 2 && b != 0) || extra_len > extra_max {
+    if (words < 1 && a != 0)
+        || (words < 2 && b != 0)
+        || extra_len > extra_max
+        || (count != 0 && !matches!(code, 1 | 4))
+    {
         return Err(WireError::Field("unused parts of an answer"));
     }
     let position = Position::new(Index(a), Generation(b));
     let response = match code {
-        1 => Ok(Reply::Appended { position, result: None }),
-        4 => Ok(Reply::Appended { position, result: Some(Bytes::copy_from_slice(extra)) }),
+        1 | 4 => {
+            let (first, result) = extra.split_first_chunk().ok_or(WireError::Short)?;
+            let offsets = Offsets::new(Offset(u64::from_le_bytes(*first)), count);
+            Ok(Reply::Appended {
+                offsets,
+                position,
+                result: (code == 4).then(|| Bytes::copy_from_slice(result)),
+            })
+        }
+        64 => Ok(Reply::Bounds(from_bytes(extra)?)),
+        65 => Ok(Reply::TakenOver(from_bytes(extra)?)),
+        66 => Ok(Reply::Described(from_bytes(extra)?)),
         2 => Ok(Reply::SessionOpened { session: SessionId(Reader::new(extra).u64()?), position }),
         5 => Ok(Reply::Reconfigured { position }),
         6 => Ok(Reply::Transferred { leader: NodeId(a), generation: Generation(b) }),
@@ -162,9 +225,20 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
             reason: Reason::from_code(b).ok_or(WireError::Field("reason of a busy answer"))?,
         }),
         18 => Err(E::TokenTooOld { newest: a }),
-        40 => Err(E::Mismatch { end: position }),
+        40 => Err(E::Mismatch { end: Offset(a) }),
+        42 => Err(E::BeyondEnd { asked: Offset(a), end: Offset(b) }),
+        43 => Err(E::Diverged { from: Offset(a) }),
+        44 => Err(E::Sealed { end: Offset(a) }),
+        45 => Err(E::LogDeleted),
+        46 => Err(E::QuotaExceeded { bytes: a, limit: b }),
+        47 => Err(E::FenceRequired),
+        48 => {
+            let name = text(extra, "cursor")?.parse().map_err(|_| WireError::Field("name of a cursor"))?;
+            Err(E::HeldByCursor { name, offset: Offset(a) })
+        }
+        49 => Err(E::CursorsFull { limit: a }),
         41 => Err(E::FencesFull { limit: a }),
-        19 => Err(E::Truncated { first: Index(a) }),
+        19 => Err(E::Truncated { first: Offset(a) }),
         20 => Err(E::Unknown),
         21 => Err(E::SessionExpired),
         22 => Err(E::SequenceGap { expected: Sequence(a) }),
@@ -185,7 +259,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
             limit: a,
             retry_after: Duration::from_micros(b),
         }),
-        32 => Err(E::SequenceReused { index: Index(a) }),
+        32 => Err(E::SequenceReused { offset: Offset(a) }),
         33 if b <= 1 => {
             Err(E::MembersUnchanged { current: Index(a), again: b == 1, why: text(extra, "reason")? })
         }
@@ -216,22 +290,28 @@ pub fn answers(meta: &[u8]) -> impl Iterator<Item = Result<Answer, WireError>> +
 ///
 /// # Errors
 /// If the frame is not valid.
-pub fn decode_records(header: &FrameHeader, payload: Bytes) -> Result<Answer, WireError> {
-    let [number, next, high_water, first_readable, staleness] = header.fields;
+pub fn decode_records(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Result<Answer, WireError> {
+    let [number, start, end, high_water, staleness] = header.fields;
+    let offsets = Offsets { start: Offset(start), end: Offset(end) };
+    let mut r = Reader::new(meta);
+    let (first, committed, era, sealed) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
+    if start > end || first > committed || sealed > 1 || !r.is_empty() {
+        return Err(WireError::Field("offsets of an answer"));
+    }
+    let bounds = Bounds { start: Offset(first), end: Offset(committed), era: Era(era), sealed: sealed == 1 };
     let records = if payload.is_empty() { Vec::new() } else { vec![payload] };
-    let (next, high_water, first_readable) = (Index(next), Index(high_water), Index(first_readable));
     let staleness = staleness.checked_sub(1).map(Duration::from_micros);
-    let records = Records { next, high_water, first_readable, staleness, records };
-    Ok(Answer { number, response: Ok(Reply::Records(records)) })
+    let records = Records { offsets, bounds, high_water: Index(high_water), staleness, records };
+    Ok(Answer { number, response: Ok(Reply::Records(Box::new(records))) })
 }
 
-/// Returns the fields of a *Records* frame. Only clients that sent a *PatientRead* get the staleness, because others
-/// reject it.
-pub fn records_fields(number: u64, records: &Records, patient: bool) -> [u64; 5] {
+/// Returns the fields and the metadata of a *Records* frame.
+pub fn records_head(number: u64, records: &Records) -> ([u64; 5], [[u8; 8]; 4]) {
+    let Records { offsets, bounds, high_water, staleness, .. } = records;
     let micros =
         |time: Duration| u64::try_from(time.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX).saturating_add(1);
-    let staleness = records.staleness.filter(|_| patient).map_or(0, micros);
-    [number, records.next.0, records.high_water.0, records.first_readable.0, staleness]
+    let meta = [bounds.start.0, bounds.end.0, bounds.era.0, bounds.sealed.into()].map(u64::to_le_bytes);
+    ([number, offsets.start.0, offsets.end.0, high_water.0, staleness.map_or(0, micros)], meta)
 }
 
 /// The metadata of a *StatusAnswer* frame; none if the status is over the frame's limit.

@@ -8,11 +8,11 @@ use tidelog_types::{u32_at, u64_at};
 /// Length of the header. Frames and their parts are padded to a multiple of it.
 pub const HEADER_BYTES: usize = 64;
 /// The version of the format.
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 const MAGIC: [u8; 4] = *b"TIDW";
 const FIELDS_AT: usize = 24;
 
-/// Bytes of the conditions in front of the record in an *AppendIf* frame.
+/// Bytes of the conditions in front of the batch in an *AppendIf* frame.
 pub(super) const CONDITIONS_BYTES: usize = 64;
 /// The metadata limit, in bytes, of most kinds of frame.
 pub const META_BYTES_MAX: u32 = 64 << 10;
@@ -45,7 +45,7 @@ pub enum FrameKind {
     ClientHello = 16,
     /// The node's answer to a client's first frame.
     ServerHello = 17,
-    /// Append one record.
+    /// Append one batch.
     AppendRequest = 32,
     /// Open a session.
     OpenSession = 33,
@@ -71,7 +71,7 @@ pub enum FrameKind {
     Recover = 42,
     /// Raise the feature level.
     Raise = 43,
-    /// Append one record if conditions hold.
+    /// Append one batch if conditions hold.
     AppendIf = 44,
     /// Query a state machine.
     Query = 45,
@@ -81,8 +81,10 @@ pub enum FrameKind {
     PrepareRecovery = 47,
     /// Give the consistent core a command.
     Command = 51,
-    /// Read records, and wait for them.
-    PatientRead = 52,
+    /// Change or describe the state of a partition.
+    Operate = 52,
+    /// End the wait of an earlier read or query.
+    Cancel = 53,
     /// Small answers.
     Answers = 48,
     /// Records that were read.
@@ -123,7 +125,8 @@ impl FrameKind {
             46 => K::Routes,
             47 => K::PrepareRecovery,
             51 => K::Command,
-            52 => K::PatientRead,
+            52 => K::Operate,
+            53 => K::Cancel,
             48 => K::Answers,
             49 => K::Records,
             50 => K::StatusAnswer,
@@ -139,8 +142,8 @@ impl FrameKind {
             K::Refused | K::ClientHello => (TEXT_BYTES_MAX, 0),
             K::Append | K::Fetched => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
             K::Keepalive
+            | K::Cancel
             | K::OpenSession
-            | K::Read
             | K::Status
             | K::Snapshot
             | K::Transfer
@@ -150,12 +153,12 @@ impl FrameKind {
             | K::Routes
             | K::Raise
             | K::PrepareRecovery => (0, 0),
-            K::PatientRead => (0, WAIT_POLICY_BYTES as u32),
+            K::Read => (0, WAIT_POLICY_BYTES as u32),
             K::AppendRequest | K::Command => (0, PAYLOAD_BYTES_MAX as u32),
             K::AppendIf => (0, (CONDITIONS_BYTES + PAYLOAD_BYTES_MAX) as u32),
-            K::Reconfigure | K::Admit | K::Recover => (0, TEXT_BYTES_MAX),
+            K::Operate | K::Reconfigure | K::Admit | K::Recover => (0, TEXT_BYTES_MAX),
             K::Query => (0, (WAIT_POLICY_BYTES + RESULT_BYTES_MAX) as u32),
-            K::Records => (0, APPEND_BYTES_MAX as u32),
+            K::Records => (HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
             K::StatusAnswer => (STATUS_BYTES_MAX, 0),
         }
     }

@@ -34,7 +34,7 @@ reasons! {
     UnavailableReason {
         Other = 0, NotBootstrapped = 1, Opening = 2, Stopped = 3, Unreadable = 4, NoSnapshot = 5, Late = 6,
     }
-    InvalidReason { Other = 0, NoStateMachine = 1, UnknownNode = 2, NotPermitted = 3, Token = 4, }
+    InvalidReason { Other = 0, NoStateMachine = 1, UnknownNode = 2, NotPermitted = 3, Token = 4, Batch = 5, }
     TransferReason {
         Other = 0, NoVoter = 1, Changing = 2, Unsteady = 3, Behind = 4, Late = 5, Overtaken = 6,
     }

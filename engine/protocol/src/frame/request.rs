@@ -3,13 +3,18 @@
 use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX};
 use super::reader::Reader;
 use super::{FrameHeader, FrameKind, WireError};
-use crate::{Conditions, Level, ReadToken, Request, Until, WaitPolicy};
+use crate::{Batch, Conditions, Level, Operation, ReadToken, Request, Start, Until, WaitPolicy};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
-    Address, Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ResourceId, Sequence,
-    SessionId, SessionKey, SessionRef,
+    Address, At, BatchHead, Era, Fence, Generation, Index, NodeId, Offset, PartitionId, Position,
+    ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
+
+/// The end of a read that has none.
+const NO_END: u64 = u64::MAX;
+/// The highest count of records that a frame can name. A node refuses such a batch as too large.
+const COUNT_MAX: u32 = (1 << 24) - 1;
 
 /// A request and the client's number for it.
 #[derive(Clone, Debug)]
@@ -23,12 +28,13 @@ pub struct ClientCall {
 /// Kind and fields of the frame that carries `request`. An append's payload follows the header.
 pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
     match request {
-        Request::Append { partition, session, conditions, payload_crc, .. } => {
+        Request::Append { partition, session, conditions, batch, payload_crc } => {
             let (session, sequence) = session.map_or((0, 0), |s| (s.session.0, s.sequence.0));
-            let crc = |c: &Conditions| u64::from(tidelog_types::checksum(&encode_conditions(c)));
-            let crcs = u64::from(*payload_crc) | conditions.as_ref().map_or(0, crc) << 32;
+            let BatchHead { format, count } = batch.head();
+            let batch =
+                u64::from(*payload_crc) | u64::from(count.min(COUNT_MAX)) << 32 | u64::from(format) << 56;
             let kind = if conditions.is_some() { FrameKind::AppendIf } else { FrameKind::AppendRequest };
-            (kind, [number, partition.0, session, sequence, crcs])
+            (kind, [number, partition.0, session, sequence, batch])
         }
         Request::OpenSession { partition, key } => {
             // The truncation is intended: these are the two halves.
@@ -39,11 +45,20 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             (FrameKind::Command, [number, 0, 0, 0, u64::from(tidelog_types::checksum(command))])
         }
         Request::Read { partition, from, to, bytes_max, level, wait_policy } => {
-            let kind = if is_patient(request) { FrameKind::PatientRead } else { FrameKind::Read };
-            let level = level_code(*level);
-            let last = to.map_or(0, |to| to.0);
-            let until = until_code(wait_policy.until);
-            (kind, [number, partition.0, from.0, last, u64::from(*bytes_max) | level << 32 | until << 40])
+            let (start, from) = match from {
+                Start::At(At { offset, era: None }) => (0, offset.0),
+                Start::At(At { offset, era: Some(_) }) => (1, offset.0),
+                Start::First => (2, 0),
+                Start::Time(time) => (3, time.0),
+                Start::End => (4, 0),
+            };
+            let codes = level_code(*level) | until_code(wait_policy.until) << 8 | start << 16;
+            let to = to.map_or(NO_END, Offset::get);
+            (FrameKind::Read, [number, partition.0, from, to, u64::from(*bytes_max) | codes << 32])
+        }
+        Request::Operate { partition, operation } => {
+            let crc = tidelog_types::checksum(&operation_bytes(operation));
+            (FrameKind::Operate, [number, partition.0, 0, 0, u64::from(crc)])
         }
         Request::Status { first, partitions_max } => {
             (FrameKind::Status, [number, first.0, u64::from(*partitions_max), 0, 0])
@@ -84,31 +99,37 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
 /// The payload of a request, as its frame carries it.
 pub fn request_payload(request: &Request) -> Bytes {
     match request {
-        Request::Append { conditions: None, payload, .. } => payload.clone(),
-        Request::Append { conditions: Some(conditions), payload, .. } => {
-            [&encode_conditions(conditions)[..], payload].concat().into()
+        Request::Append { conditions: None, batch, .. } => batch.payload().clone(),
+        Request::Append { conditions: Some(conditions), batch, .. } => {
+            [&encode_conditions(conditions)[..], batch.payload()].concat().into()
         }
+        Request::Operate { operation, .. } => operation_bytes(operation).into(),
         Request::Command { command } => command.clone(),
         Request::Reconfigure { voters, learners, force, .. } => {
             [members(voters, learners), u64::from(*force).to_le_bytes().to_vec()].concat().into()
         }
         Request::Recover { prepared, kept, .. } => recovery(*prepared, kept).into(),
         Request::Query { level, wait_policy, query, .. } => {
-            [&wait_policy_bytes(*level, *wait_policy)[..], query].concat().into()
+            [&wait_policy_bytes(*level, *wait_policy, None)[..], query].concat().into()
         }
         Request::Admit { address, .. } => address.to_string().into(),
-        Request::Read { level, wait_policy, .. } if is_patient(request) => {
-            wait_policy_bytes(*level, *wait_policy).into()
+        Request::Read { from, level, wait_policy, .. } => {
+            let era = if let Start::At(at) = from { at.era } else { None };
+            wait_policy_bytes(*level, *wait_policy, era).into()
         }
         _ => Bytes::new(),
     }
 }
 
-/// The bytes in front of the record in an *AppendIf* frame.
+fn operation_bytes(operation: &Operation) -> Vec<u8> {
+    postcard::to_allocvec(operation).expect("an operation has only numbers and names")
+}
+
+/// The bytes in front of the batch in an *AppendIf* frame.
 pub fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
-    let expected = conditions.expected.map_or([0; 3], |end| match end.generation {
-        None => [1, end.index.0, 0],
-        Some(generation) => [2, end.index.0, generation.0],
+    let expected = conditions.expected.map_or([0; 3], |end| match end.era {
+        None => [1, end.offset.0, 0],
+        Some(era) => [2, end.offset.0, era.0],
     });
     let fence = conditions.fence.map_or([0; 3], |fence| {
         let [low, high] = fence.resource.halves();
@@ -118,20 +139,24 @@ pub fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
     for (to, number) in out.as_chunks_mut::<8>().0.iter_mut().zip(expected.into_iter().chain(fence)) {
         *to = number.to_le_bytes();
     }
+    let (checked, crc) = out.split_at_mut(CONDITIONS_BYTES - 8);
+    crc.copy_from_slice(&u64::from(tidelog_types::checksum(checked)).to_le_bytes());
     out
 }
 
-fn decode_conditions(bytes: &[u8], crc: u64) -> Result<Conditions, WireError> {
+fn decode_conditions(bytes: &[u8]) -> Result<Conditions, WireError> {
     const WRONG: WireError = WireError::Field("conditions of an append");
-    let numbers: Vec<u64> = bytes.as_chunks::<8>().0.iter().map(|n| u64::from_le_bytes(*n)).collect();
-    let [expects, index, generation, low, high, token, 0, 0] = numbers[..] else { return Err(WRONG) };
-    if u64::from(tidelog_types::checksum(bytes)) != crc {
+    let numbers: &[[u8; 8]; 8] = bytes.as_chunks::<8>().0.try_into().map_err(|_| WRONG)?;
+    let [expects, offset, era, low, high, token, 0, crc] = numbers.map(u64::from_le_bytes) else {
+        return Err(WRONG);
+    };
+    if u64::from(tidelog_types::checksum(numbers[..7].as_flattened())) != crc {
         return Err(WRONG);
     }
-    let expected = match (expects, index, generation) {
+    let expected = match (expects, offset, era) {
         (0, 0, 0) => None,
-        (1, index, 0) => Some(Expect { index: Index(index), generation: None }),
-        (2, index, generation) => Some(Expect::from(Position::new(Index(index), Generation(generation)))),
+        (1, offset, 0) => Some(Offset(offset).into()),
+        (2, offset, era) => Some(At::new(Offset(offset), Era(era))),
         _ => return Err(WRONG),
     };
     let fence = match (ResourceId::from_halves([low, high]), token) {
@@ -142,7 +167,7 @@ fn decode_conditions(bytes: &[u8], crc: u64) -> Result<Conditions, WireError> {
     if expected.is_none() && fence.is_none() { Err(WRONG) } else { Ok(Conditions { expected, fence }) }
 }
 
-/// Whether a read needs a *PatientRead* frame.
+/// Whether the request is a read that a replica may keep waiting, or serve although it does not lead.
 pub fn is_patient(request: &Request) -> bool {
     match request {
         Request::Read { level, wait_policy, .. } => {
@@ -152,8 +177,8 @@ pub fn is_patient(request: &Request) -> bool {
     }
 }
 
-/// Length of the payload of a *PatientRead* frame.
-pub(super) const WAIT_POLICY_BYTES: usize = 56;
+/// Length of the payload of a *Read* frame.
+pub(super) const WAIT_POLICY_BYTES: usize = 64;
 
 /// The level of a read, as a number.
 const fn level_code(level: Level) -> u64 {
@@ -176,12 +201,12 @@ const fn until_code(until: Until) -> u64 {
     }
 }
 
-/// Whether the header of a *PatientRead* frame says that the read waits for more than the freshness of the log.
+/// Whether the header of a *Read* frame says that the read waits for more than the freshness of the log.
 pub fn waits_long(header: &FrameHeader) -> bool {
-    header.kind == FrameKind::PatientRead && header.fields[4] >> 40 != 0
+    header.kind == FrameKind::Read && header.fields[4] >> 40 & 0xff != 0
 }
 
-fn wait_policy_bytes(level: Level, wait_policy: WaitPolicy) -> Vec<u8> {
+fn wait_policy_bytes(level: Level, wait_policy: WaitPolicy, era: Option<Era>) -> Vec<u8> {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let staleness = if let Level::Stale(staleness) = level { micros(staleness) } else { 0 };
     let token = if let Level::Session(token) = level { Some(token) } else { None };
@@ -189,21 +214,23 @@ fn wait_policy_bytes(level: Level, wait_policy: WaitPolicy) -> Vec<u8> {
         let Position { index, generation } = token.position;
         [u64::from(token.cluster), token.partition.0, generation.0, index.0]
     });
-    let words = [micros(wait_policy.time), staleness, cluster, partition, generation, index];
+    let words =
+        [micros(wait_policy.time), staleness, cluster, partition, generation, index, era.map_or(0, Era::get)];
     let mut bytes = words.map(u64::to_le_bytes).as_flattened().to_vec();
     let crc = u64::from(tidelog_types::checksum(&bytes));
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes
 }
 
-fn decode_wait_policy(codes: u64, payload: &[u8]) -> Result<(Level, WaitPolicy), WireError> {
+fn decode_wait_policy(codes: u64, payload: &[u8]) -> Result<(Level, WaitPolicy, Era), WireError> {
     let mut r = Reader::new(payload);
     let (level, until) = (codes & 0xff, codes >> 8);
     let [time, staleness] = [r.u64()?, r.u64()?];
     let [cluster, partition, generation, index] = [r.u64()?, r.u64()?, r.u64()?, r.u64()?];
+    let era = Era(r.u64()?);
     let crc = payload.get(..WAIT_POLICY_BYTES - 8).map(tidelog_types::checksum).map(u64::from);
     if Some(r.u64()?) != crc || !r.is_empty() {
-        return Err(WireError::Field("checksum of a patient read"));
+        return Err(WireError::Field("checksum of a read"));
     }
     let until = match until {
         0 => Until::Fresh,
@@ -225,7 +252,7 @@ fn decode_wait_policy(codes: u64, payload: &[u8]) -> Result<(Level, WaitPolicy),
         }
         _ => return Err(WireError::Field("level of a read")),
     };
-    Ok((level, WaitPolicy { time: Duration::from_micros(time), until }))
+    Ok((level, WaitPolicy { time: Duration::from_micros(time), until }, era))
 }
 
 fn members(voters: &[NodeId], learners: &[NodeId]) -> Vec<u8> {
@@ -270,17 +297,15 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
                 (1.., 1..) => Some(SessionRef { session: SessionId(a), sequence: Sequence(b) }),
                 _ => return Err(WireError::Field("session or sequence")),
             };
-            let (conditions, payload, crc) = match (header.kind, payload.get(..CONDITIONS_BYTES)) {
-                (FrameKind::AppendRequest, _) => (None, payload, c),
-                (_, Some(bytes)) => {
-                    let conditions = decode_conditions(bytes, c >> 32)?;
-                    let crc = c & u64::from(u32::MAX);
-                    (Some(conditions), payload.slice(CONDITIONS_BYTES..), crc)
-                }
+            let (conditions, payload) = match (header.kind, payload.get(..CONDITIONS_BYTES)) {
+                (FrameKind::AppendRequest, _) => (None, payload),
+                (_, Some(bytes)) => (Some(decode_conditions(bytes)?), payload.slice(CONDITIONS_BYTES..)),
                 (_, None) => return Err(WireError::Field("conditions of an append")),
             };
-            let payload_crc = u32::try_from(crc).map_err(|_| WireError::Field("payload checksum"))?;
-            Request::Append { partition, session, conditions, payload, payload_crc }
+            // The truncations are intended: the field has three parts.
+            let head = BatchHead { format: (c >> 56) as u8, count: (c >> 32) as u32 & COUNT_MAX };
+            let batch = Batch::from_parts(head, payload);
+            Request::Append { partition, session, conditions, batch, payload_crc: c as u32 }
         }
         FrameKind::OpenSession if c == 0 => {
             Request::OpenSession { partition, key: SessionKey(u128::from(b) << 64 | u128::from(a)) }
@@ -292,24 +317,25 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
             Request::Command { command: payload }
         }
         FrameKind::Read => {
-            let level = match c >> 32 {
-                0 => Level::Linearizable,
-                1 => Level::Local,
-                4 => Level::Lease,
-                _ => return Err(WireError::Field("level of a read")),
+            let (level, wait_policy, era) = decode_wait_policy(c >> 32 & 0xffff, &payload)?;
+            let from = match (c >> 48, a, era.0) {
+                (0, _, 0) => Offset(a).into(),
+                (1, _, _) => At::new(Offset(a), era).into(),
+                (2, 0, 0) => Start::First,
+                (3, _, 0) => Start::Time(ReplicatedMs(a)),
+                (4, 0, 0) => Start::End,
+                _ => return Err(WireError::Field("start of a read")),
             };
-            let bytes_max =
-                u32::try_from(c & u64::from(u32::MAX)).map_err(|_| WireError::Field("size of a read"))?;
-            let (from, to) = (Index(a), (b != 0).then_some(Index(b)));
-            Request::Read { partition, from, to, bytes_max, level, wait_policy: WaitPolicy::default() }
-        }
-        FrameKind::PatientRead => {
-            let (level, wait_policy) = decode_wait_policy(c >> 32, &payload)?;
-            let bytes_max =
-                u32::try_from(c & u64::from(u32::MAX)).map_err(|_| WireError::Field("size of a read"))?;
-            let (from, to) = (Index(a), (b != 0).then_some(Index(b)));
+            // The truncation is intended: the size is the low half.
+            let (to, bytes_max) = ((b != NO_END).then_some(Offset(b)), c as u32);
             Request::Read { partition, from, to, bytes_max, level, wait_policy }
         }
+        FrameKind::Operate if [a, b] == [0; 2] => match postcard::take_from_bytes(&payload) {
+            Ok((operation, [])) if u64::from(tidelog_types::checksum(&payload)) == c => {
+                Request::Operate { partition, operation }
+            }
+            _ => return Err(WireError::Field("operation")),
+        },
         FrameKind::Status if [b, c] == [0; 2] => {
             let most = u64::from(STATUS_PARTITIONS_MAX);
             let asked = if a == 0 { most } else { a.min(most) };
@@ -323,9 +349,9 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
         FrameKind::Query if b == 0 => {
             let wrong = WireError::Field("question");
             let head = payload.get(..WAIT_POLICY_BYTES).ok_or(wrong)?;
-            let (level, wait_policy) = decode_wait_policy(a, head)?;
+            let (level, wait_policy, era) = decode_wait_policy(a, head)?;
             let query = payload.slice(WAIT_POLICY_BYTES..);
-            if u64::from(tidelog_types::checksum(&query)) != c {
+            if u64::from(tidelog_types::checksum(&query)) != c || era.0 != 0 {
                 return Err(WireError::Field("question"));
             }
             Request::Query { partition, level, wait_policy, query }
@@ -355,6 +381,7 @@ pub fn decode_request(header: &FrameHeader, payload: Bytes) -> Result<ClientCall
             Request::Transfer { partition, to: (a != 0).then_some(NodeId(a)) }
         }
         FrameKind::OpenSession
+        | FrameKind::Operate
         | FrameKind::Command
         | FrameKind::Status
         | FrameKind::Snapshot

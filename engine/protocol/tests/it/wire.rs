@@ -8,13 +8,14 @@ use tidelog_protocol::frame::{
     self as wire, FrameHeader, FrameKind, Refusal, RefusalCode, ServerHello, WireError,
 };
 use tidelog_protocol::{
-    BusyReason, Conditions, InvalidReason, Level, ReadToken, Reply, Request, RequestError, Response,
-    SessionScope, TransferReason, UnavailableReason, Until, WaitPolicy,
+    Batch, Bounds, BusyReason, Conditions, Cursor, Description, InvalidReason, Level, Operation, ReadToken,
+    Records, Reply, Request, RequestError, Response, SessionScope, Start, TakenOver, TransferReason,
+    UnavailableReason, Until, WaitPolicy,
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
-    Expect, Fence, Generation, Index, NodeId, PartitionId, Position, ResourceId, Sequence, SessionId,
-    SessionKey, SessionRef,
+    At, BatchHead, CursorName, Era, Fence, Generation, Index, NodeId, Offset, Offsets, PartitionId, Position,
+    ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 
 /// CRC32C bit by bit.
@@ -54,10 +55,10 @@ fn the_documented_append_request() {
     assert_eq!(bytes.len(), 128);
     assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
     assert_eq!(&bytes[4..8], b"TIDW");
-    assert_eq!((bytes[8], bytes[9], &bytes[10..12]), (1, 32, &[0u8, 0][..]));
+    assert_eq!((bytes[8], bytes[9], &bytes[10..12]), (2, 32, &[0u8, 0][..]));
     assert_eq!((u32_at(&bytes, 12), u32_at(&bytes, 16), u32_at(&bytes, 20)), (0, 0, 3));
     let fields: Vec<u64> = (0..5).map(|i| u64_at(&bytes, 24 + 8 * i)).collect();
-    assert_eq!(fields, [7, 5, 0, 0, u64::from(crc(b"abc"))]);
+    assert_eq!(fields, [7, 5, 0, 0, 1 << 32 | u64::from(crc(b"abc"))]);
     assert_eq!(crc(b"abc"), 0x364b_3fb7);
     assert_eq!(&bytes[64..67], b"abc");
     assert!(bytes[67..].iter().all(|b| *b == 0));
@@ -67,12 +68,12 @@ fn the_documented_append_request() {
     assert_eq!((header.kind, header.frame_bytes()), (FrameKind::AppendRequest, 128));
     let call = wire::decode_request(&header, Bytes::from_static(b"abc")).unwrap();
     assert_eq!(call.number, 7);
-    let Request::Append { partition: PartitionId(5), session: None, conditions: None, payload, payload_crc } =
+    let Request::Append { partition: PartitionId(5), session: None, conditions: None, batch, payload_crc } =
         call.request
     else {
         panic!("{call:?}")
     };
-    assert_eq!((&payload[..], payload_crc), (&b"abc"[..], 0x364b_3fb7));
+    assert_eq!((batch, payload_crc), ("abc".into(), 0x364b_3fb7));
     assert_eq!(wire::frame_length(&bytes), Some(128));
     assert_eq!(header.encode(), bytes[..64]);
 }
@@ -94,7 +95,7 @@ fn every_flipped_bit_of_a_header_is_noticed() {
 fn forged(kind: u8, meta_len: u32, payload_len: u32) -> [u8; 64] {
     let mut header = [0u8; 64];
     header[4..8].copy_from_slice(b"TIDW");
-    (header[8], header[9]) = (1, kind);
+    (header[8], header[9]) = (2, kind);
     header[12..16].copy_from_slice(&meta_len.to_le_bytes());
     header[20..24].copy_from_slice(&payload_len.to_le_bytes());
     let sum = crc(&header[4..]);
@@ -123,6 +124,42 @@ prop_compose! {
     }
 }
 
+prop_compose! {
+    fn at()(offset in any::<u64>(), era in any::<Option<u64>>()) -> At {
+        At { offset: Offset(offset), era: era.map(Era) }
+    }
+}
+
+prop_compose! {
+    fn bounds()(start in any::<u32>(), more in any::<u32>(), era in any::<u64>(), sealed in any::<bool>()) -> Bounds {
+        let Offsets { start, end } = Offsets::new(Offset(start.into()), more);
+        Bounds { start, end, era: Era(era), sealed }
+    }
+}
+
+fn cursor_name() -> impl Strategy<Value = CursorName> {
+    "[a-z][a-z0-9._-]{0,39}".prop_map(|name| name.parse().unwrap())
+}
+
+fn operation() -> impl Strategy<Value = Operation> {
+    let fence = || any::<Option<u64>>().prop_map(|token| token.map(Fence::writer));
+    prop_oneof![
+        (at(), fence()).prop_map(|(before, fence)| Operation::Trim { before, fence }),
+        fence().prop_map(|fence| Operation::Seal { fence }),
+        any::<(u128, Option<u64>)>()
+            .prop_map(|(key, token)| Operation::TakeOver { key: SessionKey(key), token }),
+        (cursor_name(), at(), any::<Option<Duration>>())
+            .prop_map(|(name, at, expiry)| Operation::SetCursor { name, at, expiry }),
+        cursor_name().prop_map(|name| Operation::DeleteCursor { name }),
+        Just(Operation::Describe),
+    ]
+}
+
+fn start() -> impl Strategy<Value = Start> {
+    let time = any::<u64>().prop_map(|ms| Start::Time(ReplicatedMs(ms)));
+    prop_oneof![Just(Start::First), at().prop_map(Start::At), time, Just(Start::End)]
+}
+
 fn refused() -> impl Strategy<Value = RequestError> {
     use {InvalidReason as I, TransferReason as T, UnavailableReason as U};
     let unavailable =
@@ -149,13 +186,26 @@ fn error() -> impl Strategy<Value = RequestError> {
             .prop_map(|(us, reason)| E::Busy { retry_after: Duration::from_micros(us.into()), reason }),
         any::<u64>().prop_map(|newest| E::TokenTooOld { newest }),
         any::<u64>().prop_map(|limit| E::FencesFull { limit }),
-        position().prop_map(|end| E::Mismatch { end }),
-        any::<u64>().prop_map(|i| E::Truncated { first: Index(i) }),
+        (any::<[u64; 2]>(), cursor_name(), 0..9usize).prop_map(|([a, b], name, which)| {
+            [
+                E::Mismatch { end: Offset(a) },
+                E::BeyondEnd { asked: Offset(a), end: Offset(b) },
+                E::Diverged { from: Offset(a) },
+                E::Sealed { end: Offset(a) },
+                E::LogDeleted,
+                E::QuotaExceeded { bytes: a, limit: b },
+                E::FenceRequired,
+                E::HeldByCursor { name, offset: Offset(a) },
+                E::CursorsFull { limit: a },
+            ][which]
+                .clone()
+        }),
+        any::<u64>().prop_map(|i| E::Truncated { first: Offset(i) }),
         Just(E::Unknown),
         Just(E::SessionExpired),
         any::<u64>().prop_map(|s| E::SequenceGap { expected: Sequence(s) }),
         Just(E::SequenceTooOld),
-        any::<u64>().prop_map(|i| E::SequenceReused { index: Index(i) }),
+        any::<u64>().prop_map(|i| E::SequenceReused { offset: Offset(i) }),
         any::<(bool, u64, u32)>().prop_map(|(connection, limit, ms)| E::SessionsFull {
             scope: if connection { SessionScope::Connection } else { SessionScope::Partition },
             limit,
@@ -171,8 +221,27 @@ fn error() -> impl Strategy<Value = RequestError> {
 
 fn small_response() -> impl Strategy<Value = Response> {
     prop_oneof![
-        (position(), prop::option::of(prop::collection::vec(any::<u8>(), 0..100)))
-            .prop_map(|(position, result)| Ok(Reply::Appended { position, result: result.map(Bytes::from) })),
+        (position(), any::<u64>(), 1..=1u32 << 16, any::<Option<Vec<u8>>>()).prop_map(
+            |(position, first, count, result)| {
+                let offsets = Offsets::new(Offset(first / 2), count);
+                Ok(Reply::Appended { offsets, position, result: result.map(Bytes::from) })
+            }
+        ),
+        bounds().prop_map(|bounds| Ok(Reply::Bounds(bounds))),
+        any::<[u64; 4]>().prop_map(|[session, token, end, era]| {
+            Ok(Reply::TakenOver(TakenOver {
+                session: SessionId(session),
+                token,
+                end: Offset(end),
+                era: Era(era),
+            }))
+        }),
+        (bounds(), cursor_name()).prop_map(|(bounds, name)| {
+            let cursor =
+                Cursor { name, offset: bounds.end, bytes: u64::MAX, expires_in: Some(Duration::MAX) };
+            let cursors = vec![cursor; 2];
+            Ok(Reply::Described(Box::new(Description { bounds, cursors, ..Description::default() })))
+        }),
         (any::<u64>(), position())
             .prop_map(|(s, position)| Ok(Reply::SessionOpened { session: SessionId(s), position })),
         error().prop_map(Err),
@@ -208,30 +277,33 @@ fn wait_policy() -> impl Strategy<Value = WaitPolicy> {
 fn request() -> impl Strategy<Value = Request> {
     let partition = any::<u64>().prop_map(PartitionId);
     let session = prop::option::of((1u64.., 1u64..));
-    let expected = prop::option::of((any::<u64>(), prop::option::of(any::<u64>())));
+    let expected = prop::option::of(at());
     let fence = prop::option::of(((1u128..).prop_filter_map("not 0", ResourceId::new), 1u64..));
     let conditions = (expected, fence).prop_map(|(expected, fence)| Conditions {
-        expected: expected.map(|(i, g)| Expect { index: Index(i), generation: g.map(Generation) }),
+        expected,
         fence: fence.map(|(resource, token)| Fence { resource, token }),
     });
-    let payload = prop::collection::vec(any::<u8>(), 0..200);
+    let payload = (any::<u8>(), 0..1u32 << 24, prop::collection::vec(any::<u8>(), 0..200))
+        .prop_map(|(format, count, payload)| Batch::from_parts(BatchHead { format, count }, payload.into()));
     prop_oneof![
         (partition.clone(), session, conditions, payload, any::<u32>()).prop_map(
-            |(partition, session, conditions, payload, payload_crc)| Request::Append {
+            |(partition, session, conditions, batch, payload_crc)| Request::Append {
                 partition,
                 session: session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) }),
                 conditions: (conditions != Conditions::default()).then_some(conditions),
-                payload: payload.into(),
+                batch,
                 payload_crc,
             }
         ),
         (partition.clone(), any::<u128>())
             .prop_map(|(partition, key)| Request::OpenSession { partition, key: SessionKey(key) }),
-        ((partition.clone(), any::<u64>()), prop::option::of(1u64..), any::<u32>(), level(), wait_policy())
+        (partition.clone(), operation())
+            .prop_map(|(partition, operation)| Request::Operate { partition, operation }),
+        ((partition.clone(), start()), prop::option::of(0..u64::MAX), any::<u32>(), level(), wait_policy())
             .prop_map(|((partition, from), to, bytes_max, level, wait_policy)| Request::Read {
                 partition,
-                from: Index(from),
-                to: to.map(Index),
+                from,
+                to: to.map(Offset),
                 bytes_max,
                 level,
                 wait_policy,
@@ -348,6 +420,15 @@ proptest! {
     }
 
     #[test]
+    fn the_head_of_records_round_trips(bounds in bounds(), of in bounds(), staleness in any::<Option<u32>>()) {
+        let staleness = staleness.map(|us| Duration::from_micros(us.into()));
+        let records = tidelog_types::filled!(Records { offsets: Offsets { start: of.start, end: of.end }, bounds, staleness });
+        let (fields, meta) = wire::records_head(7, &records);
+        let answer = wire::decode_records(&FrameHeader::new(FrameKind::Records, fields), meta.as_flattened(), Bytes::new());
+        prop_assert_eq!(answer.unwrap().response, Ok(Reply::Records(Box::new(records))));
+    }
+
+    #[test]
     fn decoders_take_any_bytes(
         code in any::<u8>(), fields in any::<[u64; 5]>(), small in any::<[u8; 5]>(),
         bytes in prop::collection::vec(any::<u8>(), 0..400),
@@ -364,7 +445,7 @@ proptest! {
             let _ = wire::decode_client_hello(&header, &bytes);
             let _ = wire::decode_status(&header, &bytes);
             let _ = wire::decode_request(&header, Bytes::from(bytes.clone()));
-            let _ = wire::decode_records(&header, Bytes::from(bytes.clone()));
+            let _ = wire::decode_records(&header, &bytes, Bytes::from(bytes.clone()));
         }
     }
 }
@@ -387,11 +468,16 @@ fn the_documented_answer_with_a_result() {
     let bytes = documented("The answer to the append above, from a partition with a state machine");
     assert_eq!(bytes.len(), 128);
     let (header, meta) = frame(&bytes);
-    assert_eq!((header.kind, header.meta_len), (FrameKind::Answers, 40));
-    assert_eq!((u64_at(meta, 0), meta[8], u32_at(meta, 12)), (7, 4, 3));
-    assert_eq!((u64_at(meta, 16), u64_at(meta, 24), &meta[32..]), (41, 2, &b"old\0\0\0\0\0"[..]));
+    assert_eq!((header.kind, header.meta_len), (FrameKind::Answers, 48));
+    assert_eq!((u64_at(meta, 0), &meta[8..12], u32_at(meta, 12)), (7, &[4, 1, 0, 0][..], 11));
+    assert_eq!((u64_at(meta, 16), u64_at(meta, 24), u64_at(meta, 32)), (41, 2, 38));
+    assert_eq!(&meta[40..], b"old\0\0\0\0\0");
     let position = Position::new(Index(41), Generation(2));
-    let reply = Reply::Appended { position, result: Some(Bytes::from_static(b"old")) };
+    let reply = Reply::Appended {
+        offsets: Offsets::new(Offset(38), 1),
+        position,
+        result: Some(Bytes::from_static(b"old")),
+    };
     let decoded: Vec<_> = wire::answers(meta).map(Result::unwrap).collect();
     assert_eq!((decoded.len(), decoded[0].number, &decoded[0].response), (1, 7, &Ok(reply)));
 }
@@ -401,19 +487,26 @@ fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
     let position = Position::new(Index(1), Generation(1));
     let encoded = |result: Option<Bytes>| {
         let mut out = Vec::new();
-        wire::encode_answer(&mut out, 7, &Ok(Reply::Appended { position, result }));
+        wire::encode_answer(
+            &mut out,
+            7,
+            &Ok(Reply::Appended { offsets: Offsets::new(Offset(38), 1), position, result }),
+        );
         out
     };
     let longest = Bytes::from(vec![9; RESULT_BYTES_MAX]);
-    for (result, bytes) in [(None, 32), (Some(Bytes::new()), 32), (Some(longest), wire::ANSWER_BYTES_MAX)] {
+    for (result, bytes) in [(None, 40), (Some(Bytes::new()), 40), (Some(longest), wire::ANSWER_BYTES_MAX)] {
         let answer = encoded(result.clone());
         assert_eq!(answer.len(), bytes);
         let decoded = wire::answers(&answer).next().unwrap().unwrap();
-        assert_eq!(decoded.response, Ok(Reply::Appended { position, result }));
+        assert_eq!(
+            decoded.response,
+            Ok(Reply::Appended { offsets: Offsets::new(Offset(38), 1), position, result })
+        );
     }
     // No node sends a longer result.
     let mut forged = encoded(Some(Bytes::from(vec![9; RESULT_BYTES_MAX])));
-    forged[12..16].copy_from_slice(&(RESULT_BYTES_MAX as u32 + 8).to_le_bytes());
+    forged[12..16].copy_from_slice(&(RESULT_BYTES_MAX as u32 + 16).to_le_bytes());
     forged.extend_from_slice(&[9; 8]);
     assert!(wire::answers(&forged).next().unwrap().is_err());
 }

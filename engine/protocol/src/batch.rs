@@ -1,0 +1,88 @@
+//! A batch: the records of one append.
+
+use bytes::Bytes;
+use tidelog_types::{BatchHead, BatchRecords, frame_record};
+
+/// Records that are appended together: all of them, with consecutive offsets, or none.
+///
+/// A single record converts into a batch without a copy. Collecting several records copies them into one buffer. A node
+/// refuses a batch without records, with more than 65,536, or with more than 2 MiB.
+///
+/// # Examples
+/// ```
+/// use tidelog_protocol::Batch;
+/// assert_eq!(Batch::from("one record").len(), 1);
+/// let transfer = Batch::from_iter(["debit a 5", "credit b 5"]);
+/// assert_eq!(transfer.records().last(), Some(b"credit b 5".as_slice()));
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Batch {
+    head: BatchHead,
+    payload: Bytes,
+}
+
+impl Batch {
+    /// Returns the batch with this encoding. The encoding is not checked here: [`BatchHead::check`] does that.
+    pub const fn from_parts(head: BatchHead, payload: Bytes) -> Batch {
+        Batch { head, payload }
+    }
+
+    /// The format and the number of the records.
+    pub const fn head(&self) -> BatchHead {
+        self.head
+    }
+
+    /// The encoded records.
+    pub const fn payload(&self) -> &Bytes {
+        &self.payload
+    }
+
+    /// Returns the encoded records.
+    pub fn into_payload(self) -> Bytes {
+        self.payload
+    }
+
+    /// The number of records.
+    pub const fn len(&self) -> usize {
+        self.head.count as usize
+    }
+
+    /// Whether the batch has no record.
+    pub const fn is_empty(&self) -> bool {
+        self.head.count == 0
+    }
+
+    /// The records, in their order.
+    pub fn records(&self) -> BatchRecords<'_> {
+        self.head.records(&self.payload)
+    }
+}
+
+impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
+    fn from_iter<I: IntoIterator<Item = R>>(records: I) -> Batch {
+        let (mut payload, mut count) = (Vec::new(), 0u32);
+        for record in records {
+            frame_record(&mut payload, record.as_ref());
+            count = count.saturating_add(1);
+        }
+        if let (1, Some(record)) = (count, BatchHead::framed(1).records(&payload).next()) {
+            // One record has one encoding, so a retry has the same checksum however its batch was built.
+            let framing = payload.len() - record.len();
+            return Bytes::from(payload).slice(framing..).into();
+        }
+        Batch { head: BatchHead::framed(count), payload: payload.into() }
+    }
+}
+
+macro_rules! one_record {
+    ($($record:ty),*) => {$(
+        impl From<$record> for Batch {
+            #[inline]
+            fn from(record: $record) -> Batch {
+                Batch { head: BatchHead::ONE, payload: record.into() }
+            }
+        }
+    )*};
+}
+
+one_record!(Bytes, Vec<u8>, String, &'static str, &'static [u8]);
