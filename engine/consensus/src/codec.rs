@@ -1,6 +1,8 @@
 //! The encoding of numbers in checkpoints and snapshots: little-endian, eight bytes each.
 
-/// The highest generation or index accepted from a peer. No log reaches it, and arithmetic below it cannot overflow.
+use tidelog_types::{Generation, Index, Position};
+
+/// The highest generation, index or offset accepted from a peer. No log reaches it, and arithmetic below it cannot overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// An error in decoding the state of a replica or the base of a log.
@@ -39,6 +41,19 @@ impl<'a> Input<'a> {
         let (number, rest) = self.rest.split_first_chunk::<8>().ok_or(DecodeError::Length)?;
         self.rest = rest;
         Ok(u64::from_le_bytes(*number))
+    }
+
+    pub(crate) fn numbers<const N: usize>(&mut self) -> Result<[u64; N], DecodeError> {
+        let mut numbers = [0; N];
+        for number in &mut numbers {
+            *number = self.number()?;
+        }
+        Ok(numbers)
+    }
+
+    /// Reads an index and a generation.
+    pub(crate) fn position(&mut self) -> Result<Position, DecodeError> {
+        Ok(Position::new(Index(self.number()?), Generation(self.number()?)))
     }
 
     /// Reads a number that must be 0 or 1. `part` names the owner of the flag in the error.

@@ -43,11 +43,11 @@ pub enum LogOpKind {
         last: Index,
     },
     /// One entry that the replica itself makes: the no-op that opens a generation, or a log start.
-    Make(EntryMeta),
+    Make(Box<EntryMeta>),
     /// An entry that changes the members, with its payload.
     Configure {
         /// The entry.
-        entry: EntryMeta,
+        entry: Box<EntryMeta>,
         /// Its payload.
         payload: Vec<u8>,
     },

@@ -16,8 +16,8 @@
 //! - `membership/` counts majorities, with the arithmetic of `quorum.rs`.
 //!
 //! **A proposal**
-//! 1. `replica/admission.rs` compares it with the end of the log (`state/sessions/`), and refuses it or gives
-//!    it the next index.
+//! 1. `replica/admission.rs` compares it with the end of the log (`state/sessions/`), and `replica/rules.rs` with
+//!    the partition's state there (`state/partition.rs`). It is refused, or gets the next index and the next offsets.
 //! 2. `replica/leader.rs` timestamps the entry (`replica/replicated_time.rs`). The shard writes it, and asks which
 //!    appends each peer may get (`replica/progress.rs`).
 //! 3. The local disk's ticket (`replica/tickets.rs`) and the peers' replies arrive. `membership/configuration.rs`
@@ -62,7 +62,7 @@
 //! |---|---|
 //! | *damaged* | the bytes of an entry of this log are lost here |
 //! | *suspect* | damaged, and it cannot be told whether the entry was ever durable here |
-//! | *unknown* | damaged before this replica had read the entry, so that its effect on sessions is not known |
+//! | *unknown* | damaged before this replica had read the entry, so that its offsets and effects are not known |
 //! | *missing* | a peer's answer: it cannot give the entry. If the entry is not in its log, the answer is a *denial* |
 //! | *lost* (of a peer) | it lacks entries that it had confirmed, and counts for nothing (`replica/leader.rs`) |
 //! | *base* | the entry before the first one that is kept, and what a replica must know to begin behind it |
@@ -72,7 +72,7 @@
 //! ```
 //! use core::time::Duration;
 //! use tidelog_consensus::{Admitted, Config, Configuration, Effects, Proposal, Replica, Restored};
-//! use tidelog_types::{Clock, Index, NodeId, PartitionId, RecordKind};
+//! use tidelog_types::{BatchHead, Clock, Index, NodeId, Offset, PartitionId};
 //!
 //! let config = Config {
 //!     node: NodeId(1),
@@ -99,16 +99,15 @@
 //! }
 //! assert!(replica.is_leader());
 //!
-//! let (session, session_key) = (None, None);
-//! let (fence, expect) = (None, None);
-//! let kind = RecordKind::Data;
-//! let data = Proposal { kind, session, fence, expect, session_key, record_bytes: 128, payload_crc: 0 };
+//! let (batch, session, fence, expect) = (BatchHead::framed(3), None, None, None);
+//! let data = Proposal::Append { batch, session, fence, expect, record_bytes: 128, payload_crc: 0 };
 //! let Ok(Admitted::New(entry)) = replica.propose(clock, data, &mut effects) else { panic!("it leads") };
 //! assert_eq!(entry.position.index, Index(2));
 //! assert_eq!(replica.marks().high_water, Index(1), "not durable yet");
 //! let op = effects.append.pop().expect("the entry's step");
 //! replica.durable(clock, op.ticket, &mut effects);
 //! assert_eq!(effects.committed, Some(Index(2)));
+//! assert_eq!(replica.end_offset(), Offset(3));
 //! ```
 mod codec;
 pub mod config;
@@ -131,15 +130,16 @@ pub use effects::{Effects, LogOp, LogOpKind, Outgoing, ReadOutcome, Trouble};
 pub use membership::{Change, ChangeRefused, Configuration, JoinedNode, Member, Reconfiguration};
 pub use message::{Append, Asserting, Entries, Free, Message, Repair};
 pub use no_transfer::NoTransfer;
-pub use proposal::{Admitted, Proposal, Refused};
+pub use proposal::{Admitted, Proposal, Receipt, Refused};
 pub use replica::{
     AnsweredHeartbeat, Common, Environment, GENERATIONS_LEFT_OUT, LEASE_PROMISE_MAX, Marks, NoRecovery,
-    Observation, Peer, READS_MAX, Replica, Retention, Role, Status,
+    Observation, Peer, READS_MAX, Replica, Role, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;
 pub use state::damage::DamagedRange;
 pub use state::log::Log;
+pub use state::partition::{Cursor, Lineage, PartitionState};
 pub use state::restored::{RestoreFault, Restored};
 pub use state::sessions::{FENCES_MAX, Fault, OWN_FENCES_MAX, RETRIES_KEPT, RUNS_MAX, SESSIONS_MAX};
 pub use state::snapshot_meta::SnapshotMeta;

@@ -60,7 +60,7 @@ pub struct Configuration {
     learners: Vec<NodeId>,
     /// For each member that an entry added, that entry.
     added: Vec<(NodeId, Position)>,
-    /// The added members that are on joined nodes, in ascending order.
+    /// The members that are on joined nodes, in ascending order.
     joined_nodes: Vec<JoinedNode>,
 }
 
@@ -74,6 +74,19 @@ impl Configuration {
         assert!(voters.is_sorted_by(|a, b| a < b), "voters are sorted and distinct");
         let joined_nodes = Vec::new();
         Configuration { voters, outgoing: Vec::new(), learners: Vec::new(), added: Vec::new(), joined_nodes }
+    }
+
+    /// Creates the initial configuration of a created partition. `joined_nodes` names the data directories of those
+    /// voters that are on joined nodes. The lists may have any order.
+    ///
+    /// # Panics
+    /// If there are not 1 to 9 distinct voters. The caller must have checked this.
+    pub fn initial(mut voters: Vec<NodeId>, mut joined_nodes: Vec<JoinedNode>) -> Configuration {
+        voters.sort_unstable();
+        joined_nodes.retain(|joined_node| voters.contains(&joined_node.node));
+        joined_nodes.sort_unstable_by_key(|joined_node| joined_node.node);
+        joined_nodes.dedup_by_key(|joined_node| joined_node.node);
+        Configuration { joined_nodes, ..Configuration::new(voters) }
     }
 
     /// Returns the configuration of the entry `at` that changes the members to `voters` and `learners`, each in
@@ -292,9 +305,8 @@ impl Configuration {
         let count = input.count(8 * joined_node::NUMBERS)?;
         let joined_nodes = (0..count).map(|_| JoinedNode::decode(input)).collect::<Result<_, _>>()?;
         let read = Configuration { voters, outgoing, learners, added, joined_nodes };
-        let came = |node: NodeId| read.added.iter().any(|(added, _)| *added == node);
         let named = read.joined_nodes.is_sorted_by(|a, b| a.node < b.node)
-            && read.joined_nodes.iter().all(|joined_node| came(joined_node.node));
+            && read.joined_nodes.iter().all(|joined_node| read.member(joined_node.node).is_some());
         let numbers = read.added.is_sorted_by(|a, b| a.0 < b.0)
             && read
                 .added

@@ -1,19 +1,33 @@
 //! Admission: clients' proposals are compared with the end of the leader's log.
 //!
-//! An admitted proposal gets the log's next index at once. A refusal based on the log (a gap, an expiry, a reused
-//! sequence) depends on entries that a later leader may truncate. It is definite only once [`Replica::confirm`] has
+//! An admitted proposal gets the log's next index and offsets at once. This file finds retries, and [`super::rules`]
+//! judges new requests. A refusal based on the log (a gap, an expiry, a fence, a seal)
+//! depends on entries that a later leader may truncate. It is definite only once [`Replica::confirm`] has
 //! answered. Admission sees only the checksum of a payload, not its bytes.
 
 use super::leader::Entry;
 use super::read_index::Reader;
+use super::rules::Rules;
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
-use crate::proposal::{Admitted, Proposal, Refused};
-use crate::state::sessions::{FenceRefusal, Full, Standing};
-use tidelog_types::{Clock, Generation, Index, Position, RecordKind, ReplicatedMs, SessionId};
+use crate::proposal::{Admitted, Proposal, Receipt, Refused};
+use crate::state::sessions::{Full, Standing};
+use tidelog_types::{
+    Clock, Control, Generation, Index, Offset, Position, RecordKind, ReplicatedMs, SessionId, SessionKey,
+    SessionRef,
+};
+
+/// The fate of an admitted proposal without records.
+enum Decision {
+    /// It becomes an entry with this content.
+    Enter(Control),
+    /// It needs no new entry.
+    Answer(Receipt),
+}
 
 impl Replica {
-    /// Admits or refuses a client's proposal. [`Admitted::New`] comes with its [`crate::effects::LogOp`].
+    /// Admits or refuses a proposal. [`Admitted::New`] comes with its [`crate::effects::LogOp`]: [`LogOpKind::Append`]
+    /// for records and for the opening of a session, and [`LogOpKind::Make`] otherwise.
     ///
     /// # Errors
     /// The reason for the refusal, which tells the client what to do instead.
@@ -27,65 +41,134 @@ impl Replica {
             return Err(self.not_leading());
         }
         self.end_late_transfer(clock, effects);
-        let Proposal { kind, session, fence, expect, session_key, record_bytes, payload_crc } = proposal;
-        assert!(
-            match kind {
-                RecordKind::Data => session_key.is_none(),
-                RecordKind::SessionOpen => {
-                    session.is_none() && session_key.is_some() && fence.is_none() && expect.is_none()
+        if self.log.newest_state().is_deleted() {
+            return if matches!(proposal, Proposal::Delete) {
+                Ok(Admitted::Known(self.unchanged()))
+            } else {
+                Err(Refused::Deleted)
+            };
+        }
+        let entry = match proposal {
+            Proposal::Append { batch, session, fence, expect, record_bytes, payload_crc } => {
+                assert!(batch.count > 0, "the caller refuses an empty batch");
+                // A retry is answered first. Its own first attempt could make the other checks fail.
+                if let Some(request) = session
+                    && let Some(receipt) =
+                        self.retried(clock, request, (payload_crc, batch.count), effects)?
+                {
+                    return Ok(Admitted::Known(receipt));
                 }
-                _ => false,
+                Rules(&self.log).append(fence, expect)?;
+                let control = Control::None;
+                Entry { kind: RecordKind::Data, session, fence, batch, control, record_bytes, payload_crc }
+            }
+            _ => match self.decide(clock, proposal)? {
+                Decision::Enter(control) => Entry::of(control),
+                Decision::Answer(receipt) => return Ok(Admitted::Known(receipt)),
             },
-            "clients append data or open sessions, and name what that takes"
-        );
-        if let Some(request) = session {
-            let at = self.next_timestamp(clock);
-            match self.log.sessions().standing(request, at, payload_crc) {
-                Standing::Next => {}
-                Standing::At(index) => {
-                    // An answer with a wrong generation would be useless as a token or as an expected end.
-                    let generation = self.log.generations().remembered_generation(index);
-                    let position = generation.map(|generation| Position::new(index, generation));
-                    return position.map(Admitted::Known).ok_or(Refused::SequenceTooOld);
-                }
-                Standing::Reused(index) => return Err(Refused::SequenceReused { index }),
-                Standing::TooOld => return Err(Refused::SequenceTooOld),
-                Standing::Gap { expected } => return Err(Refused::SequenceGap { expected }),
-                Standing::Expired => return Err(self.expired(clock, request.session, at, effects)),
-            }
-        }
-        // Retries were answered above. Their own first attempt could make the two checks below fail.
-        match fence.map_or(Ok(()), |fence| self.log.sessions().admits(fence)) {
-            Ok(()) => {}
-            Err(FenceRefusal::Newer(newest)) => return Err(Refused::TokenTooOld { newest }),
-            // Tokens of the consistent core can be evicted as soon as they are committed.
-            Err(FenceRefusal::Full) if fence.is_some_and(|fence| fence.resource.is_named()) => {
-                return Err(Refused::Busy);
-            }
-            Err(FenceRefusal::Full) => return Err(Refused::FencesFull),
-        }
-        let end = self.log.last();
-        if expect.is_some_and(|expect| !expect.is(end)) {
-            return Err(Refused::Mismatch { end });
-        }
-        if let Some(key) = session_key {
-            let at = self.next_timestamp(clock);
-            if let Some(id) = self.log.sessions().by_key(key, at) {
-                return Ok(Admitted::Known(self.position(Index(id.0))));
-            }
-            self.room_for_session(at)?;
-        }
+        };
         if self.is_in_final_transfer_stage() {
             return Err(Refused::Transferring);
         }
-        if self.is_full(record_bytes) {
+        if self.is_full(entry.record_bytes) {
             return Err(Refused::Busy);
         }
-        let entry = Entry { kind, session, fence, session_key, log_start: None, record_bytes, payload_crc };
         let entry = self.extend(clock, entry);
         let at = entry.position.index;
-        self.order(LogOpKind::Append { first: at, last: at }, effects);
+        match entry.kind {
+            RecordKind::Data | RecordKind::SessionOpen => {
+                self.order(LogOpKind::Append { first: at, last: at }, effects)
+            }
+            _ => self.order(LogOpKind::Make(Box::new(entry)), effects),
+        };
         Ok(Admitted::New(entry))
+    }
+
+    /// Returns the receipt of a request that is in the log already, or `None` if it is the next one of its session.
+    fn retried(
+        &mut self,
+        clock: Clock,
+        request: SessionRef,
+        (payload_crc, count): (u32, u32),
+        effects: &mut Effects,
+    ) -> Result<Option<Receipt>, Refused> {
+        let at = self.next_timestamp(clock);
+        let index = match self.log.sessions().standing(request, at) {
+            Standing::Next => return Ok(None),
+            Standing::At(index) => index,
+            Standing::TooOld => return Err(Refused::SequenceTooOld),
+            Standing::Gap { expected } => return Err(Refused::SequenceGap { expected }),
+            Standing::Expired => return Err(self.expired(clock, request.session, at, effects)),
+        };
+        let first = self.log.sessions().summary(request).ok_or(Refused::SequenceTooOld)?;
+        if (first.payload_crc, first.count.get()) != (payload_crc, count) {
+            return Err(Refused::SequenceReused { offset: first.offset });
+        }
+        // An answer with a wrong generation would be useless as a token, and would name a wrong era.
+        let generation =
+            self.log.generations().remembered_generation(index).ok_or(Refused::SequenceTooOld)?;
+        Ok(Some(Receipt {
+            position: Position::new(index, generation),
+            offset: first.offset,
+            count,
+            token: 0,
+        }))
+    }
+
+    /// Decides a proposal without records: the content of its entry, or its answer if it needs no entry.
+    #[inline(never)]
+    fn decide(&mut self, clock: Clock, proposal: Proposal) -> Result<Decision, Refused> {
+        let now = self.next_timestamp(clock);
+        let (rules, state) = (Rules(&self.log), self.log.newest_state());
+        let control = match proposal {
+            Proposal::OpenSession { key } => return self.open(key, None, now),
+            Proposal::TakeOver { key, token } => return self.open(key, Some(token), now),
+            Proposal::Trim { below, hint, fence } => rules.trim(below, hint, fence, now)?,
+            Proposal::Seal { fence } => rules.seal(fence)?,
+            Proposal::Delete => Some(Control::Delete),
+            Proposal::Settings { version, settings } => {
+                (Some(version) > state.settings_version()).then_some(Control::Settings { version, settings })
+            }
+            Proposal::Cursor { name, at, expiry_ms } => {
+                rules.cursor(name, at, now)?;
+                Some(Control::Cursor { name, offset: at.map(|at| at.offset), expiry_ms })
+            }
+            Proposal::Append { .. } => panic!("the caller admits records itself"),
+        };
+        Ok(control.map_or_else(|| Decision::Answer(self.unchanged()), Decision::Enter))
+    }
+
+    /// Decides the opening of a session. `take_over` has the wanted token, if the opening is a take-over.
+    fn open(
+        &mut self,
+        key: SessionKey,
+        take_over: Option<Option<u64>>,
+        now: ReplicatedMs,
+    ) -> Result<Decision, Refused> {
+        if let Some(id) = self.log.sessions().by_key(key, now) {
+            let (token, offset) = match take_over {
+                Some(_) => self.log.sessions().take_over(id).ok_or(Refused::KeyInUse)?,
+                None => (0, Offset::ZERO),
+            };
+            return Ok(Decision::Answer(Receipt {
+                position: self.position(Index(id.0)),
+                offset,
+                count: 0,
+                token,
+            }));
+        }
+        let token = take_over.map(|wanted| Rules(&self.log).writer_token(wanted)).transpose()?;
+        self.room_for_session(now)?;
+        let expiry_ms = self.log.sessions().life_of_next(self.config.session_expiry);
+        Ok(Decision::Enter(match token {
+            Some(token) => Control::TakeOver { key, expiry_ms, token },
+            None => Control::Session { key, expiry_ms },
+        }))
+    }
+
+    /// Returns the receipt of a proposal that changes nothing. It holds once the whole log is committed.
+    fn unchanged(&self) -> Receipt {
+        Receipt { position: self.log.last(), offset: Rules(&self.log).end(), count: 0, token: 0 }
     }
 
     /// Returns the timestamp for an entry created now.
@@ -108,7 +191,7 @@ impl Replica {
     ) -> Refused {
         tidelog_types::Branch::SessionExpired.mark();
         if self.log.sessions().expires_unproven(session, at) {
-            let proof = Entry::of(RecordKind::Noop);
+            let proof = Entry::of(Control::None);
             if self.is_in_final_transfer_stage() {
                 return Refused::Transferring;
             }
@@ -116,7 +199,7 @@ impl Replica {
                 return Refused::Busy;
             }
             let proof = self.extend(clock, proof);
-            self.order(LogOpKind::Make(proof), effects);
+            self.order(LogOpKind::Make(Box::new(proof)), effects);
             tidelog_types::Branch::ExpiryProven.mark();
         }
         Refused::SessionExpired
@@ -201,7 +284,7 @@ impl Replica {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::config::Config;
     use crate::effects::ReadOutcome;
@@ -211,23 +294,22 @@ mod tests {
     use crate::state::restored::Restored;
     use crate::state::sessions::SESSIONS_MAX;
     use core::time::Duration;
-    use tidelog_types::{
-        EntryMeta, Monotonic, NodeId, PartitionId, Sequence, SessionKey, SessionRef, Ticket, WallMs,
-    };
+    use tidelog_types::{BatchHead, EntryMeta, Monotonic, NodeId, PartitionId, Sequence, Ticket, WallMs};
 
-    const DATA: Proposal = Proposal {
-        kind: RecordKind::Data,
-        session: None,
-        fence: None,
-        expect: None,
-        session_key: None,
-        record_bytes: 128,
-        payload_crc: 0,
-    };
+    fn data(session: Option<SessionRef>, record_bytes: u32) -> Proposal {
+        Proposal::Append {
+            batch: BatchHead::ONE,
+            session,
+            fence: None,
+            expect: None,
+            record_bytes,
+            payload_crc: 0,
+        }
+    }
 
-    /// Returns a single voter that leads. Its no-op is not durable yet.
-    fn leader() -> (Replica, Ticket, Effects) {
-        let config = Config {
+    /// Returns the settings of a single voter.
+    pub(in crate::replica) fn config() -> Config {
+        Config {
             node: NodeId(1),
             partition: PartitionId(0),
             configuration: Configuration::new(vec![NodeId(1)]),
@@ -241,9 +323,13 @@ mod tests {
             session_expiry: Duration::from_secs(3600),
             fences_kept: 1024,
             seed: 0,
-        };
+        }
+    }
+
+    /// Returns a single voter that leads. Its no-op is not durable yet.
+    pub(in crate::replica) fn leader() -> (Replica, Ticket, Effects) {
         let (clock, mut effects) = (Clock::default(), Effects::default());
-        let mut replica = Replica::new(config, Restored::new(), clock);
+        let mut replica = Replica::new(config(), Restored::new(), clock);
         replica.tick(clock, &mut effects);
         replica.durable(clock, Ticket(1), &mut effects);
         assert!(replica.is_leader());
@@ -252,13 +338,13 @@ mod tests {
     }
 
     fn propose(replica: &mut Replica, record_bytes: u32) -> Result<Admitted, Refused> {
-        replica.propose(Clock::default(), Proposal { record_bytes, ..DATA }, &mut Effects::default())
+        replica.propose(Clock::default(), data(None, record_bytes), &mut Effects::default())
     }
 
     #[test]
     fn what_is_uncommitted_is_bounded_by_count_and_bytes() {
         let (mut replica, noop, mut effects) = leader();
-        assert!(propose(&mut replica, 900).is_ok());
+        assert!(propose(&mut replica, 800).is_ok());
         assert_eq!(propose(&mut replica, 900), Err(Refused::Busy), "bytes");
         assert!(propose(&mut replica, 1).is_ok());
         assert_eq!(propose(&mut replica, 1), Err(Refused::Busy), "count");
@@ -271,10 +357,10 @@ mod tests {
     #[test]
     fn room_is_told_as_it_would_be_admitted() {
         let (mut replica, noop, mut effects) = leader();
-        assert!(replica.has_room(2, 900) && !replica.has_room(3, 3), "the no-op counts as one of three");
+        assert!(replica.has_room(2, 872) && !replica.has_room(3, 3), "the no-op counts as one of three");
         assert!(!replica.has_room(1, 1001));
         assert!(propose(&mut replica, 400).is_ok());
-        assert!(replica.has_room(1, 500) && !replica.has_room(1, 601) && !replica.has_room(2, 2));
+        assert!(replica.has_room(1, 472) && !replica.has_room(1, 473) && !replica.has_room(2, 2));
         replica.durable(Clock::default(), Ticket(noop.0 + 1), &mut effects);
         assert!(replica.has_room(1, 5000) && !replica.has_room(2, 5000), "one alone always fits");
     }
@@ -296,8 +382,7 @@ mod tests {
     fn sessions_are_bounded_and_open_ones_are_found() {
         let (mut replica, noop, mut effects) = leader();
         let open = |replica: &mut Replica, key: u128| {
-            let session_key = Some(SessionKey(key));
-            let proposal = Proposal { kind: RecordKind::SessionOpen, session_key, ..DATA };
+            let proposal = Proposal::OpenSession { key: SessionKey(key) };
             replica.propose(Clock::default(), proposal, &mut Effects::default())
         };
         for key in 0..SESSIONS_MAX as u64 {
@@ -306,7 +391,7 @@ mod tests {
         }
         assert_eq!(open(&mut replica, u128::MAX), Err(Refused::SessionsFull { until_ms: 60_000 }));
         let first = Position::new(Index(2), replica.generation());
-        assert_eq!(open(&mut replica, 0), Ok(Admitted::Known(first)));
+        assert!(matches!(open(&mut replica, 0), Ok(Admitted::Known(known)) if known.position == first));
         assert_eq!(replica.log.sessions().len(), SESSIONS_MAX);
     }
 
@@ -318,8 +403,7 @@ mod tests {
         let mut ticket = noop.0;
         let mut open = |replica: &mut Replica, ms: u64, key: u64| {
             let clock = Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
-            let session_key = Some(SessionKey(u128::from(key)));
-            let proposal = Proposal { kind: RecordKind::SessionOpen, session_key, ..DATA };
+            let proposal = Proposal::OpenSession { key: SessionKey(u128::from(key)) };
             let answer = replica.propose(clock, proposal, &mut Effects::default());
             if matches!(answer, Ok(Admitted::New(_))) {
                 ticket += 1;
@@ -348,14 +432,13 @@ mod tests {
         let (mut replica, noop, mut effects) = leader();
         let mut lives = Vec::new();
         for key in 0..SESSIONS_MAX as u64 {
-            let session_key = Some(SessionKey(u128::from(key)));
-            let proposal = Proposal { kind: RecordKind::SessionOpen, session_key, ..DATA };
+            let proposal = Proposal::OpenSession { key: SessionKey(u128::from(key)) };
             let Ok(Admitted::New(entry)) =
                 replica.propose(Clock::default(), proposal, &mut Effects::default())
             else {
                 panic!("there is room")
             };
-            lives.push(entry.session_expiry_ms);
+            lives.push(entry.control.session().unwrap().1);
             replica.durable(Clock::default(), Ticket(noop.0 + 1 + key), &mut effects);
         }
         let half = SESSIONS_MAX / 2;
@@ -371,17 +454,18 @@ mod tests {
     #[test]
     fn a_retry_whose_generation_is_forgotten_gets_no_position() {
         let (mut replica, _, mut effects) = leader();
-        let open = Proposal { kind: RecordKind::SessionOpen, session_key: Some(SessionKey(7)), ..DATA };
+        let open = Proposal::OpenSession { key: SessionKey(7) };
         let request = SessionRef { session: SessionId(2), sequence: Sequence(1) };
-        let data = Proposal { session: Some(request), ..DATA };
+        let data = data(Some(request), 128);
         let mut propose = |replica: &mut Replica, it| replica.propose(Clock::default(), it, &mut effects);
         assert!(propose(&mut replica, open).is_ok() && propose(&mut replica, data).is_ok());
         let mut elect_and_retry = |replica: &mut Replica, elections: usize| {
             for _ in 0..elections {
                 let Position { index, generation } = replica.log.last();
+                let next = crate::fixtures::entry(index.0 + 1, generation.0 + 1, generation.0);
                 replica
                     .log
-                    .append(&crate::fixtures::entry(index.0 + 1, generation.0 + 1, generation.0))
+                    .append(&EntryMeta { offset: replica.log.next_offset().unwrap(), ..next })
                     .unwrap();
             }
             let last = replica.log.last().index;
@@ -389,7 +473,8 @@ mod tests {
             replica.log.drop_below(last.next());
             propose(replica, data)
         };
-        let first = Position::new(Index(3), replica.generation());
+        let position = Position::new(Index(3), replica.generation());
+        let first = Receipt { position, offset: Offset::ZERO, count: 1, token: 0 };
         assert_eq!(elect_and_retry(&mut replica, RUNS_BELOW_MAX), Ok(Admitted::Known(first)));
         assert_eq!(elect_and_retry(&mut replica, 1), Err(Refused::SequenceTooOld));
     }
@@ -398,16 +483,16 @@ mod tests {
     fn an_expiry_is_told_from_the_log_and_not_from_the_clock() {
         let (mut replica, noop, mut effects) = leader();
         let clock = |ms: u64| Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
-        let open = Proposal { kind: RecordKind::SessionOpen, session_key: Some(SessionKey(7)), ..DATA };
+        let open = Proposal::OpenSession { key: SessionKey(7) };
         assert!(replica.propose(clock(10), open, &mut effects).is_ok());
         replica.durable(clock(10), Ticket(noop.0 + 1), &mut effects);
         effects = Effects::default();
         let request = SessionRef { session: SessionId(2), sequence: Sequence(1) };
-        let data = Proposal { session: Some(request), ..DATA };
+        let data = data(Some(request), 128);
         let late = clock(10 + 3_600_000);
         assert_eq!(replica.propose(late, data, &mut effects), Err(Refused::SessionExpired));
         let steps: Vec<_> = effects.append.drain(..).map(|step| step.kind).collect();
-        let proof = matches!(&steps[..], [LogOpKind::Make(EntryMeta { timestamp, .. })] if timestamp.0 == late.wall.0);
+        let proof = matches!(&steps[..], [LogOpKind::Make(entry)] if entry.timestamp.0 == late.wall.0);
         assert!(proof, "an entry that is late enough to prove it: {steps:?}");
         assert_eq!(replica.propose(late, data, &mut effects), Err(Refused::SessionExpired));
         assert!(effects.append.is_empty(), "it is proven once");

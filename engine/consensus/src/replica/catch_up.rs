@@ -13,11 +13,15 @@
 //! only reports that the peer is too far behind. The peer's shard then fetches a snapshot from any replica that has
 //! one. The log restarts after it ([`Replica::install`]), in the same durable step that commits the snapshot.
 //!
+//! **With both.** A log that has settings keeps its records from the log start on, whatever a snapshot covers. So its
+//! peer gets a base even if it has a state machine. The shard marks a fetched snapshot once the log has reached it.
+//!
 //! Everything up to a base is committed. An entry at or below the own high-water mark is never replaced by
 //! another one: a base that contradicts it is refused.
 
 use super::pending_marks::ReplacedLog;
 use super::{Marks, Replica, State};
+use crate::PartitionState;
 use crate::effects::{Effects, LogOpKind};
 use crate::membership::Member;
 use crate::message::{Append, Entries, Free};
@@ -29,16 +33,28 @@ impl Replica {
     /// Whether this replica can supply a base in place of the entries that it has removed.
     pub(super) fn gives_base(&self) -> bool {
         let start = self.log.starts().committed().prev();
-        !self.environment.has_state_machine && start > Index::ZERO && start >= self.log.base().index
+        !self.restarts_at_snapshot(self.log.committed_state())
+            && start > Index::ZERO
+            && start >= self.log.base().index
+    }
+
+    /// Whether a log with this state is caught up by a snapshot alone, without the records that the snapshot covers.
+    fn restarts_at_snapshot(&self, state: &PartitionState) -> bool {
+        self.environment.has_state_machine && state.settings_version().is_none()
     }
 
     /// Returns the base of this log in at most `bytes_max` bytes, or `None` if there is none now. The base is at the
     /// entry before the log start, or at `removed`, the last entry that the requester has removed, if that is higher.
     pub fn base(&self, removed: Index, bytes_max: usize) -> Option<Base> {
-        let start = self.log.starts().committed().prev().max(removed);
+        let (mut start, covered) = (self.log.starts().committed().prev(), self.log.snapshot().index);
+        if self.environment.has_state_machine && covered >= self.log.base().index {
+            // The peer can then use the snapshot that exists.
+            start = start.min(covered);
+        }
+        let start = start.max(removed);
         // The requester knows that its removed entries were committed. This replica may not know that yet.
         let end = self.log.high_water().max(removed).min(self.counted());
-        if self.environment.has_state_machine
+        if self.restarts_at_snapshot(self.log.committed_state())
             || start == Index::ZERO
             || start > end
             || self.pending.has_base()
@@ -89,7 +105,7 @@ impl Replica {
         let start = base.start;
         let has = start.index <= self.log.base().index || self.log.contains(start);
         if !has && generation >= self.generation && !self.excluded {
-            if self.environment.has_state_machine {
+            if self.restarts_at_snapshot(base.told.state()) {
                 return self.on_snapshot_needed(clock, from, generation, effects);
             }
             if let Some(index) = self.log.contradicted_by_base(base) {

@@ -49,6 +49,14 @@ impl Replica {
         waits && !self.is_alone() && self.timer.is_due(now)
     }
 
+    /// Campaigns without waiting for an election time-out, if the partition has never had an election. The first initial
+    /// voter of a created partition does this.
+    pub fn campaign_now(&mut self, clock: Clock, effects: &mut Effects) {
+        if self.generation == Generation::ZERO && !self.removed {
+            self.campaign(clock, effects);
+        }
+    }
+
     /// Starts a campaign, after no leader was heard for the whole election wait.
     pub(super) fn campaign(&mut self, clock: Clock, effects: &mut Effects) {
         let timeout = self.config.election_timeout;
@@ -281,7 +289,7 @@ impl Replica {
     /// Whether an election could make this replica leader: all its damaged entries are above its high-water mark, and
     /// it knows the members. A replica whose newest configuration may be lost only votes.
     pub(super) fn may_stand(&self) -> bool {
-        if self.log.configurations().is_uncertain() {
+        if self.log.configurations().is_uncertain() || self.environment.lacks_state {
             return false;
         }
         let lost = [self.log.damaged_from(Index(1)), self.log.unknown_from(Index(1))];

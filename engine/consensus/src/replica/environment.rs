@@ -13,4 +13,7 @@ pub struct Environment {
     pub next_shard_heartbeat: u64,
     /// Whether the partition has a state machine on this node, which needs every entry or a snapshot.
     pub has_state_machine: bool,
+    /// Whether that state machine is behind the log's base, and waits for a peer's snapshot. The replica does not stand
+    /// for election meanwhile.
+    pub lacks_state: bool,
 }

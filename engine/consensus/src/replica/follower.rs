@@ -13,8 +13,10 @@ use crate::effects::{Effects, LogOpKind, Outgoing, Trouble};
 use crate::membership::Member;
 use crate::message::{Append, Asserting, Entries, Free};
 use crate::proposal::Refused;
+use tidelog_types::limits::RECORDS_MAX;
 use tidelog_types::{
-    Clock, EntryMeta, Generation, Index, Monotonic, NodeId, Position, RecordKind, ReplicatedMs, Ticket,
+    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Position, RecordKind,
+    ReplicatedMs, Ticket,
 };
 
 /// The highest accepted timestamp: the end of the year 9999. No majority of clocks can show a later time, and
@@ -71,8 +73,9 @@ impl Replica {
             return self.assert_to(from, Ticket(0), message, effects);
         }
         if !self.take(clock, Entries { metas: entries, ..came }, effects) {
-            self.incidents
-                .note_malformed("an append that this leader's own earlier ones or its sessions contradict");
+            self.incidents.note_malformed(
+                "an append that this leader's own earlier ones, its offsets or its sessions contradict",
+            );
             return;
         }
         let end = append.prev.index.plus(append.count).max(base.index);
@@ -349,28 +352,31 @@ fn is_well_formed(append: &Append, entries: &[EntryMeta]) -> bool {
                 && entry.timestamp <= TIMESTAMP_MAX;
             before = at;
             timestamp = Some(entry.timestamp);
-            let kind = match entry.kind {
-                RecordKind::Data => entry.session_key.is_none(),
-                RecordKind::SessionOpen => entry.session.is_none() && entry.session_key.is_some(),
-                RecordKind::Noop | RecordKind::LogStart | RecordKind::Configuration => {
-                    entry.session.is_none() && entry.session_key.is_none()
-                }
-                _ => false,
-            };
-            // When a log start is committed, every entry that it releases must be committed too.
-            let start = match entry.log_start {
-                Some(first) => entry.kind == RecordKind::LogStart && first > Index::ZERO && first <= at.index,
-                None => entry.kind != RecordKind::LogStart,
-            };
-            fits && kind && start
+            fits && has_valid_content(entry)
         })
+}
+
+/// Whether an entry has the fields of its kind, and no others.
+#[inline]
+pub(super) fn has_valid_content(entry: &EntryMeta) -> bool {
+    let is_bare = || entry.batch == BatchHead::NONE && entry.session.is_none();
+    entry.offset.0 <= NUMBER_MAX
+        && match (entry.kind, &entry.control) {
+            (RecordKind::Data, Control::None) => (1..=RECORDS_MAX).contains(&entry.batch.count),
+            (RecordKind::Noop | RecordKind::Configuration, Control::None) => is_bare(),
+            // When a log start is committed, everything that it releases must be committed too.
+            (RecordKind::LogStart, Control::LogStart { index, offset }) => {
+                is_bare() && (Index(1)..=entry.position.index).contains(index) && *offset <= entry.offset
+            }
+            (kind, control) => is_bare() && control.kind() == Some(kind),
+        }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::entry;
-    use tidelog_types::{ReplicatedMs, Sequence, SessionId, SessionKey, SessionRef};
+    use crate::fixtures::{entry, log_start, session, with};
+    use tidelog_types::{Offset, ReplicatedMs, Sequence, SessionId, SessionRef};
 
     fn position(index: u64, generation: u64) -> Position {
         Position::new(Index(index), Generation(generation))
@@ -420,15 +426,17 @@ mod tests {
         };
         assert!(late(TIMESTAMP_MAX.0) && !late(TIMESTAMP_MAX.0 + 1) && !late(u64::MAX), "no such time");
         assert!(!spoiled(&|e| e.kind = RecordKind::Truncate));
-        assert!(!spoiled(&|e| e.kind = RecordKind::SessionOpen));
-        assert!(!spoiled(&|e| e.session_key = Some(SessionKey(1))));
-        let start =
-            |first: u64| spoiled(&|e| (e.kind, e.log_start) = (RecordKind::LogStart, Some(Index(first))));
-        assert!(start(1) && start(6));
-        assert!(!start(0) && !start(7), "it lets go what is committed with it at most");
-        assert!(!spoiled(&|e| e.kind = RecordKind::LogStart));
-        assert!(!spoiled(&|e| e.log_start = Some(Index(1))));
+        let bare = |kind| spoiled(&|e| (e.kind, e.batch) = (kind, BatchHead::NONE));
+        assert!(bare(RecordKind::Noop) && !bare(RecordKind::Truncate) && !bare(RecordKind::Data));
+        assert!(!bare(RecordKind::SessionOpen) && !bare(RecordKind::LogStart) && !bare(RecordKind::Seal));
+        assert!(!spoiled(&|e| e.control = session(1)) && !spoiled(&|e| e.control = log_start(1)));
+        assert!(!spoiled(&|e| *e = with(Control::Seal, *e)), "only data has records");
+        assert!(!spoiled(&|e| e.batch.count = RECORDS_MAX + 1) && !spoiled(&|e| e.offset = Offset(u64::MAX)));
+        let fits = |control| spoiled(&|e| *e = EntryMeta { batch: BatchHead::NONE, ..with(control, *e) });
+        assert!(fits(log_start(1)) && fits(log_start(6)) && fits(Control::Seal));
+        assert!(!fits(log_start(0)) && !fits(log_start(7)), "it lets go what is committed with it at most");
+        assert!(!fits(Control::LogStart { index: Index(6), offset: Offset(6) }));
         let session = Some(SessionRef { session: SessionId(1), sequence: Sequence(1) });
-        assert!(!spoiled(&|e| (e.kind, e.session) = (RecordKind::Noop, session)));
+        assert!(!spoiled(&|e| (e.kind, e.batch, e.session) = (RecordKind::Noop, BatchHead::NONE, session)));
     }
 }

@@ -32,38 +32,42 @@ use crate::message::{Append, Asserting, Free};
 use crate::proposal::Refused;
 use std::collections::VecDeque;
 use tidelog_types::{
-    Clock, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, Position, RecordKind, ReplicatedMs,
-    SessionKey, SessionRef,
+    BatchHead, Clock, Control, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, Position, RecordKind,
+    ReplicatedMs, SessionRef,
 };
 
 /// The number of sending times kept for past rounds, spread evenly over an election time-out.
 const SAMPLES_MAX: usize = 32;
 
-/// The contents of a new entry, without its position and timestamp.
+/// The contents of a new entry, without its position, offset and timestamp.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
     pub(super) kind: RecordKind,
     pub(super) session: Option<SessionRef>,
     pub(super) fence: Option<Fence>,
-    pub(super) session_key: Option<SessionKey>,
-    pub(super) log_start: Option<Index>,
+    pub(super) batch: BatchHead,
+    pub(super) control: Control,
     pub(super) record_bytes: u32,
     pub(super) payload_crc: u32,
 }
 
 impl Entry {
-    /// Returns an entry of `kind` without a payload.
-    pub(super) fn of(kind: RecordKind) -> Entry {
-        let bytes = tidelog_types::record::record_bytes(0, kind == RecordKind::LogStart);
+    /// Returns an entry with the content `control`, or a no-op. It has no payload.
+    pub(super) fn of(control: Control) -> Entry {
         Entry {
-            kind,
+            kind: control.kind().unwrap_or(RecordKind::Noop),
             session: None,
             fence: None,
-            session_key: None,
-            log_start: None,
-            record_bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
+            batch: BatchHead::NONE,
+            control,
+            record_bytes: Entry::bytes(0, control != Control::None),
             payload_crc: 0,
         }
+    }
+
+    /// Returns the bytes of an entry. The first entry of a generation is always `extended`.
+    pub(super) fn bytes(payload_len: usize, extended: bool) -> u32 {
+        u32::try_from(tidelog_types::record::record_bytes(payload_len, extended)).unwrap_or(u32::MAX)
     }
 }
 
@@ -113,8 +117,9 @@ impl Replica {
         tidelog_types::Branch::JointElection.mark_if(self.configuration().is_joint());
         tidelog_types::Branch::ElectedWithoutVote.mark_if(!self.membership.is_voting());
         self.begin_leading(clock, votes, effects);
-        let noop = self.extend(clock, Entry::of(RecordKind::Noop));
-        self.order(LogOpKind::Make(noop), effects);
+        let noop =
+            self.extend(clock, Entry { record_bytes: Entry::bytes(0, true), ..Entry::of(Control::None) });
+        self.order(LogOpKind::Make(Box::new(noop)), effects);
         self.begin_round(clock, true, effects);
     }
 
@@ -159,12 +164,11 @@ impl Replica {
         effects.role_changed = true;
     }
 
-    /// Appends `entry` to the log with the next index and a timestamp.
+    /// Appends `entry` to the log with the next index, the next offset and a timestamp.
     pub(super) fn extend(&mut self, clock: Clock, entry: Entry) -> EntryMeta {
         self.stir(clock);
         let State::Leader(leader) = &mut self.state else { panic!("only a leader makes entries") };
-        let Entry { kind, session, fence, session_key, log_start, record_bytes, payload_crc } = entry;
-        let expiry = self.log.sessions().life_of_next(self.config.session_expiry);
+        let Entry { kind, session, fence, batch, control, record_bytes, payload_crc } = entry;
         let last = self.log.last();
         let entry = EntryMeta {
             position: Position::new(last.index.next(), self.generation),
@@ -172,9 +176,9 @@ impl Replica {
             kind,
             session,
             fence,
-            session_key,
-            session_expiry_ms: if session_key.is_some() { expiry } else { 0 },
-            log_start,
+            offset: self.log.next_offset().expect("a replica does not lead before it knows its next offset"),
+            batch,
+            control,
             timestamp: leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership),
             record_bytes,
             payload_crc,

@@ -34,6 +34,7 @@ mod removal_notices;
 mod repair;
 mod replicated_time;
 mod retention;
+mod rules;
 mod shard_heartbeats;
 mod status;
 mod tickets;
@@ -46,7 +47,6 @@ pub use marks::Marks;
 pub use memory::Common;
 pub use observation::Observation;
 pub use read_index::READS_MAX;
-pub use retention::Retention;
 pub use shard_heartbeats::AnsweredHeartbeat;
 pub use status::{Peer, Status};
 
@@ -57,6 +57,7 @@ use crate::membership::{Member, Membership, PerNode};
 use crate::message::{Asserting, Entries, Free, Message};
 use crate::state::checkpoint::Checkpoint;
 use crate::state::log::Log;
+use crate::state::partition::PartitionState;
 use crate::state::restored::Restored;
 use core::time::Duration;
 use election::Votes;
@@ -74,7 +75,7 @@ use repair::Deciding;
 use std::sync::Arc;
 use tickets::Tickets;
 use tidelog_types::memory::{Prefetch, Rare};
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, Ticket};
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Offset, PartitionId, Ticket};
 
 /// The most hard-state writes that may be pending at once. On a hung disk, each new generation of the peers would
 /// otherwise add one.
@@ -210,7 +211,7 @@ impl Replica {
             replica.await_leader(clock); // a sole member need not wait for a leader
         }
         if replica.is_alone() && replica.log.is_damaged() {
-            replica.log.raise_high_water(replica.committed_alone());
+            replica.log.commit(replica.committed_alone());
         }
         replica
     }
@@ -351,6 +352,11 @@ impl Replica {
         &mut self.environment
     }
 
+    /// The surroundings, as they were reported last.
+    pub fn environment(&self) -> &Environment {
+        &self.environment
+    }
+
     /// Whether the message would make this replica adopt a higher generation.
     fn adopts(&self, message: &Message) -> bool {
         message.generation() > self.generation
@@ -405,6 +411,19 @@ impl Replica {
     /// The log, without the entries' bytes. It includes entries that are not durable yet.
     pub fn log(&self) -> &Log {
         &self.log
+    }
+
+    /// The partition's committed state. After a base, it may be ahead of the entries that are here. It lacks the effects
+    /// of unknown entries.
+    pub fn state(&self) -> &PartitionState {
+        self.log.committed_state()
+    }
+
+    /// Returns the offset after the entry at the high-water mark, or a lower bound while that is unknown.
+    #[inline]
+    pub fn end_offset(&self) -> Offset {
+        let replaced = self.pending.replaced_log();
+        self.log.end_at_least(replaced.map_or(self.log.high_water(), |replaced| replaced.marks.high_water))
     }
 
     /// The marks. An entry may be applied once it is at or below [`Marks::applicable`].

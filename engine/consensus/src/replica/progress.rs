@@ -118,6 +118,8 @@ struct CatchUp {
 
 /// The most doublings of the resend interval.
 const DOUBLINGS_MAX: u32 = 5;
+/// The number of resends in vain after which a peer counts as stuck. They take fifteen election time-outs.
+const STUCK_AFTER: u32 = 4;
 
 impl Progress {
     /// Creates the progress of a peer for a new leader whose log ends at `last`.
@@ -216,6 +218,11 @@ impl Progress {
     /// Records that a base was sent, or that there is none now. The peer is probed if it does not answer.
     pub(super) fn told_base(&mut self, now: Monotonic) {
         (self.mode, self.moved) = (Mode::Short { since: now, told: true }, now);
+    }
+
+    /// Whether the peer answers probes, but has long taken no entries.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.mode == Mode::Pipeline && self.repeats >= STUCK_AFTER
     }
 
     pub(super) fn is_down(&self) -> bool {

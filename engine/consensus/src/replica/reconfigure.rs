@@ -20,7 +20,6 @@ use crate::state::configurations::Placed;
 use core::cmp::Reverse;
 use std::sync::Arc;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
-use tidelog_types::record::record_bytes;
 use tidelog_types::{Clock, Index, Monotonic, NodeId, Position, RecordKind};
 
 impl Replica {
@@ -161,15 +160,17 @@ impl Replica {
     ) -> Position {
         assert!(content.is_readable(), "a configuration that cannot be read back is refused before");
         let payload = content.encode();
+        let opens_generation = self.log.last().generation < self.generation;
         let entry = Entry {
-            record_bytes: u32::try_from(record_bytes(payload.len(), false)).unwrap_or(u32::MAX),
+            kind: RecordKind::Configuration,
+            record_bytes: Entry::bytes(payload.len(), opens_generation),
             payload_crc: tidelog_types::checksum(&payload),
-            ..Entry::of(RecordKind::Configuration)
+            ..Entry::of(tidelog_types::Control::None)
         };
         let entry = self.extend(clock, entry);
         self.log.configure(entry.position, content.configuration);
         self.follow_configuration(clock.now);
-        self.order(LogOpKind::Configure { entry, payload }, effects);
+        self.order(LogOpKind::Configure { entry: Box::new(entry), payload }, effects);
         effects.role_changed = true;
         entry.position
     }

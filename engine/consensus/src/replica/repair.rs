@@ -16,6 +16,7 @@
 //! voters, and this module counts. (The rule is that of Alagappan et al., "Protocol-Aware Recovery for Consensus-Based
 //! Storage", FAST 2018.)
 
+use super::follower::has_valid_content;
 use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::membership::Member;
@@ -109,7 +110,7 @@ impl Replica {
     /// Applies the metadata of a repaired entry. Returns false if it contradicts the surrounding log.
     fn heal_meta(&mut self, entry: &EntryMeta, came: Entries<'_>) -> bool {
         let change = came.change_at(entry.position.index);
-        if (entry.kind == RecordKind::Configuration) != change.is_some() {
+        if (entry.kind == RecordKind::Configuration) != change.is_some() || !has_valid_content(entry) {
             return false;
         }
         let index = entry.position.index;
@@ -248,22 +249,66 @@ impl Replica {
     ///
     /// The write may have been complete, and damaged later. So a new era begins.
     pub fn truncate_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
-        let first = self
-            .log
-            .damage()
-            .torn
-            .filter(|first| *first > self.log.high_water() && self.log.damage().is_wanted(*first))?;
+        let (damage, above) = (self.log.damage(), self.log.high_water().next());
+        // An earlier run may have found the write torn, and ended before its truncation was durable.
+        let first = damage.torn.or_else(|| damage.suspect_tail(above, self.log.last().index));
+        let first = first.filter(|first| *first >= above && damage.is_wanted(*first))?;
         let now = self.configuration();
         let is_only_voter = self.membership.is_voting() && now.voters().len() == 1 && !now.is_joint();
-        if !is_only_voter
-            || self.log.configurations().is_uncertain()
-            || self.log.configured_at().index >= first
-        {
+        // A configuration within the write has had no effect: it needs a learner that has the entries.
+        let configured = self.log.configured_at().index;
+        let lost = self.log.configurations().unknown_from(configured.next());
+        if !is_only_voter || lost.is_some_and(|lost| lost < first) || configured >= first {
             return None;
         }
         self.save_hard_state(clock, self.generation.plus_eras(1), None, effects);
         self.truncate(clock, first.prev(), effects);
         self.timer.expire_at(clock.now);
         Some(first)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::entry;
+    use crate::replica::admission::tests::config;
+    use crate::state::restored::Restored;
+    use tidelog_types::{Era, Offset};
+
+    /// Returns a single voter whose entry 2 was found suspect by an earlier run, with entries up to `last`.
+    fn reopened(last: u64, is_configuration: bool) -> Replica {
+        let mut restored = Restored::new();
+        restored.hard_state(Generation(1), Some(NodeId(1)));
+        restored.entry(&entry(1, 1, 0));
+        restored.suspect(DamagedRange { first: Index(2), last: Index(2), generation: Generation(1) });
+        if is_configuration {
+            restored.lost_configuration(Index(2));
+        }
+        (3..=last).for_each(|index| restored.entry(&entry(index, 1, 1)));
+        Replica::new(config(), restored, Clock::default())
+    }
+
+    #[test]
+    fn a_single_voter_truncates_a_suspect_end_also_after_a_second_crash() {
+        let (clock, mut effects) = (Clock::default(), Effects::default());
+        assert_eq!(
+            reopened(3, false).truncate_torn_write(clock, &mut effects),
+            None,
+            "a whole entry follows it"
+        );
+        for is_configuration in [false, true] {
+            let mut replica = reopened(2, is_configuration);
+            assert_eq!(replica.log().next_offset(), None);
+            assert_eq!(replica.truncate_torn_write(clock, &mut effects), Some(Index(2)));
+            replica.tick(clock, &mut effects);
+            while let Some(step) = core::mem::take(&mut effects.append).pop() {
+                replica.durable(clock, step.ticket, &mut effects);
+            }
+            assert_eq!(
+                (replica.is_leader(), replica.end_offset(), replica.state().era()),
+                (true, Offset(1), Era(1))
+            );
+        }
     }
 }

@@ -6,6 +6,8 @@
 //! Each rise is a log step, and takes effect only when its ticket is durable. The shard decides when to raise it,
 //! because only the shard knows readers, backups and the state machine. The limits are checked here.
 //!
+//! Only the settings in the log itself can remove records, and they stop at the lowest cursor.
+//!
 //! Ages use replicated time ([`super::replicated_time`]), so one wrong clock neither expires nor holds back entries. A
 //! log without clients' entries is never shortened by age, because each log start would sooner or later cause the next
 //! one.
@@ -15,26 +17,10 @@ use super::{Replica, State};
 use crate::effects::{Effects, LogOpKind};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
-use tidelog_types::{Clock, EntryMeta, Index, Monotonic, Position, RecordKind, ReplicatedMs};
-
-/// The retention limits of a log that needs no snapshot. Without a limit, everything is kept.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Retention {
-    /// Entries older than this may be removed.
-    pub age: Option<Duration>,
-    /// The oldest entries may be removed when the log is larger than this.
-    pub bytes: Option<u64>,
-}
-
-impl Retention {
-    /// Whether any limit is set.
-    pub const fn is_bounded(&self) -> bool {
-        self.age.is_some() || self.bytes.is_some()
-    }
-}
+use tidelog_types::{Clock, Control, EntryMeta, Index, Monotonic, Position, ReplicatedMs};
 
 impl Replica {
-    /// Returns the first index that readers may see: the committed log start, or 1 if there is none. The low-water mark
+    /// Returns the first entry that readers may need: the committed log start, or 1 if there is none. The low-water mark
     /// may be higher (a snapshot covers the rest) or lower (something still needs the bytes).
     pub fn log_start(&self) -> Index {
         let start =
@@ -52,7 +38,7 @@ impl Replica {
         self.pending.low_water().is_some() || self.pending.has_base()
     }
 
-    /// Returns the protocol's part of a snapshot up to `covered`. Returns `None` if the sessions or the members at that
+    /// Returns the protocol's part of a snapshot up to `covered`. Returns `None` if the sessions, the state or the members at that
     /// entry are no longer known; the caller retries with a later entry.
     ///
     /// # Panics
@@ -113,33 +99,50 @@ impl Replica {
         self.pending.set_low_water(ticket, first);
     }
 
-    /// Proposes a later log start if `retention` requires one. Its log step is among the effects. Only a leader
+    /// Proposes a later log start if the log's settings require one. Its log step is among the effects. Only a leader
     /// proposes, one log start at a time, only over committed entries, and only if the log has clients' entries.
-    pub fn retain(&mut self, clock: Clock, retention: Retention, effects: &mut Effects) -> Option<EntryMeta> {
+    pub fn retain(&mut self, clock: Clock, effects: &mut Effects) -> Option<EntryMeta> {
         let now = self.agreed_time(clock)?;
         if self.log.starts().is_pending() || self.is_full(0) || self.is_in_final_transfer_stage() {
             return None;
         }
-        let by_bytes = retention.bytes.map(|bytes| self.log.first_within_bytes(bytes));
-        let by_age = retention.age.map(|age| self.log.first_younger_at(now, age));
-        let wanted = by_bytes.unwrap_or(Index::ZERO).max(by_age.unwrap_or(Index::ZERO));
-        let first = wanted.min(self.log.high_water().next());
+        let state = self.log.newest_state();
+        let settings = state.settings();
+        let by_bytes = settings.retention_bytes.map(|bytes| self.log.first_within_bytes(bytes.get()));
+        let by_age = settings
+            .retention_age_ms
+            .map(|ms| self.log.first_younger_at(now, Duration::from_millis(ms.get())));
+        let wanted = by_bytes.max(by_age)?.min(self.log.high_water().next());
+        let (mut index, mut offset) = self.log.boundary_up_to(wanted);
         let begin = self.log_start().max(self.marks().low_water);
-        if first <= begin || !self.log.size().has_clients_from(begin) {
+        if index <= begin || !self.may_expire() {
             return None;
         }
-        let entry = self.extend(clock, Entry { log_start: Some(first), ..Entry::of(RecordKind::LogStart) });
-        self.order(LogOpKind::Make(entry), effects);
+        if let Some(cursor) = state.lowest_cursor(now).filter(|cursor| cursor.offset < offset) {
+            offset = cursor.offset;
+            index = self.log.index_at_or_before(offset).max(self.log_start());
+            if offset <= state.start() && index <= begin {
+                return None;
+            }
+        }
+        // A trim may have moved the start into a later entry than its log start names.
+        let offset = offset.max(state.start());
+        let entry = self.extend(clock, Entry::of(Control::LogStart { index, offset }));
+        self.order(LogOpKind::Make(Box::new(entry)), effects);
         Some(entry)
     }
 
-    /// Whether the log has clients' entries that a later log start could release.
+    /// Whether the settings limit the log's age or size, and it has clients' entries that a later log start could release.
     pub fn may_expire(&self) -> bool {
-        self.log.size().has_clients_from(self.log_start().max(self.log.base().index.next()))
+        let state = self.log.newest_state();
+        let is_bounded = state.settings().retention_age_ms.or(state.settings().retention_bytes).is_some();
+        is_bounded
+            && !state.is_deleted()
+            && self.log.size().has_clients_from(self.log_start().max(self.log.base().index.next()))
     }
 
     /// Returns the current replicated time, or `None` if this replica does not lead.
-    fn agreed_time(&mut self, clock: Clock) -> Option<ReplicatedMs> {
+    pub fn agreed_time(&mut self, clock: Clock) -> Option<ReplicatedMs> {
         let State::Leader(leader) = &mut self.state else { return None };
         Some(leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership))
     }
@@ -149,11 +152,11 @@ impl Replica {
 mod tests {
     use super::*;
     use crate::config::Config;
-    use crate::fixtures::entry;
+    use crate::fixtures::{entry, session, with};
     use crate::membership::Configuration;
     use crate::state::damage::DamagedRange;
     use crate::state::restored::{RestoreFault, Restored};
-    use tidelog_types::{Generation, NodeId, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
+    use tidelog_types::{Generation, NodeId, PartitionId, Sequence, SessionId, SessionRef};
 
     fn two_entries() -> Restored {
         let mut r = Restored::new();
@@ -187,8 +190,7 @@ mod tests {
         let mut r = Restored::new();
         r.hard_state(Generation(1), Some(NodeId(3)));
         r.entry(&entry(1, 1, 0));
-        let open =
-            EntryMeta { kind: RecordKind::SessionOpen, session_key: Some(SessionKey(7)), ..entry(2, 1, 1) };
+        let open = with(session(7), entry(2, 1, 1));
         if lost {
             r.damaged(DamagedRange { first: Index(2), last: Index(2), generation: Generation(1) })
         } else {

@@ -50,6 +50,8 @@ pub struct Peer {
     pub matched: Index,
     /// When it last confirmed something new, or sending to it began.
     pub moved: Monotonic,
+    /// Whether the peer answers, but has long taken no entries. Its disk may be full.
+    pub stuck: bool,
     /// Whether the peer needs a snapshot to catch up: this log no longer has the entries that it needs, and cannot give
     /// it a base.
     pub needs_snapshot: bool,
@@ -88,6 +90,7 @@ impl Replica {
             node: peer.node,
             matched: progress.matched(),
             moved: progress.moved(),
+            stuck: progress.is_stuck(),
             needs_snapshot: progress.is_short() && !self.gives_base(),
             lost: progress.lost.is_some(),
         })

@@ -4,8 +4,8 @@
 //! each entry follows the one before it. The base replaces the removed entries. It has two parts:
 //!
 //! - the position of the last removed entry, and the members as of that entry. The log begins after it.
-//! - the snapshot metadata of a *later* committed entry ([`SnapshotMeta`]): the sessions, replicated time and the
-//!   generations. The indexes of old requests are forgotten as a log grows, so the sessions as of the older entry
+//! - the snapshot metadata of a *later* committed entry ([`SnapshotMeta`]): the sessions, the partition's state, the
+//!   next offset, replicated time and the generations. The indexes of old requests are forgotten as a log grows, so the sessions as of the older entry
 //!   cannot be reconstructed. The replica accepts the entries in between without counting their requests again
 //!   ([`super::sessions::Sessions::adopt`]).
 //!
@@ -21,8 +21,8 @@ use std::sync::Arc;
 use tidelog_types::{Generation, Index, Position};
 
 /// The version written now.
-const VERSION: u64 = 1;
-/// The approximate size of a base without its sessions: two configurations and some generations.
+const VERSION: u64 = 2;
+/// The approximate size of a base without its sessions and its state: two configurations and some generations.
 const OTHER_BYTES: usize = 24 << 10;
 
 /// The state of a log up to the entry after which it begins.
@@ -71,7 +71,7 @@ impl Base {
     /// enough.
     pub(crate) fn fit(&mut self, bytes: usize) -> bool {
         let mut kept = RETRIES_KEPT;
-        while self.told.sessions.bytes() + OTHER_BYTES > bytes && kept > 0 {
+        while self.told.sessions.bytes() + self.told.state.bytes() + OTHER_BYTES > bytes && kept > 0 {
             kept /= 4;
             self.told.sessions.keep_newest(kept);
         }
@@ -102,9 +102,7 @@ impl Base {
         if version != VERSION {
             return Err(DecodeError::Version(version));
         }
-        let mut position =
-            || Ok::<_, DecodeError>(Position::new(Index(input.number()?), Generation(input.number()?)));
-        let (start, configured) = (position()?, position()?);
+        let (start, configured) = (input.position()?, input.position()?);
         let log_start = Index(input.number()?);
         let configuration = (configured, Arc::new(Configuration::decode(&mut input)?));
         let base = Base { start, log_start, configuration, told: SnapshotMeta::decode(input.rest())? };

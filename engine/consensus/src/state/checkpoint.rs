@@ -10,7 +10,7 @@ use crate::state::log::Log;
 use crate::state::restored::Restored;
 use tidelog_types::{Generation, Index, NodeId, Position};
 
-const VERSION: u64 = 3;
+const VERSION: u64 = 4;
 
 /// An error in loading a replica's saved state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -91,11 +91,10 @@ impl Restored {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::{log_start, session, with};
     use crate::state::damage::DamagedRange;
     use proptest::prelude::*;
-    use tidelog_types::{
-        EntryMeta, Fence, RecordKind, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
-    };
+    use tidelog_types::{EntryMeta, Fence, ReplicatedMs, ResourceId, Sequence, SessionId, SessionRef};
 
     fn save(restored: &Restored) -> Vec<u8> {
         let mut out = Vec::new();
@@ -132,12 +131,11 @@ mod tests {
                 let generation = restored.log.generation_at(lost).unwrap();
                 let prev_generation = restored.log.generation_at(lost.prev()).unwrap();
                 let position = Position::new(lost, generation);
-                restored.moved(&EntryMeta { position, prev_generation, fence: None, ..entry }, &[]);
+                let offset = tidelog_types::Offset(lost.0 - 1);
+                restored.moved(&EntryMeta { position, prev_generation, offset, fence: None, ..entry }, &[]);
             }
             7 if restored.generation > Generation::ZERO => {
-                entry.kind = RecordKind::LogStart;
-                entry.log_start = Some(entry.position.index.prev().max(Index(1)));
-                restored.entry(&entry);
+                restored.entry(&with(log_start(last.index.0.max(1)), entry));
             }
             2 => {
                 let keep = Index(number).min(last.index).max(restored.log.high_water());
@@ -147,9 +145,7 @@ mod tests {
             }
             _ if restored.generation == Generation::ZERO => {}
             3 => {
-                entry.kind = RecordKind::SessionOpen;
-                entry.session_key = Some(SessionKey(u128::from(entry.position.index.0) << 70));
-                restored.entry(&entry);
+                restored.entry(&with(session(u128::from(entry.position.index.0) << 70), entry));
                 sessions.push(entry.position.index.0);
             }
             _ => {
@@ -157,7 +153,7 @@ mod tests {
                     let session = SessionId(*id);
                     let next = (1..).find(|n| {
                         let request = SessionRef { session, sequence: Sequence(*n) };
-                        restored.log.sessions().standing(request, ReplicatedMs(0), 0)
+                        restored.log.sessions().standing(request, ReplicatedMs(0))
                             == crate::state::sessions::Standing::Next
                     });
                     entry.session = next.map(|n| SessionRef { session, sequence: Sequence(n) });

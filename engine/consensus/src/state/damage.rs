@@ -131,6 +131,11 @@ impl Damage {
         self.suspect.first_from(from).map(|(first, _)| first)
     }
 
+    /// Returns the first suspect index at or after `from`, if every entry from there to `last` is suspect.
+    pub(crate) fn suspect_tail(&self, from: Index, last: Index) -> Option<Index> {
+        self.suspect.first_from(from).filter(|(_, end)| *end == last).map(|(first, _)| first)
+    }
+
     /// How many entries are damaged.
     pub(crate) fn count(&self) -> u64 {
         self.all.count()

@@ -13,24 +13,29 @@ use crate::state::base::Base;
 use crate::state::checkpoint::LoadError;
 use crate::state::configurations::Configurations;
 use crate::state::damage::Damage;
+use crate::state::ends::Ends;
 use crate::state::generations::{Generations, Run};
+use crate::state::history::History;
 use crate::state::index_set::IndexSet;
 use crate::state::log_size::LogSize;
 use crate::state::log_start::LogStarts;
+use crate::state::partition::PartitionState;
 use crate::state::sessions::{Fault, Sessions};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::memory::{Prefetch, Rare};
 use tidelog_types::{
-    EntryMeta, Generation, Index, Monotonic, Position, RecordKind, ReplicatedMs, ResourceId, SessionRef,
-    Ticket,
+    EntryMeta, Generation, Index, Monotonic, Offset, Position, RecordKind, ReplicatedMs, ResourceId,
+    SessionRef, Ticket,
 };
 
 /// The log of one replica, without the entries' bytes.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     generations: Generations,
+    ends: Ends,
+    history: History,
     sessions: Sessions,
     configurations: Configurations,
     damage: Rare<Damage>,
@@ -52,7 +57,7 @@ impl Log {
     }
 
     /// The entry before the first one kept.
-    pub(crate) fn base(&self) -> Position {
+    pub fn base(&self) -> Position {
         self.generations.base()
     }
 
@@ -82,6 +87,54 @@ impl Log {
             Some(generation) => generation != entry.generation,
             None => entry.index > self.base().index,
         }
+    }
+
+    /// The partition's state after the last entry, which may still be truncated.
+    #[inline]
+    pub fn newest_state(&self) -> &PartitionState {
+        self.history.newest()
+    }
+
+    pub(crate) fn committed_state(&self) -> &PartitionState {
+        self.history.committed()
+    }
+
+    /// Returns the offset of the next record. It is unknown after an unknown entry, and directly after a base.
+    #[inline]
+    pub fn next_offset(&self) -> Option<Offset> {
+        self.ends.after(self.last().index)
+    }
+
+    /// Returns the offset after the entry `index`, if it is remembered. From the high-water mark on it is, unless the
+    /// entry is unknown or is a base.
+    pub fn end_after(&self, index: Index) -> Option<Offset> {
+        let (first, offset) = self.boundary_up_to(Index(index.0.checked_add(1)?));
+        (first == index.next()).then_some(offset)
+    }
+
+    /// Like `end_after`, with a lower bound if the offset is not remembered.
+    #[inline]
+    pub fn end_at_least(&self, index: Index) -> Offset {
+        self.ends.after(index).unwrap_or_else(|| self.boundary_up_to(Index(index.0.saturating_add(1))).1)
+    }
+
+    /// Returns the highest index up to `first` whose first offset is remembered, and that offset.
+    pub(crate) fn boundary_up_to(&self, first: Index) -> (Index, Offset) {
+        let (before, end) = self.ends.known_up_to(first.prev());
+        self.size.sampled_up_to(first).unwrap_or_default().max((before.next(), end))
+    }
+
+    /// Returns an entry at or before the one that holds `offset`: no earlier entry has a record from there on. For the
+    /// log's end, it is the index after the last entry.
+    pub fn index_at_or_before(&self, offset: Offset) -> Index {
+        self.ends.last_below(offset).next().max(self.size.sampled_below(offset).unwrap_or_default())
+    }
+
+    /// Bytes of the log from the record at `offset` to its end, or a little more.
+    pub fn bytes_from_offset(&self, offset: Offset) -> u64 {
+        self.bytes_from(
+            self.index_at_or_before(offset).max(self.starts.committed()).max(self.base().index.next()),
+        )
     }
 
     /// The newest timestamp that this log has had.
@@ -138,13 +191,16 @@ impl Log {
         now.0.checked_sub(age).map_or(Index::ZERO, |time| self.size.first_after(ReplicatedMs(time)))
     }
 
-    pub(crate) fn is_damaged(&self) -> bool {
+    /// Whether any entry is damaged.
+    #[inline]
+    pub fn is_damaged(&self) -> bool {
         !self.damage.is_empty()
     }
 
     /// The number of damaged entries.
+    #[inline]
     pub fn damaged_entries(&self) -> u64 {
-        self.damage.count()
+        if self.is_damaged() { self.damage.count() } else { 0 }
     }
 
     /// Returns the first damaged entry at or after `from`.
@@ -177,9 +233,10 @@ impl Log {
     /// Returns the last entry that a recovery from a lost quorum would keep, or `None` if it would have to drop entries
     /// that are known to be committed.
     pub fn recoverable_end(&self) -> Option<Position> {
-        let Some(first) = self.first_unusable() else { return Some(self.last()) };
-        let generation = self.generation_at(first.prev()).filter(|_| first > self.high_water)?;
-        Some(Position::new(first.prev(), generation))
+        let end = self.first_unusable().map_or(self.last().index, Index::prev);
+        // After a base, the state includes committed entries that the log may not have yet.
+        let is_whole = end >= self.high_water.max(self.sessions.told_to()) && self.ends.after(end).is_some();
+        Some(Position::new(end, self.generation_at(end).filter(|_| is_whole)?))
     }
 
     /// Returns the first index at which an append, including its `prev`, differs from the committed entries.
@@ -216,6 +273,8 @@ impl Log {
             configuration: self.configurations.at(covered, initial)?,
             runs: self.generations.runs_to(covered),
             sessions: self.sessions.as_of(covered)?,
+            end: self.end_after(covered)?,
+            state: self.history.as_of(covered)?,
         })
     }
 
@@ -248,8 +307,12 @@ impl Log {
 impl Log {
     /// Creates a log that begins after a snapshot. Everything up to there is committed.
     pub(crate) fn after_snapshot(meta: SnapshotMeta) -> Log {
-        let SnapshotMeta { position, timestamp, log_start, configuration, runs, sessions } = meta;
+        let SnapshotMeta { position, timestamp, log_start, configuration, runs, sessions, end, state } = meta;
+        let mut ends = Ends::default();
+        ends.note(position.index, end);
         Log {
+            ends,
+            history: History::at(&state, position.index),
             sessions,
             configurations: Configurations::from(configuration),
             starts: LogStarts::at(log_start),
@@ -272,7 +335,15 @@ impl Log {
         let Base { start, log_start, configuration, told } = base;
         let runs = told.runs.iter().take_while(|run| run.first <= start.index).copied().collect();
         let sessions = Sessions::adopt(&told.sessions, told.position.index);
+        let mut ends = self.committed_end();
+        if told.position == *start {
+            ends.note(start.index, told.end);
+        } else {
+            ends.expect(told.position, told.end);
+        }
         *self = Log {
+            ends,
+            history: History::at(&told.state, told.position.index),
             size: LogSize::begin(start.index, sessions.time_at(start.index).unwrap_or_default()),
             sessions,
             configurations: Configurations::from(configuration.clone()),
@@ -283,9 +354,19 @@ impl Log {
         };
     }
 
+    /// Returns the ends that outlive a restart: only the committed one, so that the end for readers never falls.
+    fn committed_end(&self) -> Ends {
+        let (first, offset) = self.boundary_up_to(self.high_water.next());
+        let mut ends = Ends::default();
+        ends.note(first.prev(), offset);
+        ends
+    }
+
     /// Like `restart`, for a base of which only the position is known.
     pub(crate) fn restart_unknown(&mut self, start: Position) {
         *self = Log {
+            ends: self.committed_end(),
+            history: History::at(self.committed_state(), Index::ZERO),
             size: LogSize::begin(start.index, ReplicatedMs::default()),
             timestamp: self.timestamp,
             snapshot: self.snapshot,
@@ -303,8 +384,9 @@ impl Log {
     /// Appends the next entry. The content of a configuration entry follows with [`Self::configure`].
     ///
     /// # Errors
-    /// If the entry does not fit its session. It is not appended then.
+    /// If the entry does not fit its session, or does not begin at the log's end. It is not appended then.
     pub(crate) fn append(&mut self, entry: &EntryMeta) -> Result<(), Fault> {
+        self.ends.check_next(entry).map_err(|expected| Fault::Offset { expected, found: entry.offset })?;
         self.sessions.apply(entry, self.high_water)?;
         self.push(entry);
         Ok(())
@@ -318,6 +400,10 @@ impl Log {
         change_at: impl Fn(Index) -> Option<&'a Reconfiguration>,
         initial: &Configuration,
     ) -> bool {
+        let begins = entries.first().is_none_or(|first| self.ends.check_next(first).is_ok());
+        if !begins || !entries.is_sorted_by(|entry, next| entry.offsets().end == next.offset) {
+            return false;
+        }
         for entry in entries {
             if self.sessions.apply(entry, self.high_water).is_err()
                 || !self.take_change(entry, change_at(entry.position.index), initial)
@@ -354,6 +440,8 @@ impl Log {
     #[inline]
     pub(super) fn push(&mut self, entry: &EntryMeta) {
         self.generations.push(entry.position);
+        self.ends.insert(entry, self.high_water);
+        self.history.insert(entry);
         self.starts.push(entry);
         self.size.push(entry);
         self.timestamp = self.timestamp.max(entry.timestamp);
@@ -367,18 +455,15 @@ impl Log {
     /// Appends the entries from `first` to `last`, all of one generation, whose effects are unknown.
     pub(crate) fn append_unknown(&mut self, first: Position, last: Index) {
         self.generations.push_run(first, last);
+        self.ends.skip(first, last);
         self.sessions.append_unknown(first.index, last);
     }
 
-    /// Raises the high-water mark to at least `mark`. The log starts up to there take effect.
+    /// Raises the high-water mark to at least `mark`. The changes up to there take effect.
     pub(crate) fn commit(&mut self, mark: Index) {
-        self.raise_high_water(mark);
-        self.starts.commit(self.high_water);
-    }
-
-    /// Raises only the high-water mark. The log starts up to there take effect with the next commit.
-    pub(crate) fn raise_high_water(&mut self, mark: Index) {
         self.high_water = self.high_water.max(mark);
+        self.starts.commit(self.high_water);
+        self.history.commit(self.high_water, || self.sessions.first_unknown());
     }
 
     /// Evicts committed tokens of the consistent core while more than `kept` resources have one.
@@ -389,6 +474,8 @@ impl Log {
     /// Removes everything above `keep`.
     pub(crate) fn truncate(&mut self, keep: Index) {
         self.generations.truncate(keep);
+        self.ends.truncate(keep);
+        self.history.truncate(keep);
         self.sessions.truncate(keep);
         self.configurations.truncate(keep);
         self.starts.truncate(keep);
@@ -441,12 +528,17 @@ impl Log {
     /// content of a configuration entry follows with [`Self::patch_configuration`].
     ///
     /// # Errors
-    /// If the copy does not fit its session.
+    /// If the copy does not fit its session, or the offsets around it.
     pub(crate) fn patch(&mut self, entry: &EntryMeta) -> Result<(), Fault> {
+        self.ends
+            .check_repaired(entry)
+            .map_err(|expected| Fault::Offset { expected, found: entry.offset })?;
         self.sessions.patch(entry, self.high_water)?;
         self.timestamp = self.timestamp.max(entry.timestamp);
+        self.ends.insert(entry, self.high_water);
+        self.history.insert(entry);
         self.starts.push(entry);
-        self.starts.commit(self.high_water);
+        self.commit(self.high_water);
         Ok(())
     }
 
@@ -481,13 +573,27 @@ impl Log {
     /// if the snapshot is of another log.
     pub(crate) fn recall_snapshot(&mut self, meta: &SnapshotMeta) -> bool {
         let end = meta.position();
-        if end != self.snapshot || !self.sessions.recall(&meta.sessions, end.index, self.high_water) {
+        if end != self.snapshot || !self.recall(meta, self.high_water) {
             return false;
         }
         self.generations.recall(&meta.runs);
         self.timestamp = self.timestamp.max(meta.timestamp);
         self.starts.raise(meta.log_start);
         self.configurations.recall(&meta.configuration, end.index);
+        true
+    }
+
+    /// Resolves the unknown entries that `meta` covers. Returns false, and changes nothing, if it is of another log.
+    fn recall(&mut self, meta: &SnapshotMeta, high_water: Index) -> bool {
+        let end = meta.position.index;
+        let helps = self.sessions.first_unknown().is_some_and(|first| first <= end);
+        if !self.sessions.recall(&meta.sessions, end, high_water) {
+            return false;
+        }
+        if helps {
+            self.ends.note(end, meta.end);
+            self.history.recall(&meta.state, end, self.high_water);
+        }
         true
     }
 
@@ -501,7 +607,9 @@ impl Log {
             if !self.contains(end) {
                 // The log ends before that entry, or will be truncated before it gets it.
                 self.sessions = Sessions::adopt(&told.sessions, end.index);
-            } else if !self.sessions.recall(&told.sessions, end.index, high_water) {
+                self.history = History::at(&told.state, end.index);
+                self.ends.expect(end, told.end);
+            } else if !self.recall(told, high_water) {
                 return false;
             } else {
                 self.configurations.recall(&base.configuration, start);
@@ -516,9 +624,9 @@ impl Log {
         true
     }
 
-    /// Ends the replay of a WAL: the committed log starts take effect, and repaired damage leaves no trace.
+    /// Ends the replay of a WAL: the committed changes take effect, and repaired damage leaves no trace.
     pub(crate) fn finish_replay(&mut self) {
-        self.starts.commit(self.high_water);
+        self.commit(self.high_water);
         self.damage.shrink_if(Damage::is_empty);
     }
 
@@ -546,6 +654,8 @@ impl Log {
         self.damage.encode(out);
         self.sessions.unknown().encode(out);
         self.sessions.encode(out);
+        self.ends.encode(self.high_water, out);
+        self.history.encode(self.high_water, self.sessions.first_unknown(), out);
     }
 
     /// Reads the bytes of `encode`.
@@ -564,9 +674,12 @@ impl Log {
         let damage = Damage::decode(input, last)?.into();
         let unknown = IndexSet::decode(input, last)?;
         let sessions = Sessions::decode(input, last, unknown)?;
+        let (ends, history) = (Ends::decode(input, last)?, History::decode(input, last)?);
         let configurations = Configurations::default();
         Ok(Log {
             generations,
+            ends,
+            history,
             sessions,
             configurations,
             damage,
@@ -593,6 +706,7 @@ impl Log {
     #[inline]
     pub(crate) fn prefetch<P: Prefetch>(&self) {
         self.generations.prefetch::<P>();
+        self.ends.prefetch::<P>();
         self.size.prefetch::<P>();
         self.sessions.prefetch::<P>();
     }
@@ -600,6 +714,8 @@ impl Log {
     /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
         self.generations.shrink();
+        self.ends.shrink(self.high_water);
+        self.history.settle(0, self.sessions.first_unknown());
         self.size.shrink();
         self.sessions.shrink();
     }
@@ -608,7 +724,8 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::{NodeId, Sequence, SessionId, SessionKey};
+    use crate::fixtures::{log_start, session, with};
+    use tidelog_types::{NodeId, Sequence, SessionId};
 
     fn position(index: u64) -> Position {
         Position::new(Index(index), Generation(1))
@@ -629,8 +746,7 @@ mod tests {
     /// Returns a log whose only entry opens a session.
     fn opened() -> Log {
         let mut log = Log::default();
-        let session_key = Some(SessionKey(7));
-        log.append(&EntryMeta { kind: RecordKind::SessionOpen, session_key, ..entry(1) }).unwrap();
+        log.append(&with(session(7), entry(1))).unwrap();
         log
     }
 
@@ -638,13 +754,14 @@ mod tests {
     fn a_truncation_undoes_all_effects_of_its_entries_but_the_time() {
         let mut log = opened();
         log.append(&EntryMeta { session: Some(request(1)), ..entry(2) }).unwrap();
-        log.append(&EntryMeta { kind: RecordKind::LogStart, log_start: Some(Index(2)), ..entry(3) }).unwrap();
+        log.append(&with(log_start(2), entry(3))).unwrap();
         log.append(&EntryMeta { kind: RecordKind::Configuration, ..entry(4) }).unwrap();
         log.configure(position(4), initial());
         log.mark_damaged(Index(2), Index(3));
         log.truncate(Index(1));
         assert_eq!((log.last(), log.configured_at()), (position(1), Position::ZERO));
         assert!(log.is_next(request(1)) && !log.is_damaged() && !log.starts().is_pending());
+        assert_eq!((log.next_offset(), log.newest_state().start()), (Some(Offset(1)), Offset::ZERO));
         assert_eq!(log.newest_timestamp(), ReplicatedMs(40));
     }
 
@@ -654,7 +771,9 @@ mod tests {
         let first = EntryMeta { session: Some(request(1)), ..entry(2) };
         let after_a_gap = EntryMeta { session: Some(request(3)), ..entry(3) };
         let without_content = EntryMeta { kind: RecordKind::Configuration, ..entry(3) };
-        for second in [after_a_gap, without_content] {
+        let at_another_offset = EntryMeta { offset: Offset(3), ..entry(3) };
+        assert!(!log.append_all(&[EntryMeta { offset: Offset(0), ..first }], |_| None, &initial()));
+        for second in [after_a_gap, without_content, at_another_offset] {
             assert!(!log.append_all(&[first, second], |_| None, &initial()));
             assert!(log.last() == position(1) && log.is_next(request(1)));
         }

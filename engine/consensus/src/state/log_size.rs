@@ -1,4 +1,4 @@
-//! The age and the size of a log: samples of (index, time, bytes) along it.
+//! The age and the size of a log: samples of (index, offset, time, bytes) along it.
 //!
 //! Retention by age and size, and the limits on how much a follower may hold back, need the index from which the log
 //! has a given size or age. Exact answers would take memory for each entry. This module keeps at most [`SAMPLES_MAX`]
@@ -10,9 +10,9 @@
 use crate::codec::{DecodeError, Input, put};
 use std::collections::VecDeque;
 use tidelog_types::memory::Prefetch;
-use tidelog_types::{EntryMeta, Index, RecordKind, ReplicatedMs};
+use tidelog_types::{EntryMeta, Index, Offset, RecordKind, ReplicatedMs};
 
-/// The most samples kept; beyond it, every second one is dropped. At 6 KiB, they are most of the memory of a partition
+/// The most samples kept; beyond it, every second one is dropped. At 8 KiB, they are most of the memory of a partition
 /// that was once busy.
 const SAMPLES_MAX: usize = 256;
 /// The number of entries of a short log that get one sample each.
@@ -26,6 +26,8 @@ const MS_MIN: u64 = 100;
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     index: Index,
+    /// The first offset of the entry.
+    offset: Offset,
     timestamp: ReplicatedMs,
     /// Bytes of all entries before it.
     before: u64,
@@ -61,7 +63,9 @@ impl LogSize {
             put(out, number);
         }
         for sample in saved {
-            [sample.index.0, sample.timestamp.0, sample.before].iter().for_each(|number| put(out, *number));
+            [sample.index.0, sample.timestamp.0, sample.before, sample.offset.0]
+                .iter()
+                .for_each(|number| put(out, *number));
         }
     }
 
@@ -74,9 +78,10 @@ impl LogSize {
             last_of_client: Index(input.number()?),
             samples: VecDeque::new(),
         };
-        for _ in 0..input.count(24)? {
+        for _ in 0..input.count(32)? {
             let (index, timestamp) = (Index(input.number()?), ReplicatedMs(input.number()?));
-            let sample = Sample { index, timestamp, before: input.number()? };
+            let sample =
+                Sample { index, timestamp, before: input.number()?, offset: Offset(input.number()?) };
             let follows =
                 log_size.samples.back().is_none_or(|b| b.index < index && b.before <= sample.before);
             if !follows || sample.before > log_size.end || index > log_size.last {
@@ -91,7 +96,12 @@ impl LogSize {
     /// Accounts for an appended entry.
     pub(crate) fn push(&mut self, entry: &EntryMeta) {
         if self.end >= self.due.0 || entry.timestamp >= self.due.1 {
-            let sample = Sample { index: entry.position.index, timestamp: entry.timestamp, before: self.end };
+            let sample = Sample {
+                index: entry.position.index,
+                offset: entry.offset,
+                timestamp: entry.timestamp,
+                before: self.end,
+            };
             self.samples.push_back(sample);
             if self.samples.len() > SAMPLES_MAX {
                 let mut odd = false;
@@ -105,7 +115,10 @@ impl LogSize {
         self.last = entry.position.index;
         self.newest = self.newest.max(entry.timestamp);
         self.end += u64::from(entry.record_bytes);
-        if matches!(entry.kind, RecordKind::Data | RecordKind::SessionOpen) {
+        if matches!(
+            entry.kind,
+            RecordKind::Data | RecordKind::SessionOpen | RecordKind::TakeOver | RecordKind::Cursor
+        ) {
             self.last_of_client = entry.position.index;
         }
     }
@@ -164,6 +177,19 @@ impl LogSize {
     /// The newest sample at or before an entry. If all samples are later, the oldest one.
     fn sample_at(&self, index: Index) -> Option<&Sample> {
         self.samples.get(self.samples.partition_point(|sample| sample.index <= index).saturating_sub(1))
+    }
+
+    /// Returns the last sampled entry at or before `index`, with its first offset.
+    pub(crate) fn sampled_up_to(&self, index: Index) -> Option<(Index, Offset)> {
+        self.sample_at(index)
+            .filter(|sample| sample.index <= index)
+            .map(|sample| (sample.index, sample.offset))
+    }
+
+    /// Returns the last sampled entry that begins at or below `offset`.
+    pub(crate) fn sampled_below(&self, offset: Offset) -> Option<Index> {
+        let at = self.samples.partition_point(|sample| sample.offset <= offset).checked_sub(1)?;
+        self.samples.get(at).map(|sample| sample.index)
     }
 
     /// Returns the lowest known index from which the log is at most `bytes` long, or the index after the end.
@@ -261,7 +287,7 @@ mod tests {
             let log_size = log_size(entries, 100);
             let mut bytes = Vec::new();
             log_size.encode(&mut bytes);
-            assert!(bytes.len() <= 8 * (5 + 3 * SAVED_MAX));
+            assert!(bytes.len() <= 8 * (5 + 4 * SAVED_MAX));
             let mut again = LogSize::decode(&mut Input::new(&bytes)).unwrap();
             assert_eq!(again.samples.front().map(|s| s.index), log_size.samples.front().map(|s| s.index));
             let distance = entries * 100 / (SAVED_MAX as u64 / 2) + DISTANCE_MIN;

@@ -1,11 +1,12 @@
-//! Log starts: the first index that readers of a partition may see, as set by entries of the log.
+//! Log starts: the first entry that a partition must keep, as set by entries of the log. The first record that readers
+//! see is in this entry or a later one ([`crate::PartitionState::start`]).
 //!
 //! A log start takes effect once its entry is committed. Until then it is pending, because a truncation may remove it.
 
 use crate::codec::{DecodeError, Input, put};
 use std::collections::VecDeque;
 use tidelog_types::memory::Rare;
-use tidelog_types::{EntryMeta, Index};
+use tidelog_types::{Control, EntryMeta, Index};
 
 /// The committed log start, and the pending ones.
 #[derive(Clone, Debug, Default)]
@@ -53,13 +54,18 @@ impl LogStarts {
     }
 
     /// Records the log start of an appended or repaired entry, unless it is already recorded.
+    #[inline]
     pub(crate) fn push(&mut self, entry: &EntryMeta) {
-        if let Some(first) = entry.log_start {
-            let index = entry.position.index;
-            let at = self.pending.partition_point(|(before, _)| *before < index);
-            if self.pending.get(at).is_none_or(|(there, _)| *there != index) {
-                self.pending.insert(at, (index, first));
-            }
+        let index = entry.position.index;
+        let first = match entry.control {
+            Control::LogStart { index: first, .. } => first,
+            // A node with a full disk needs this space before it can learn that the partition is gone.
+            Control::Delete => index,
+            _ => return,
+        };
+        let at = self.pending.partition_point(|(before, _)| *before < index);
+        if self.pending.get(at).is_none_or(|(there, _)| *there != index) {
+            self.pending.insert(at, (index, first));
         }
     }
 

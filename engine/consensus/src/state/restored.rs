@@ -11,7 +11,7 @@ use crate::state::damage::DamagedRange;
 use crate::state::log::Log;
 use crate::state::sessions::Fault;
 use crate::state::snapshot_meta::SnapshotMeta;
-use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
+use tidelog_types::{Control, EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
 /// A record that contradicts the log before it. The replica must not run: its log is not what it wrote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum RestoreFault {
         /// The entry.
         found: Position,
     },
-    /// The entry does not fit its session.
+    /// The entry does not fit its session, or the offsets around it.
     #[error("entry {index}: {fault}")]
     Session {
         /// The entry.
@@ -241,7 +241,9 @@ impl Restored {
             Err(RestoreFault::Entry { last, found })
         } else if found.generation > self.generation {
             Err(RestoreFault::Unpromised { promised: self.generation, found })
-        } else if let Some(first) = entry.log_start.filter(|first| *first > found.index) {
+        } else if let Control::LogStart { index: first, .. } = entry.control
+            && first > found.index
+        {
             Err(RestoreFault::LogStart { index: found.index, first })
         } else if (entry.kind == RecordKind::Configuration) != content.is_some()
             || content.as_ref().is_some_and(|content| !self.log.configurations().fits(content, None))
@@ -312,7 +314,7 @@ impl Restored {
             self.fault = Some(RestoreFault::Unpromised { promised: self.generation, found });
         } else {
             self.log.append_unknown(found, end);
-            self.log.raise_high_water(self.hint.min(end));
+            self.log.commit(self.hint.min(end));
         }
         self.fault.is_none()
     }
@@ -325,7 +327,8 @@ impl Restored {
             return;
         }
         let there = self.log.generation_at(index) == Some(entry.position.generation)
-            && self.log.generation_at(index.prev()) == Some(entry.prev_generation);
+            && self.log.generation_at(index.prev()) == Some(entry.prev_generation)
+            && !matches!(entry.control, Control::LogStart { index: first, .. } if first > index);
         if !there {
             let (last, found) = (self.log.last(), entry.position);
             self.fault = Some(RestoreFault::Entry { last, found });

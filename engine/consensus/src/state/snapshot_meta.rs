@@ -1,7 +1,8 @@
 //! The protocol's part of a snapshot: everything that a replica must know of a prefix of the log to begin after it.
 //!
-//! It holds the last entry covered, the members, replicated time, the generations of older entries and the
-//! sessions, so that a retry of a request below the snapshot still gets its index. `docs/formats/snapshot.md`
+//! It holds the last entry covered, the members, replicated time, the next offset, the partition's state, the
+//! generations of older entries and the sessions, so that a retry of a request below the snapshot still gets its
+//! offsets. `docs/formats/snapshot.md`
 //! has the encoding. Bytes that no correct replica wrote are refused with a [`DecodeError`]. It does not know
 //! files or checksums.
 
@@ -10,11 +11,12 @@ use crate::membership::Configuration;
 use crate::state::configurations::Placed;
 use crate::state::generations::Run;
 use crate::state::index_set::IndexSet;
+use crate::state::partition::PartitionState;
 use crate::state::sessions::Sessions;
 use std::sync::Arc;
-use tidelog_types::{Generation, Index, Position, ReplicatedMs};
+use tidelog_types::{Generation, Index, Offset, Position, ReplicatedMs};
 
-const VERSION: u64 = 3;
+const VERSION: u64 = 4;
 
 /// The state of a log up to and including `position`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,12 +28,24 @@ pub struct SnapshotMeta {
     pub(crate) configuration: Placed,
     pub(crate) runs: Vec<Run>,
     pub(crate) sessions: Sessions,
+    pub(crate) end: Offset,
+    pub(crate) state: PartitionState,
 }
 
 impl SnapshotMeta {
     /// The last entry that it covers.
     pub fn position(&self) -> Position {
         self.position
+    }
+
+    /// The offset after the last record that it covers.
+    pub fn end_offset(&self) -> Offset {
+        self.end
+    }
+
+    /// The partition's state as of that entry.
+    pub fn state(&self) -> &PartitionState {
+        &self.state
     }
 
     /// The members as of that entry.
@@ -70,6 +84,8 @@ impl SnapshotMeta {
             put(&mut out, run.generation.0);
         }
         self.sessions.encode(&mut out);
+        put(&mut out, self.end.0);
+        self.state.encode(&mut out);
         out
     }
 
@@ -96,6 +112,7 @@ impl SnapshotMeta {
         };
         let runs: Vec<Run> = (0..runs).map(|_| run(&mut input)).collect::<Result<_, DecodeError>>()?;
         let sessions = Sessions::decode(&mut input, position.index, IndexSet::default())?;
+        let (end, state) = (Offset(input.number()?), PartitionState::decode(&mut input)?);
         if !input.is_empty() {
             return Err(DecodeError::Length);
         }
@@ -114,10 +131,10 @@ impl SnapshotMeta {
         if !rising || !ends || !begins || empty != runs.is_empty() {
             return Err(DecodeError::Contradiction("generations"));
         }
-        if log_start > position.index {
+        if log_start > position.index || state.start() > end || end.0 > NUMBER_MAX {
             return Err(DecodeError::Contradiction("log start and end"));
         }
-        Ok(SnapshotMeta { position, timestamp, log_start, configuration, runs, sessions })
+        Ok(SnapshotMeta { position, timestamp, log_start, configuration, runs, sessions, end, state })
     }
 }
 
@@ -125,7 +142,7 @@ impl SnapshotMeta {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use tidelog_types::{EntryMeta, NodeId, RecordKind, Sequence, SessionId, SessionKey, SessionRef};
+    use tidelog_types::{Control, EntryMeta, NodeId, Sequence, SessionId, SessionKey, SessionRef};
 
     fn entry(index: u64) -> EntryMeta {
         let (timestamp, payload_crc) = (ReplicatedMs(1000 + index), u32::try_from(index).unwrap());
@@ -134,14 +151,10 @@ mod tests {
 
     fn sample() -> SnapshotMeta {
         let mut sessions = Sessions::default();
-        let session_key = Some(SessionKey(7 << 70));
-        let open = EntryMeta {
-            kind: RecordKind::SessionOpen,
-            fence: None,
-            session_key,
-            session_expiry_ms: 3_600_000,
-            ..entry(2)
-        };
+        let open = crate::fixtures::with(
+            Control::Session { key: SessionKey(7 << 70), expiry_ms: 3_600_000 },
+            entry(2),
+        );
         sessions.apply(&open, Index::ZERO).unwrap();
         for (index, sequence) in [(3, 1), (4, 2), (8, 3)] {
             let session = Some(SessionRef { session: SessionId(2), sequence: Sequence(sequence) });
@@ -155,6 +168,8 @@ mod tests {
             configuration: (Position::ZERO, Arc::new(Configuration::new([1, 2, 5].map(NodeId).to_vec()))),
             runs: vec![run(1, 1), run(6, 4)],
             sessions,
+            end: Offset(9),
+            state: PartitionState::default(),
         }
     }
 
@@ -166,8 +181,8 @@ mod tests {
 
     #[test]
     fn the_encoding_is_pinned() {
-        assert_eq!(sample().encode().len(), 8 * 58);
-        assert_eq!(crc32c(&sample().encode()), 0x49ea9fac);
+        assert_eq!(sample().encode().len(), 8 * 69);
+        assert_eq!(crc32c(&sample().encode()), 0xe9a6827d);
     }
 
     /// CRC32C, bit by bit: enough to pin a few hundred bytes.
@@ -201,13 +216,13 @@ mod tests {
         let mut bytes = sample().encode();
         bytes.push(0);
         assert_eq!(SnapshotMeta::decode(&bytes), Err(DecodeError::Length));
-        bytes[0] = 4;
-        assert_eq!(SnapshotMeta::decode(&bytes), Err(DecodeError::Version(4)));
+        bytes[0] = 3;
+        assert_eq!(SnapshotMeta::decode(&bytes), Err(DecodeError::Version(3)));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_verdict(at in 0usize..400, byte: u8, len in 0usize..440) {
+        fn any_bytes_give_a_verdict(at in 0usize..560, byte: u8, len in 0usize..600) {
             let mut bytes = sample().encode();
             let at = at % bytes.len();
             bytes[at] = byte;

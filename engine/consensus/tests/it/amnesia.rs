@@ -6,8 +6,8 @@ use tidelog_consensus::{
     Restored, Role, Trouble,
 };
 use tidelog_types::{
-    Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position, RecordKind, ReplicatedMs,
-    WallMs,
+    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, PartitionId,
+    Position, RecordKind, ReplicatedMs, WallMs,
 };
 
 const TIMEOUT_MS: u64 = 100;
@@ -46,9 +46,9 @@ fn entries(prev: Position, generation: u64, count: u64) -> Vec<EntryMeta> {
         kind: RecordKind::Data,
         session: None,
         fence: None,
-        session_key: None,
-        session_expiry_ms: 0,
-        log_start: None,
+        offset: Offset(prev.index.0 + n - 1),
+        batch: BatchHead::ONE,
+        control: Control::None,
         timestamp: ReplicatedMs(5),
         record_bytes: 64,
         payload_crc: 0,

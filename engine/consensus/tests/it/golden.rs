@@ -8,23 +8,23 @@ mod worked;
 use core::time::Duration;
 use tidelog_consensus::{Base, Config, Configuration, DamagedRange, Reconfiguration, Replica, Restored};
 use tidelog_types::{
-    Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position, RecordKind, ReplicatedMs,
-    Sequence, SessionId, SessionKey, SessionRef, WallMs,
+    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, PartitionId,
+    Position, RecordKind, ReplicatedMs, Sequence, SessionId, SessionKey, SessionRef, WallMs,
 };
 use worked::{example, number, pinned};
 
 const CHECKPOINT: &str = include_str!("../../../../docs/formats/checkpoint.md");
 
-fn entry(kind: RecordKind, index: u64, (prev, generation): (u64, u64)) -> EntryMeta {
+fn entry(kind: RecordKind, index: u64, offset: u64, (prev, generation): (u64, u64)) -> EntryMeta {
     EntryMeta {
         position: Position::new(Index(index), Generation(generation)),
         prev_generation: Generation(prev),
         kind,
         session: None,
         fence: None,
-        session_key: None,
-        session_expiry_ms: 0,
-        log_start: None,
+        offset: Offset(offset),
+        batch: if kind == RecordKind::Data { BatchHead::framed(5) } else { BatchHead::NONE },
+        control: Control::None,
         timestamp: ReplicatedMs(1000 + index),
         record_bytes: 128,
         payload_crc: 0x1000 + u32::try_from(index).unwrap(),
@@ -36,24 +36,27 @@ fn restored() -> Restored {
     let request = |sequence| Some(SessionRef { session: SessionId(2), sequence: Sequence(sequence) });
     let mut restored = Restored::new();
     restored.hard_state(Generation(1), None);
-    restored.entry(&entry(RecordKind::Noop, 1, (0, 1)));
-    let key = Some(SessionKey(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10));
-    let open = EntryMeta { session_expiry_ms: 3_600_000, ..entry(RecordKind::SessionOpen, 2, (1, 1)) };
-    restored.entry(&EntryMeta { session_key: key, ..open });
-    restored.entry(&EntryMeta { session: request(1), ..entry(RecordKind::Data, 3, (1, 1)) });
+    restored.entry(&entry(RecordKind::Noop, 1, 0, (0, 1)));
+    let control =
+        Control::Session { key: SessionKey(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10), expiry_ms: 3_600_000 };
+    restored.entry(&EntryMeta { control, ..entry(RecordKind::SessionOpen, 2, 0, (1, 1)) });
+    restored.entry(&EntryMeta { session: request(1), ..entry(RecordKind::Data, 3, 0, (1, 1)) });
     restored.hard_state(Generation(3), Some(NodeId(2)));
-    restored.entry(&EntryMeta { session: request(2), ..entry(RecordKind::Data, 4, (1, 3)) });
+    restored.entry(&EntryMeta { session: request(2), ..entry(RecordKind::Data, 4, 5, (1, 3)) });
     restored.high_water(Index(4));
     restored.snapshot_mark(Position::new(Index(3), Generation(1)));
     restored.low_water(Index(2));
-    restored.entry(&EntryMeta { log_start: Some(Index(4)), ..entry(RecordKind::LogStart, 5, (3, 3)) });
+    restored.entry(&EntryMeta {
+        control: Control::LogStart { index: Index(4), offset: Offset(7) },
+        ..entry(RecordKind::LogStart, 5, 10, (3, 3))
+    });
     let lost =
         |first, last| DamagedRange { first: Index(first), last: Index(last), generation: Generation(3) };
     let initial = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
     let at = Position::new(Index(6), Generation(3));
     let configuration = initial.changed(at, initial.voters(), &[NodeId(4)]);
     let change = Reconfiguration { replaces: Position::ZERO, configuration, recovers: false };
-    restored.configuration(NodeId(1), &entry(RecordKind::Configuration, 6, (3, 3)), &change.encode());
+    restored.configuration(NodeId(1), &entry(RecordKind::Configuration, 6, 10, (3, 3)), &change.encode());
     restored.damaged(lost(4, 4));
     restored.suspect(lost(7, 8));
     restored
@@ -96,7 +99,7 @@ fn replica_state() {
         number(&bytes, at - 8, 8)
     };
     let mut take = |count: usize| (0..count).map(|_| next()).collect::<Vec<u64>>();
-    assert_eq!(take(3), [3, 3, 2], "version, generation, vote");
+    assert_eq!(take(3), [4, 3, 2], "version, generation, vote");
     assert_eq!(take(2), [4, 1006], "high-water mark, time");
     assert_eq!(take(4), [3, 1, 1, 8], "snapshot, base, last");
     assert_eq!(take(5), [2, 1, 1, 4, 3], "generations");
@@ -104,7 +107,8 @@ fn replica_state() {
     let log_size = take(5);
     assert_eq!(log_size[..2], [6, 1006], "the log's last entry and newest time");
     assert_eq!(log_size[3], 4, "the client's last entry");
-    for sample in take(3 * log_size[4] as usize).chunks(3) {
+    for sample in take(4 * log_size[4] as usize).chunks(4) {
+        assert_eq!(sample[3], 5 * sample[0].clamp(3, 5) - 15, "the entry's first offset");
         assert!(sample[0] <= 6 && sample[1] == 1000 + sample[0] && sample[2] <= log_size[2], "{sample:?}");
     }
     assert_eq!(take(5), [2, 4, 4, 7, 8], "damaged");
@@ -118,8 +122,20 @@ fn replica_state() {
     assert_eq!(take(7), [3, 2, 1002, 3, 1003, 4, 1004], "when it was used");
     assert_eq!(take(2), [0, 1], "its runs: none forgotten, one");
     assert_eq!(take(3), [1, 3, 2], "sequence 1 at index 3, two of them");
-    assert_eq!(take(3), [2, 1 << 32 | 0x1003, 1 << 32 | 0x1004], "checksums of their payloads");
+    assert_eq!(take(5), [2, 5 << 32 | 0x1003, 0, 5 << 32 | 0x1004, 5], "their counts, checksums and offsets");
     assert_eq!(take(1), [0], "no fences");
+    assert_eq!(
+        take(13),
+        [3, 0, 0, 2, 0, 2, 0, 2, 5, 4, 10, 2, 0],
+        "spans: entries 3 and 4 have five records each"
+    );
+    assert_eq!(take(1), [0], "no end from a base");
+    assert_eq!(take(8), [0; 8], "the partition's state is the initial one");
+    assert_eq!(
+        take(13),
+        [1, 5, 0, 1005, 10, 4, 4, 7, 0, 0, 0, 0, 0],
+        "one change: entry 5 starts the log at 7"
+    );
     assert_eq!(take(3), [0, 0, 0], "the partition was formed with the replica, and has it");
     assert_eq!(take(4), [0, 1, 6, 3], "none forgotten; one configuration, of entry 6 of generation 3");
     assert_eq!(take(4), [3, 1, 2, 3], "its voters");
@@ -162,10 +178,13 @@ fn the_payload_of_a_base() {
     const RECORD: &str = include_str!("../../../../docs/formats/record.md");
     let mut restored = Restored::new();
     restored.hard_state(Generation(3), None);
-    restored.entry(&entry(RecordKind::Noop, 1, (0, 1)));
-    restored.entry(&entry(RecordKind::Data, 2, (1, 1)));
-    restored.entry(&entry(RecordKind::Noop, 3, (1, 3)));
-    restored.entry(&EntryMeta { log_start: Some(Index(3)), ..entry(RecordKind::LogStart, 4, (3, 3)) });
+    restored.entry(&entry(RecordKind::Noop, 1, 0, (0, 1)));
+    restored.entry(&entry(RecordKind::Data, 2, 0, (1, 1)));
+    restored.entry(&entry(RecordKind::Noop, 3, 5, (1, 3)));
+    restored.entry(&EntryMeta {
+        control: Control::LogStart { index: Index(3), offset: Offset(5) },
+        ..entry(RecordKind::LogStart, 4, 5, (3, 3))
+    });
     restored.high_water(Index(4));
     let base =
         Replica::new(config(), restored, Clock::default()).base(Index::ZERO, 1 << 20).expect("it is short");
@@ -173,10 +192,11 @@ fn the_payload_of_a_base() {
 
     let bytes = example(RECORD, 3);
     let numbers: Vec<u64> = (0..bytes.len() / 8).map(|at| number(&bytes, 8 * at, 8)).collect();
-    assert_eq!(numbers[..3], [1, 2, 1], "version, the entry behind which the log begins");
+    assert_eq!(numbers[..3], [2, 2, 1], "version, the entry behind which the log begins");
     assert_eq!(numbers[3..6], [0, 0, 3], "the members are those of formation; the log start");
     assert_eq!(numbers[6..14], [3, 1, 2, 3, 0, 0, 0, 0], "the members");
-    assert_eq!(numbers[14..17], [3, 4, 3], "as in a snapshot of entry 4: version, index, generation");
+    assert_eq!(numbers[14..17], [4, 4, 3], "as in a snapshot of entry 4: version, index, generation");
+    assert_eq!(numbers[numbers.len() - 8..], [5, 5, 0, 0, 0, 0, 0, 0], "the end, the start, no other state");
     assert_eq!(Base::decode(&bytes), Ok(base));
     for len in 0..bytes.len() {
         assert!(Base::decode(&bytes[..len]).is_err(), "{len}");

@@ -11,9 +11,10 @@ use tidelog_consensus::{
     Append, Asserting, Base, Change, Config, Configuration, Disk, Effects, Entries, Free, Health, Member,
     Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, Restored, Role,
 };
+use tidelog_types::record::Extension;
 use tidelog_types::{
-    Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position, RecordKind, ReplicatedMs,
-    Sequence, SessionId, SessionKey, SessionRef, Ticket, WallMs,
+    BatchHead, Clock, Control, EntryMeta, Generation, Index, Monotonic, NodeId, Offset, PartitionId,
+    Position, RecordKind, ReplicatedMs, Sequence, SessionId, SessionRef, Ticket, WallMs,
 };
 
 fn number() -> impl Strategy<Value = u64> {
@@ -26,31 +27,39 @@ fn position() -> impl Strategy<Value = Position> {
 
 /// The rest of an entry: its kind, and the fields that only some kinds have. They need not fit the kind.
 fn content() -> impl Strategy<Value = EntryMeta> {
-    let kind = prop_oneof![
-        8 => Just(RecordKind::Data),
-        2 => Just(RecordKind::Noop),
-        2 => Just(RecordKind::SessionOpen),
-        2 => Just(RecordKind::LogStart),
-        2 => Just(RecordKind::Configuration),
-        1 => Just(RecordKind::Truncate)
-    ];
+    use RecordKind::{Cursor, Delete, Seal, Settings, TakeOver};
+    let kind = || {
+        prop_oneof![
+            8 => Just(RecordKind::Data),
+            2 => Just(RecordKind::Noop),
+            2 => Just(RecordKind::SessionOpen),
+            2 => Just(RecordKind::LogStart),
+            2 => Just(RecordKind::Configuration),
+            2 => proptest::sample::select(&[Cursor, Delete, Seal, Settings, TakeOver][..]),
+            1 => Just(RecordKind::Truncate)
+        ]
+    };
     let session = proptest::option::of((number(), number()));
-    let key = proptest::option::of(0u128..3);
-    let log_start = proptest::option::weighted(0.2, number());
+    let control = (proptest::option::weighted(0.1, kind()), [number(), number(), number()]);
     let bytes = prop_oneof![4 => 64u32..256, 1 => any::<u32>()];
-    (kind, session, key, number(), log_start, (number(), bytes, any::<u32>())).prop_map(
-        |(kind, session, key, expiry, log_start, (timestamp, record_bytes, payload_crc))| EntryMeta {
-            position: Position::ZERO,
-            prev_generation: Generation(0),
-            kind,
-            session: session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) }),
-            fence: None,
-            session_key: key.map(SessionKey),
-            session_expiry_ms: expiry,
-            log_start: log_start.map(Index),
-            timestamp: ReplicatedMs(timestamp),
-            record_bytes,
-            payload_crc,
+    let count = prop_oneof![20 => 0u32..3, 1 => any::<u32>()];
+    (kind(), session, control, (number(), count), (number(), bytes, any::<u32>())).prop_map(
+        |(kind, session, (other, [a, b, c]), (offset, count), (timestamp, record_bytes, payload_crc))| {
+            let of = other.unwrap_or(kind);
+            let extension = Extension([a, b, if of == Cursor { b'a'.into() } else { c }, 0, 0, 0, 0]);
+            EntryMeta {
+                position: Position::ZERO,
+                prev_generation: Generation(0),
+                kind,
+                session: session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) }),
+                fence: None,
+                offset: Offset(offset),
+                batch: BatchHead::framed(count),
+                control: Control::decode(of, &extension).unwrap_or_default(),
+                timestamp: ReplicatedMs(timestamp),
+                record_bytes,
+                payload_crc,
+            }
         },
     )
 }
@@ -70,20 +79,31 @@ fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
         |(at, prev_generation, generation, contents, round, mark)| {
             let prev_generation = if at == 0 { 0 } else { prev_generation.max(1).min(generation) };
             let count = contents.len() as u64;
+            // The first offset is a guess, unless the log is empty before it.
+            let mut end = contents.first().map_or(Offset::ZERO, |first| Offset(first.offset.0.min(at)));
             let entries: Vec<EntryMeta> = (1..)
                 .zip(contents)
-                .map(|(i, content)| EntryMeta {
-                    position: Position::new(Index(at + i), Generation(generation)),
-                    prev_generation: Generation(if i == 1 { prev_generation } else { generation }),
+                .map(|(i, content)| {
                     // Each kind has its own fields and no others.
-                    kind: if content.kind == RecordKind::Truncate { RecordKind::Data } else { content.kind },
-                    session: content.session.filter(|_| content.kind == RecordKind::Data),
-                    session_key: (content.kind == RecordKind::SessionOpen)
-                        .then(|| content.session_key.unwrap_or_default()),
-                    log_start: (content.kind == RecordKind::LogStart)
-                        .then(|| content.log_start.unwrap_or(Index(at + i))),
-                    timestamp: ReplicatedMs(5),
-                    ..content
+                    let is_data = matches!(content.kind, RecordKind::Data | RecordKind::Truncate);
+                    let (offset, control) = (end, if is_data { Control::None } else { content.control });
+                    end = end.plus(is_data.into());
+                    EntryMeta {
+                        position: Position::new(Index(at + i), Generation(generation)),
+                        prev_generation: Generation(if i == 1 { prev_generation } else { generation }),
+                        kind: if is_data { RecordKind::Data } else { control.kind().unwrap_or(content.kind) },
+                        session: content.session.filter(|_| content.kind == RecordKind::Data),
+                        offset,
+                        batch: if is_data { BatchHead::ONE } else { BatchHead::NONE },
+                        control: match control {
+                            Control::LogStart { offset: start, .. } if start.0 < 5 => {
+                                Control::LogStart { index: Index(at + i), offset }
+                            }
+                            control => control,
+                        },
+                        timestamp: ReplicatedMs(5),
+                        ..content
+                    }
                 })
                 .collect();
             let append = Append {
@@ -269,12 +289,11 @@ fn play(events: Vec<Event>) -> Replica {
                 effects.append.retain(|op| op.ticket > issued);
             }
             Event::Propose => {
-                let proposal = Proposal {
-                    kind: RecordKind::Data,
+                let proposal = Proposal::Append {
+                    batch: BatchHead::ONE,
                     session: None,
                     fence: None,
                     expect: None,
-                    session_key: None,
                     record_bytes: 128,
                     payload_crc: 0,
                 };
@@ -382,8 +401,8 @@ fn spoils() -> impl Strategy<Value = Vec<(u64, u64)>> {
 fn spoiled(bytes: &[u8], spoils: &[(u64, u64)]) -> Option<Base> {
     let words = bytes.chunks(8).map(|word| u64::from_le_bytes(word.try_into().expect("a word")));
     let replaced = |word| spoils.iter().find(|(from, _)| *from == word).map_or(word, |(_, to)| *to);
-    // The version stays.
-    let words = words.enumerate().map(|(at, word)| if at == 0 { word } else { replaced(word) });
+    // The versions of the base and of its snapshot metadata stay.
+    let words = words.enumerate().map(|(at, word)| if at == 0 || at == 14 { word } else { replaced(word) });
     Base::decode(&words.flat_map(u64::to_le_bytes).collect::<Vec<u8>>()).ok()
 }
 
@@ -434,9 +453,9 @@ fn stamps_do_not_go_back_from_one_append_to_the_next() {
             kind: RecordKind::Data,
             session: None,
             fence: None,
-            session_key: None,
-            session_expiry_ms: 0,
-            log_start: None,
+            offset: Offset(index - 1),
+            batch: BatchHead::ONE,
+            control: Control::None,
             timestamp: ReplicatedMs(timestamp),
             record_bytes: 64,
             payload_crc: 0,

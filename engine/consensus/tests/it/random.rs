@@ -1,6 +1,7 @@
 //! Seeded random runs of one to five replicas. The network loses, duplicates and reorders messages, and delays answers
 //! into a later leadership of the same node. Disks are slow, hang and lose data. Nodes crash, pause and have wrong
-//! clocks. Invariants 1 to 9, 12 and 14 are checked after every event, and agreement and progress at the end.
+//! clocks. Invariants 1 to 9, 12 and 14 are checked after every event, the offsets and the partition's state after
+//! every commit, and agreement and progress at the end.
 
 use crate::run::{Plan, Totals, run};
 
@@ -35,6 +36,7 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
         snapshots,
         raised,
         starts,
+        operations,
         rotted,
         suspects,
         decided,
@@ -57,9 +59,10 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
         reads_elsewhere: _,
     } = totals;
     println!(
-        "{voters} voters, {count} seeds: {commits} commits, {elections} elections, {crashes} crashes, {truncations} truncations, {reads} reads, {retries} session requests, {snapshots} snapshots, {raised} low-water marks, {starts} log starts, {rotted} rotten entries, {suspects} suspect writes, {decided} decided by denials, {hangs} hung disks, {by_transfer} vote requests after a hand-over, {transfers} planned transfers, {aborted} of them aborted, {busy} appends refused meanwhile, {late} late answers, {expired} sessions expired, {reused} sequences used by another, {changes} changes of the members and {unchanged} refused, {left} replicas left and {joined} joined, {joint} leaders in a joint configuration, {begun} logs began behind a base and {recovered} were made whole by one, {installed} snapshots of peers were installed"
+        "{voters} voters, {count} seeds: {commits} commits, {elections} elections, {crashes} crashes, {truncations} truncations, {reads} reads, {retries} session requests, {snapshots} snapshots, {raised} low-water marks, {starts} log starts, {operations} operations of owners, {rotted} rotten entries, {suspects} suspect writes, {decided} decided by denials, {hangs} hung disks, {by_transfer} vote requests after a hand-over, {transfers} planned transfers, {aborted} of them aborted, {busy} appends refused meanwhile, {late} late answers, {expired} sessions expired, {reused} sequences used by another, {changes} changes of the members and {unchanged} refused, {left} replicas left and {joined} joined, {joint} leaders in a joint configuration, {begun} logs began behind a base and {recovered} were made whole by one, {installed} snapshots of peers were installed"
     );
     // A campaign in which nothing happened proves nothing.
+    assert!(operations > count, "{operations}");
     if short {
         // With two replicas none is left behind, because each commit needs both.
         let begins = voters < 3 || begun > count / 10;

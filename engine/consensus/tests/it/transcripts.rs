@@ -7,9 +7,9 @@ use crate::world::disk::{Stored, name};
 use crate::world::{ELECTION, Outcome, World, show};
 use core::time::Duration;
 use std::collections::BTreeMap;
-use tidelog_consensus::{ChangeRefused, Disk, Health, ReadOutcome, Refused, Retention, Role};
+use tidelog_consensus::{ChangeRefused, Disk, Health, Proposal, ReadOutcome, Refused, Role};
 use tidelog_types::{
-    Expect, Fence, Generation, Index, Position, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+    At, Era, Fence, Index, Offset, Position, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 
 struct Script {
@@ -75,11 +75,14 @@ fn refusal(refused: &Refused) -> String {
         Refused::SessionExpired => "session-expired".into(),
         Refused::SequenceGap { expected } => format!("sequence-gap {expected}"),
         Refused::SequenceTooOld => "sequence-too-old".into(),
-        Refused::SequenceReused { index } => format!("sequence-reused {index}"),
+        Refused::SequenceReused { offset } => format!("sequence-reused {offset}"),
         Refused::SessionsFull { .. } => "sessions-full".into(),
-        Refused::Mismatch { end } => format!("mismatch {}@{}", end.index, end.generation),
+        Refused::Mismatch { end } => format!("mismatch {end}"),
+        Refused::Diverged { end } => format!("diverged {end}"),
+        Refused::Sealed { end } => format!("sealed {end}"),
         Refused::TokenTooOld { newest } => format!("token-too-old {newest}"),
         Refused::FencesFull => "fences-full".into(),
+        other => format!("{other:?}"),
     }
 }
 
@@ -185,13 +188,18 @@ impl Script {
             ["low-water", node, first] => {
                 self.world.raise_low_water(number(node)?, Index(number(first)?));
             }
-            ["retain", node, "age", d] => {
-                let retention = Retention { age: Some(duration(d)?), bytes: None };
-                self.world.retain(number(node)?, retention);
+            ["set", node, "age", d] => {
+                self.world.set_retention(number(node)?, number(d.trim_end_matches("ms"))?, 0)
             }
-            ["retain", node, "bytes", n] => {
-                let retention = Retention { age: None, bytes: Some(number(n)?) };
-                self.world.retain(number(node)?, retention);
+            ["set", node, "bytes", n] => self.world.set_retention(number(node)?, 0, number(n)?),
+            ["retain", node] => _ = self.world.retain(number(node)?),
+            ["trim", node, offset] => {
+                let trim =
+                    Proposal::Trim { below: Offset(number(offset)?).into(), hint: Index::ZERO, fence: None };
+                self.world.submit(number(node)?, "trim", "", trim);
+            }
+            ["seal", node] => {
+                _ = self.world.submit(number(node)?, "seal", "", Proposal::Seal { fence: None })
             }
             ["crash", node, "suspect"] => self.world.crash_suspect(number(node)?),
             ["rot", node, index] => {
@@ -252,9 +260,10 @@ impl Script {
                 self.world.propose(number(node)?, payload, Some(session), None);
             }
             ["propose", node, payload, "behind", end] => {
-                let (index, generation) = end.split_once('@').map_or((*end, None), |(i, g)| (i, Some(g)));
-                let generation = generation.map(number).transpose()?.map(Generation);
-                let expect = Expect { index: Index(number(index)?), generation };
+                let (offset, era) =
+                    end.split_once('@').map_or((*end, None), |(offset, era)| (offset, Some(era)));
+                let expect =
+                    At { offset: Offset(number(offset)?), era: era.map(number).transpose()?.map(Era) };
                 self.world.conditions = (None, Some(expect));
                 self.world.propose(number(node)?, payload, None, None);
             }
@@ -398,6 +407,11 @@ impl Script {
             ["applicable", n] => same("applicable", n, &node.replica().marks().applicable().to_string()),
             ["malformed", n] => same("malformed", n, &node.replica().status().malformed_messages.to_string()),
             ["low-water", n] => same("low-water", n, &node.replica().marks().low_water.to_string()),
+            ["offsets", range] => same(
+                "offsets",
+                range,
+                &format!("{}..{}", node.replica().state().start(), node.replica().end_offset()),
+            ),
             ["log-start", n] => same("log-start", n, &node.replica().log_start().to_string()),
             ["snapshot", n] => same("snapshot", n, &node.replica().log().snapshot().index.to_string()),
             ["short", peers @ ..] => {
@@ -554,6 +568,7 @@ transcripts! {
     mistyped_newcomer
     newcomers_do_not_deny
     next_leader_ends_a_joint_configuration
+    offsets_behind_damage
     orphan_gives_way
     pre_vote
     quiet_ends
@@ -564,6 +579,7 @@ transcripts! {
     recovery_is_abandoned
     recovery_keeps_committed_entries
     recovery_keeps_learners
+    recovery_needs_what_a_base_tells
     refusals_before_a_confirmation
     removal_is_cut
     removed_replica_does_not_disrupt
@@ -575,6 +591,7 @@ transcripts! {
     restarted_voter_is_silent
     rolled_back_between_leaderships
     rolled_back_follower
+    seal_is_cut
     second_recovery
     session_below_the_base
     session_expires

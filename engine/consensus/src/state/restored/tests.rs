@@ -1,5 +1,5 @@
 use super::*;
-use crate::fixtures::entry;
+use crate::fixtures::{entry, log_start, with};
 use tidelog_types::{RecordKind, ReplicatedMs, Sequence, SessionId, SessionRef};
 
 fn two_entries() -> Restored {
@@ -39,7 +39,7 @@ fn a_mark_may_come_before_its_entries_but_not_without_them() {
 fn a_log_start_that_was_cut_does_not_count() {
     for truncated in [false, true] {
         let mut r = two_entries();
-        r.entry(&EntryMeta { kind: RecordKind::LogStart, log_start: Some(Index(2)), ..entry(3, 1, 1) });
+        r.entry(&with(log_start(2), entry(3, 1, 1)));
         if truncated {
             r.truncate(Position::new(Index(2), Generation(1)));
             r.hard_state(Generation(2), None);
@@ -152,11 +152,8 @@ fn a_low_water_mark_needs_a_snapshot_or_a_log_start() {
         r.low_water(Index(2));
     };
     assert!(matches!(faulty(&back), RestoreFault::LowWater { .. }));
-    let start = |first: u64| EntryMeta {
-        kind: RecordKind::LogStart,
-        log_start: Some(Index(first)),
-        ..entry(3, 1, 1)
-    };
+    let start =
+        |first: u64| EntryMeta { kind: RecordKind::LogStart, control: log_start(first), ..entry(3, 1, 1) };
     assert!(matches!(faulty(&|r| r.entry(&start(4))), RestoreFault::LogStart { .. }));
     let mut r = two_entries();
     r.entry(&start(2));
@@ -170,7 +167,7 @@ fn a_low_water_mark_needs_a_snapshot_or_a_log_start() {
 #[test]
 fn the_mark_of_a_snapshot_may_follow_a_higher_low_water_mark() {
     let mut r = two_entries();
-    r.entry(&EntryMeta { kind: RecordKind::LogStart, log_start: Some(Index(3)), ..entry(3, 1, 1) });
+    r.entry(&with(log_start(3), entry(3, 1, 1)));
     r.high_water(Index(3));
     r.low_water(Index(3));
     r.snapshot_mark(Position::new(Index(1), Generation(1)));

@@ -1,13 +1,14 @@
 //! The table as bytes, in snapshots and checkpoints; `docs/formats/snapshot.md` has the fields.
 
 use super::fences::Fences;
-use super::session::Session;
+use super::session::{Session, Summary};
 use super::times::Times;
 use super::{RETRIES_KEPT, Run, Sessions};
 use crate::codec::{DecodeError, Input, put};
 use crate::state::index_set::IndexSet;
+use core::num::NonZeroU32;
 use std::collections::VecDeque;
-use tidelog_types::{Index, ReplicatedMs, SessionId, SessionKey};
+use tidelog_types::{Index, Offset, ReplicatedMs, SessionId, SessionKey};
 
 const WRONG: DecodeError = DecodeError::Contradiction("sessions");
 
@@ -37,7 +38,9 @@ impl Sessions {
     /// Length of the bytes that [`Self::encode`] appends.
     pub(crate) fn bytes(&self) -> usize {
         let session = |session: &Session| {
-            10 + 2 * session.used.iter().len() + 3 * session.runs.len() + session.sums.len()
+            let pairs =
+                usize::from(session.take_over.is_some()) + session.used.iter().len() + session.sums.len();
+            9 + 2 * pairs + 3 * session.runs.len()
         };
         8 * (4 + 2 * self.time.iter().len() + self.sessions.values().map(session).sum::<usize>())
             + self.fences.bytes()
@@ -53,9 +56,13 @@ impl Sessions {
         for id in ids {
             let Some(session) = self.sessions.get(&id) else { continue };
             put(out, id.0);
-            put(out, u64::from(session.key.is_some()));
+            put(out, u64::from(session.key.is_some()) + u64::from(session.take_over.is_some()));
             out.extend_from_slice(&session.key.map_or(0, |key| key.0).to_le_bytes());
             put(out, session.expiry_ms);
+            if let Some((token, end)) = session.take_over {
+                put(out, token);
+                put(out, end.0);
+            }
             put_times(out, &session.used);
             put(out, session.forgotten);
             put(out, session.runs.len() as u64);
@@ -64,7 +71,8 @@ impl Sessions {
             }
             put(out, session.sums.len() as u64);
             for sum in &session.sums {
-                put(out, sum.map_or(0, |sum| 1 << 32 | u64::from(sum)));
+                put(out, sum.map_or(0, |sum| u64::from(sum.count.get()) << 32 | u64::from(sum.payload_crc)));
+                put(out, sum.map_or(0, |sum| sum.offset.0));
             }
         }
         put(out, u64::from(!self.fences.is_empty()));
@@ -91,8 +99,11 @@ impl Sessions {
             let id = input.number()?;
             let keyed = input.number()?;
             let key = u128::from(input.number()?) | u128::from(input.number()?) << 64;
-            let mut session = Session { key: (keyed == 1).then_some(SessionKey(key)), ..Session::default() };
+            let mut session = Session { key: (keyed > 0).then_some(SessionKey(key)), ..Session::default() };
             session.expiry_ms = input.number()?;
+            if keyed == 2 {
+                session.take_over = Some((input.number()?, Offset(input.number()?)));
+            }
             session.used = times(input, id, last)?;
             session.forgotten = input.number()?;
             session.runs = table.runs(input, id, session.forgotten, last)?;
@@ -100,7 +111,7 @@ impl Sessions {
             let opened = session.key.is_some() || table.unknown.contains(Index(id));
             // A session that expires has at least one use: its opening.
             let used = session.used.last().is_some() || session.expiry_ms == 0;
-            if id <= before || id > last.0 || keyed > 1 || !opened || !used {
+            if id <= before || id > last.0 || keyed > 2 || !opened || !used {
                 return Err(WRONG);
             }
             before = id;
@@ -139,19 +150,20 @@ impl Sessions {
     }
 }
 
-fn sums(input: &mut Input<'_>, kept: u64) -> Result<VecDeque<Option<u32>>, DecodeError> {
-    let count = input.count(8)?;
+fn sums(input: &mut Input<'_>, kept: u64) -> Result<VecDeque<Option<Summary>>, DecodeError> {
+    let count = input.count(16)?;
     // Uncommitted requests may exceed the number that is kept in the end.
     if count as u64 > kept {
         return Err(WRONG);
     }
     (0..count)
         .map(|_| {
-            let sum = input.number()?;
-            match (sum >> 32, u32::try_from(sum & u64::from(u32::MAX))) {
-                (0, Ok(0)) => Ok(None),
-                (1, Ok(sum)) => Ok(Some(sum)),
-                _ => Err(WRONG),
+            let [sum, offset] = input.numbers()?;
+            let half = |half: u64| u32::try_from(half & u64::from(u32::MAX)).unwrap_or(0);
+            match NonZeroU32::new(half(sum >> 32)) {
+                Some(count) => Ok(Some(Summary { payload_crc: half(sum), count, offset: Offset(offset) })),
+                None if sum == 0 && offset == 0 => Ok(None),
+                None => Err(WRONG),
             }
         })
         .collect()

@@ -1,4 +1,4 @@
-//! The session table: the index of each (session, sequence), and the highest token of each resource ([`fences`]).
+//! The session table: the index and the offsets of each (session, sequence), and the highest token of each resource ([`fences`]).
 //!
 //! The table is a function of the log, including its uncommitted end, and truncations undo it. The leader admits
 //! requests against the end of its own log, so a retry finds its first attempt wherever that is. A session's id is the
@@ -30,11 +30,11 @@ use crate::state::index_set::IndexSet;
 use core::time::Duration;
 use fences::Fences;
 pub use fences::{FENCES_MAX, OWN_FENCES_MAX};
-use session::Session;
+use session::{Session, Summary};
 use std::collections::BTreeMap;
 use tidelog_types::memory::Rare;
 use tidelog_types::{
-    EntryMeta, Fence, FixedMap, Index, RecordKind, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
+    EntryMeta, Fence, FixedMap, Index, Offset, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
     SessionRef,
 };
 use times::Times;
@@ -102,6 +102,14 @@ pub enum Fault {
         /// The token of the entry.
         found: u64,
     },
+    /// The entry does not begin where the one before it ends, or does not end where the next one begins.
+    #[error("the log is at offset {expected}, the entry has {found}")]
+    Offset {
+        /// The offset that would fit.
+        expected: Offset,
+        /// The first offset of the entry.
+        found: Offset,
+    },
     /// A session is open under this key.
     #[error("session {session} has this key already")]
     KeyInUse {
@@ -117,8 +125,6 @@ pub(crate) enum Standing {
     Next,
     /// In the log, at this index.
     At(Index),
-    /// In the log, at this index, with another payload.
-    Reused(Index),
     /// In the log, too long ago to know where.
     TooOld,
     /// An earlier request is missing.
@@ -235,8 +241,8 @@ impl Sessions {
         self.sessions.get(&session).is_some_and(|session| session.is_expired(at) && !session.is_expired(end))
     }
 
-    /// Returns the status of a request with payload checksum `sum`, for an entry with timestamp `at`.
-    pub(crate) fn standing(&self, request: SessionRef, at: ReplicatedMs, sum: u32) -> Standing {
+    /// Returns the status of a request, for an entry with timestamp `at`.
+    pub(crate) fn standing(&self, request: SessionRef, at: ReplicatedMs) -> Standing {
         let session = self.sessions.get(&request.session).filter(|session| !session.is_expired(at));
         let Some(session) = session else { return Standing::Expired };
         let (sequence, next) = (request.sequence.0, session.next());
@@ -247,11 +253,17 @@ impl Sessions {
         if sequence > next || sequence == 0 {
             return Standing::Gap { expected: Sequence(next) };
         }
-        match (session.place(sequence), session.sum(sequence)) {
-            (Some(index), Some(known)) if known != sum => Standing::Reused(index),
-            (Some(index), _) => Standing::At(index),
-            (None, _) => Standing::TooOld,
-        }
+        session.place(sequence).map_or(Standing::TooOld, Standing::At)
+    }
+
+    /// Returns the summary of a request that is in the log, if it is still kept.
+    pub(crate) fn summary(&self, request: SessionRef) -> Option<Summary> {
+        self.sessions.get(&request.session)?.sum(request.sequence.0)
+    }
+
+    /// Returns the token and the log's end at the take-over that opened a session.
+    pub(crate) fn take_over(&self, session: SessionId) -> Option<(u64, Offset)> {
+        self.sessions.get(&session)?.take_over
     }
 
     /// The highest timestamp of the log up to `index`, as far as it is known.
@@ -268,18 +280,18 @@ impl Sessions {
         if index <= self.forgotten {
             return Ok(()); // the adopted table already includes it
         }
-        if let Some(fence) = entry.fence {
+        if let Some(fence) = resource_fence(entry) {
             let (resource, newest) = (fence.resource, self.fences.newest(fence.resource));
             if fence.token < newest {
                 return Err(Fault::Fence { resource, newest, found: fence.token });
             }
         }
-        match (entry.kind, entry.session_key, entry.session) {
-            (RecordKind::SessionOpen, Some(key), _) => self.open(key, entry, high_water)?,
-            (_, _, Some(request)) => self.place(request, entry, high_water)?,
+        match (entry.control.session(), entry.session) {
+            (Some(opening), _) => self.open(opening, entry, high_water)?,
+            (_, Some(request)) => self.place(request, entry, high_water)?,
             _ => {}
         }
-        if let Some(fence) = entry.fence {
+        if let Some(fence) = resource_fence(entry) {
             self.fences.raise(index, fence);
             self.forgotten = self.forgotten.max(self.fences.settle(high_water));
         }
@@ -288,7 +300,13 @@ impl Sessions {
         Ok(())
     }
 
-    fn open(&mut self, key: SessionKey, entry: &EntryMeta, high_water: Index) -> Result<(), Fault> {
+    fn open(
+        &mut self,
+        opening: (SessionKey, u64),
+        entry: &EntryMeta,
+        high_water: Index,
+    ) -> Result<(), Fault> {
+        let key = opening.0;
         if let Some(session) = self.by_key(key, entry.timestamp) {
             return Err(Fault::KeyInUse { session });
         }
@@ -296,9 +314,8 @@ impl Sessions {
             self.sweep(high_water);
         }
         let index = entry.position.index;
-        let mut session =
-            Session { key: Some(key), expiry_ms: entry.session_expiry_ms, ..Session::default() };
-        session.used.note(index, entry.timestamp);
+        let mut session = Session::default();
+        session.open(opening, entry);
         self.keys.insert(key, SessionId(index.0));
         self.sessions.insert(SessionId(index.0), session);
         Ok(())
@@ -327,7 +344,7 @@ impl Sessions {
         }
         let runs_max = self.runs_max();
         let session = self.sessions.entry(id).or_insert(fresh);
-        session.push(sequence.0, index.0, entry.payload_crc);
+        session.push(sequence.0, index.0, Summary::of(entry));
         session.used.note(index, entry.timestamp);
         session.used.settle(high_water);
         let trimmed = session.trim(runs_max, high_water);
@@ -431,19 +448,35 @@ impl Sessions {
     }
 }
 
+/// Returns the fence of an entry, unless it is the writer's. Only take-overs raise that token, and
+/// [`crate::PartitionState`] has it.
+#[inline]
+fn resource_fence(entry: &EntryMeta) -> Option<Fence> {
+    entry.fence.filter(|fence| fence.resource != ResourceId::WRITER)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::codec::Input;
     use proptest::prelude::*;
-    use tidelog_types::ReplicatedMs;
+    use tidelog_types::{Control, RecordKind, ReplicatedMs};
 
     pub(super) fn entry(index: u64, kind: RecordKind) -> EntryMeta {
         EntryMeta { kind, timestamp: ReplicatedMs(0), ..crate::fixtures::entry(index, 1, 1) }
     }
 
     pub(super) fn open(index: u64, key: u128) -> EntryMeta {
-        EntryMeta { session_key: Some(SessionKey(key)), ..entry(index, RecordKind::SessionOpen) }
+        EntryMeta { control: crate::fixtures::session(key), ..entry(index, RecordKind::SessionOpen) }
+    }
+
+    /// Returns the content of `entry` with another idle time-out. Every third opening becomes a take-over.
+    pub(super) fn expiring(entry: &EntryMeta, expiry_ms: u64) -> Control {
+        match (entry.control.session(), entry.position.index.0) {
+            (Some((key, _)), token) if token % 3 == 0 => Control::TakeOver { key, expiry_ms, token },
+            (Some((key, _)), _) => Control::Session { key, expiry_ms },
+            (None, _) => entry.control,
+        }
     }
 
     pub(super) fn data(index: u64, session: u64, sequence: u64) -> EntryMeta {
@@ -455,7 +488,7 @@ mod tests {
     }
 
     fn at(sessions: &Sessions, session: u64, sequence: u64) -> Standing {
-        sessions.standing(request(session, sequence), ReplicatedMs(0), 0)
+        sessions.standing(request(session, sequence), ReplicatedMs(0))
     }
 
     pub(super) fn applied(entries: &[EntryMeta]) -> Sessions {
@@ -528,17 +561,16 @@ mod tests {
         for i in 1..=last {
             sessions.apply(&EntryMeta { payload_crc: 5, ..data(1 + i, 1, i) }, Index(1 + i)).unwrap();
         }
-        let standing = |sequence, sum| sessions.standing(request(1, sequence), ReplicatedMs(0), sum);
-        assert_eq!(standing(99, 5), Standing::TooOld);
-        assert_eq!(standing(101, 5), Standing::At(Index(102)));
-        assert_eq!(standing(101, 6), Standing::Reused(Index(102)));
+        let sum = |table: &Sessions, sequence| {
+            table.summary(request(1, sequence)).map(|it| (it.payload_crc, it.offset.0))
+        };
+        assert_eq!((at(&sessions, 1, 99), sum(&sessions, 99)), (Standing::TooOld, None));
+        assert_eq!((at(&sessions, 1, 101), sum(&sessions, 101)), (Standing::At(Index(102)), Some((5, 101))));
         let mut cut = sessions.clone();
         cut.truncate(Index(last - 50));
         assert_eq!(at(&cut, 1, last - 50), Standing::Next);
-        assert_eq!(
-            cut.standing(request(1, last - 51), ReplicatedMs(0), 6),
-            Standing::Reused(Index(last - 50))
-        );
+        assert_eq!(at(&cut, 1, last - 51), Standing::At(Index(last - 50)));
+        assert_eq!(sum(&cut, last - 51), Some((5, last - 51)));
     }
 
     #[test]
@@ -584,7 +616,7 @@ mod tests {
                         None
                     }
                     _ => {
-                        let ids: Vec<u64> = log.iter().filter(|e| e.session_key.is_some()).map(|e| e.position.index.0).collect();
+                        let ids: Vec<u64> = log.iter().filter(|e| e.control.session().is_some()).map(|e| e.position.index.0).collect();
                         ids.get(number as usize % ids.len().max(1)).map(|id| {
                             let used = log.iter().filter(|e| e.session.is_some_and(|s| s.session.0 == *id)).count() as u64;
                             data(index, *id, used + 1 + u64::from(what == 3))
@@ -592,9 +624,8 @@ mod tests {
                     }
                 };
                 if let Some(next) = next {
-                    let expiry = if next.session_key.is_some() { 10 + number } else { 0 };
                     let next = EntryMeta {
-                        timestamp: ReplicatedMs(now), session_expiry_ms: expiry, payload_crc: index as u32, ..next
+                        timestamp: ReplicatedMs(now), control: expiring(&next, 10 + number), payload_crc: index as u32, ..next
                     };
                     let of = |e: &EntryMeta| next.session.is_some_and(|s| {
                         s.session.0 == e.position.index.0 || e.session.is_some_and(|o| o.session == s.session)
@@ -602,7 +633,7 @@ mod tests {
                     let lives = log.iter().rfind(|e| of(e)).map(|used| {
                         let id = next.session.map_or(0, |s| s.session.0);
                         let opening = log[id as usize - 1];
-                        now < used.timestamp.0 + opening.session_expiry_ms
+                        now < used.timestamp.0 + opening.control.session().unwrap().1
                     });
                     let applied = sessions.apply(&next, Index::ZERO).is_ok();
                     prop_assert!(!applied || lives != Some(false), "{next:?} came too late");
@@ -615,8 +646,8 @@ mod tests {
                     if let Some(request) = e.session {
                         let index = e.position.index;
                         let alive = sessions.sessions[&request.session].used.last().unwrap();
-                        prop_assert_eq!(sessions.standing(request, alive, e.payload_crc), Standing::At(index));
-                        prop_assert_eq!(sessions.standing(request, alive, 77), Standing::Reused(index));
+                        prop_assert_eq!(sessions.standing(request, alive), Standing::At(index));
+                        prop_assert_eq!(sessions.summary(request), Some(Summary::of(e)));
                     }
                 }
                 let mut bytes = Vec::new();

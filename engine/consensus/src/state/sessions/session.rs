@@ -2,8 +2,24 @@
 
 use super::times::Times;
 use super::{RETRIES_KEPT, Run};
+use core::num::NonZeroU32;
 use std::collections::VecDeque;
-use tidelog_types::{Index, ReplicatedMs, SessionKey};
+use tidelog_types::{Control, EntryMeta, Index, Offset, ReplicatedMs, SessionKey};
+
+/// The checksum and the offsets of a request, with which its retries are compared and answered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Summary {
+    pub(crate) payload_crc: u32,
+    pub(crate) count: NonZeroU32,
+    pub(crate) offset: Offset,
+}
+
+impl Summary {
+    pub(super) fn of(entry: &EntryMeta) -> Summary {
+        let count = NonZeroU32::new(entry.batch.count).unwrap_or(NonZeroU32::MIN);
+        Summary { payload_crc: entry.payload_crc, count, offset: entry.offset }
+    }
+}
 
 /// A session of the table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -12,17 +28,28 @@ pub(super) struct Session {
     pub(super) key: Option<SessionKey>,
     /// The idle time-out in milliseconds. It is 0 if the session never expires, or if the time-out is unknown.
     pub(super) expiry_ms: u64,
+    /// The token and the log's end at the take-over that opened the session, if one did.
+    pub(super) take_over: Option<(u64, Offset)>,
     /// The entries that opened and used it.
     pub(super) used: Times,
     /// The highest sequence whose index was forgotten.
     pub(super) forgotten: u64,
     /// Ascending by sequence and index. Sequences after `forgotten` have no gaps, except for unknown entries.
     pub(super) runs: VecDeque<Run>,
-    /// The payload checksums of the newest sequences, where known. The last one belongs to the last sequence.
-    pub(super) sums: VecDeque<Option<u32>>,
+    /// The summaries of the newest sequences, where known. The last one belongs to the last sequence.
+    pub(super) sums: VecDeque<Option<Summary>>,
 }
 
 impl Session {
+    /// Records the entry that opened the session.
+    pub(super) fn open(&mut self, (key, expiry_ms): (SessionKey, u64), entry: &EntryMeta) {
+        (self.key, self.expiry_ms) = (Some(key), expiry_ms);
+        if let Control::TakeOver { token, .. } = entry.control {
+            self.take_over = Some((token, entry.offset));
+        }
+        self.used.note(entry.position.index, entry.timestamp);
+    }
+
     /// The sequence that is admitted next, as far as known.
     pub(super) fn next(&self) -> u64 {
         self.runs.back().map_or(self.forgotten + 1, Run::end)
@@ -53,7 +80,7 @@ impl Session {
         (sequence < run.end()).then(|| Index(run.index + (sequence - run.sequence)))
     }
 
-    /// Returns the offset of a sequence's checksum in `sums`.
+    /// Returns the place of a sequence's summary in `sums`.
     fn sum_at(&self, sequence: u64) -> Option<usize> {
         let behind = self.next().checked_sub(sequence)?;
         self.sums.len().checked_sub(usize::try_from(behind).ok()?)
@@ -64,13 +91,13 @@ impl Session {
         self.next() - self.sums.len() as u64
     }
 
-    /// The checksum of a sequence's payload, if it is known.
-    pub(super) fn sum(&self, sequence: u64) -> Option<u32> {
+    /// The summary of a sequence, if it is known.
+    pub(super) fn sum(&self, sequence: u64) -> Option<Summary> {
         self.sums.get(self.sum_at(sequence)?).copied().flatten()
     }
 
-    /// Sets the checksum of a sequence that is in the log.
-    pub(super) fn set_sum(&mut self, sequence: u64, sum: u32) {
+    /// Sets the summary of a sequence that is in the log.
+    pub(super) fn set_sum(&mut self, sequence: u64, sum: Summary) {
         if let Some(at) = self.sum_at(sequence)
             && let Some(known) = self.sums.get_mut(at)
         {
@@ -78,7 +105,7 @@ impl Session {
         }
     }
 
-    /// Adds `count` sequences with unknown checksums.
+    /// Adds `count` sequences with unknown summaries.
     pub(super) fn skip_sums(&mut self, count: u64) {
         match usize::try_from(count) {
             Ok(count) if count < RETRIES_KEPT => self.sums.extend(core::iter::repeat_n(None, count)),
@@ -87,7 +114,7 @@ impl Session {
     }
 
     /// Appends `sequence` at `index`. It is the next sequence, or a later one if the log has unknown entries.
-    pub(super) fn push(&mut self, sequence: u64, index: u64, sum: u32) {
+    pub(super) fn push(&mut self, sequence: u64, index: u64, sum: Summary) {
         self.skip_sums(sequence - self.next());
         self.sums.push_back(Some(sum));
         match self.runs.back_mut() {

@@ -7,12 +7,12 @@
 //! table of that prefix. When the last entry is resolved, the table equals that of a log without unknown entries, and
 //! is strict again. No request is admitted against a table with unknown entries.
 
-use super::session::Session;
-use super::{Fault, RUNS_MAX, Run, Sessions};
+use super::session::{Session, Summary};
+use super::{Fault, RUNS_MAX, Run, Sessions, resource_fence};
 use crate::state::index_set::IndexSet;
-use tidelog_types::{EntryMeta, Index, RecordKind, Sequence, SessionId, SessionKey, SessionRef};
+use tidelog_types::{EntryMeta, Index, Sequence, SessionId, SessionKey, SessionRef};
 
-/// The most checksums of a session that are merged. It exceeds the number that may be uncommitted.
+/// The most summaries of a session that are merged. It exceeds the number that may be uncommitted.
 const SUMS_MAX: u64 = 1 << 17;
 
 impl Sessions {
@@ -35,6 +35,11 @@ impl Sessions {
         self.unknown.contains(index)
     }
 
+    /// The first unknown entry, even if it is no longer kept.
+    pub(crate) fn first_unknown(&self) -> Option<Index> {
+        self.unknown.first_from(Index(1)).map(|(first, _)| first)
+    }
+
     /// Whether any entry is unknown, even one that is no longer kept.
     pub(crate) fn has_unknown(&self) -> bool {
         !self.unknown.is_empty()
@@ -51,26 +56,24 @@ impl Sessions {
             return Ok(());
         }
         let settled = self.forgotten;
-        if let Some(fence) = entry.fence {
+        if let Some(fence) = resource_fence(entry) {
             self.fences.judge(at, settled, fence)?;
         }
-        let (id, before) = match (entry.kind, entry.session_key, entry.session) {
-            (RecordKind::SessionOpen, Some(key), _) => {
+        let (id, before) = match (entry.control.session(), entry.session) {
+            (Some(opening), _) => {
                 let id = SessionId(at.0);
-                if let Some(session) = self.contradicted_key(key, id, entry) {
+                if let Some(session) = self.contradicted_key(opening, id, entry) {
                     return Err(Fault::KeyInUse { session });
                 }
                 let before = self.sessions.get(&id).cloned();
-                let session = self.sessions.entry(id).or_default();
-                (session.key, session.expiry_ms) = (Some(key), entry.session_expiry_ms);
-                session.used.note(at, timestamp);
+                self.sessions.entry(id).or_default().open(opening, entry);
                 (Some(id), before)
             }
             // Another entry used a session with this id, so this entry must have opened it.
             _ if self.sessions.contains_key(&SessionId(at.0)) => {
                 return Err(Fault::Unknown { session: SessionId(at.0) });
             }
-            (_, _, Some(SessionRef { session: id, sequence })) => {
+            (_, Some(SessionRef { session: id, sequence })) => {
                 if !self.sessions.contains_key(&id) && !self.unknown.contains(Index(id.0)) {
                     return Err(Fault::Unknown { session: id });
                 }
@@ -86,7 +89,7 @@ impl Sessions {
                     });
                 }
                 session.skip_sums(session.next() - end);
-                session.set_sum(sequence.0, entry.payload_crc);
+                session.set_sum(sequence.0, Summary::of(entry));
                 session.used.note(at, timestamp);
                 (Some(id), before)
             }
@@ -110,11 +113,11 @@ impl Sessions {
             }
             self.trim(high_water);
         }
-        if let Some(fence) = entry.fence {
+        if let Some(fence) = resource_fence(entry) {
             self.fences.patch(at, settled, fence);
         }
         self.time.note(at, timestamp);
-        if entry.session_key.is_some() {
+        if entry.control.session().is_some() {
             self.find_keys();
         }
         Ok(())
@@ -129,15 +132,20 @@ impl Sessions {
 
     /// Returns a session that rules out that `entry` opened session `id` under `key`: one with the same key whose
     /// lifetime overlaps.
-    fn contradicted_key(&self, key: SessionKey, id: SessionId, entry: &EntryMeta) -> Option<SessionId> {
+    fn contradicted_key(
+        &self,
+        (key, expiry_ms): (SessionKey, u64),
+        id: SessionId,
+        entry: &EntryMeta,
+    ) -> Option<SessionId> {
         let of_key = self.sessions.iter().filter(|(_, session)| session.key == Some(key));
         let contradicts = |(other, session): &(&SessionId, &Session)| {
             if **other < id {
                 return !session.is_expired(entry.timestamp);
             }
-            let until = entry.timestamp.0.saturating_add(entry.session_expiry_ms);
+            let until = entry.timestamp.0.saturating_add(expiry_ms);
             let opened = session.used.first().map(|(_, timestamp)| timestamp.0);
-            entry.session_expiry_ms == 0 || opened.is_some_and(|opened| opened < until)
+            expiry_ms == 0 || opened.is_some_and(|opened| opened < until)
         };
         of_key.filter(contradicts).map(|(other, _)| *other).next()
     }
@@ -286,11 +294,11 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{applied, data, entry, open};
+    use super::super::tests::{applied, data, entry, expiring, open};
     use super::*;
     use crate::codec::Input;
     use proptest::prelude::*;
-    use tidelog_types::{Fence, ReplicatedMs, ResourceId};
+    use tidelog_types::{Fence, RecordKind, ReplicatedMs, ResourceId};
 
     /// Returns the table of `log` with the entries `lost` unknown.
     fn without(log: &[EntryMeta], lost: &[u64]) -> Sessions {
@@ -350,8 +358,11 @@ mod tests {
             let mut sessions = Sessions::default();
             for (what, number) in steps {
                 let index = log.len() as u64 + 1;
-                let ids: Vec<u64> =
-                    log.iter().filter(|e| e.session_key.is_some()).map(|e| e.position.index.0).collect();
+                let ids: Vec<u64> = log
+                    .iter()
+                    .filter(|e| e.control.session().is_some())
+                    .map(|e| e.position.index.0)
+                    .collect();
                 let next = match what {
                     0 | 1 => open(index, u128::from(number)),
                     2 => entry(index, RecordKind::Noop),
@@ -365,7 +376,7 @@ mod tests {
                 let next = EntryMeta {
                     timestamp: ReplicatedMs(index / 4 * number.max(1))
                         .max(log.last().map_or(ReplicatedMs(0), |e| e.timestamp)),
-                    session_expiry_ms: if next.session_key.is_some() && number % 2 == 0 { 20 } else { 0 },
+                    control: expiring(&next, if number % 2 == 0 { 20 } else { 0 }),
                     payload_crc: index as u32,
                     fence: (next.kind == RecordKind::Data && number % 3 == 0).then_some(Fence {
                         resource: ResourceId::own(1 + index % 2),

@@ -2,6 +2,7 @@
 #![allow(unreachable_pub)]
 
 mod copies;
+mod owner;
 
 use crate::world::disk::{Stored, name};
 use crate::world::{Body, ELECTION, Node, Outcome, Packet, World};
@@ -10,10 +11,10 @@ use core::time::Duration;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_consensus::{Admitted, Configuration, Refused, Retention, quorum};
+use tidelog_consensus::{Admitted, Configuration, Proposal, Refused, quorum};
 use tidelog_consensus::{Asserting, Disk, Health, Message};
 use tidelog_types::{
-    Expect, Fence, Index, NodeId, Position, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
+    At, Era, Fence, Index, NodeId, Offset, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
 };
 
 struct Random(SplitMix64);
@@ -85,6 +86,8 @@ pub struct Totals {
     pub snapshots: u64,
     pub raised: u64,
     pub starts: u64,
+    /// Trims, cursors, take-overs and seals that became entries.
+    pub operations: u64,
     pub rotted: u64,
     pub decided: u64,
     pub suspects: u64,
@@ -125,15 +128,17 @@ pub struct Plan {
 }
 
 /// Half of the plain appends have a fence, or expect an end. Some tokens are old, and some ends are wrong.
-fn conditions(world: &World, on: u64, number: u64) -> (Option<Fence>, Option<Expect>) {
-    let end = world.node(on).replica.as_ref().map_or(Position::ZERO, |replica| replica.log().last());
+fn conditions(world: &World, on: u64, number: u64) -> (Option<Fence>, Option<At>) {
+    let end =
+        world.node(on).replica.as_ref().and_then(|replica| replica.log().next_offset()).unwrap_or_default();
     let fence = Fence { resource: ResourceId::own(1 + number % 3), token: 1 + number / 8 + number % 5 };
-    let index = Index(end.index.0.saturating_sub(u64::from(number.is_multiple_of(3))));
-    let generation = number.is_multiple_of(2).then_some(end.generation);
+    let offset = Offset(end.0.saturating_sub(u64::from(number.is_multiple_of(3))));
+    let (era, writer) = (number.is_multiple_of(2).then_some(Era(0)), owner::writer(world, on));
     match number % 8 {
-        0..=2 => (Some(fence), None),
-        3 | 4 => (None, Some(Expect { index, generation })),
-        _ => (None, None),
+        0 => (Some(fence), None),
+        1 | 2 => (writer.or(Some(fence)), None),
+        3 | 4 => (writer, Some(At { offset, era })),
+        _ => (writer, None),
     }
 }
 
@@ -141,6 +146,7 @@ fn conditions(world: &World, on: u64, number: u64) -> (Option<Fence>, Option<Exp
 fn rival(world: &mut World, client: &Client, on: u64, random: &mut Random, number: u64) {
     let Some(session) = client.session else { return };
     let sequence = Sequence((client.sequence + random.below(3)).saturating_sub(1));
+    world.conditions = (owner::writer(world, on), None);
     world.propose(on, &format!("r{number}"), Some(SessionRef { session, sequence }), None);
 }
 
@@ -177,6 +183,7 @@ fn client_turn(world: &mut World, client: &mut Client, on: u64, totals: &mut Tot
         _ => {}
     }
     totals.retries += 1;
+    world.conditions = (owner::writer(world, on), None);
     let answer = world.propose(on, &name, Some(request), None);
     let unexpected = match answer {
         Some(Err(Refused::SessionExpired)) => !client.expires,
@@ -209,10 +216,11 @@ fn shorten(world: &mut World, node: u64, random: &mut Random, totals: &mut Total
             totals.raised += 1;
         }
         2 => {
-            let bytes = (!random.one_in(3)).then(|| 128 * random.below(200));
-            let age = random.one_in(2).then(|| Duration::from_millis(random.below(2000)));
+            let bytes = if random.one_in(3) { 0 } else { 1 + 128 * random.below(200) };
+            let age_ms = if random.one_in(2) { 1 + random.below(2000) } else { 0 };
             let on = world.leader().unwrap_or(node); // only a leader can
-            totals.starts += u64::from(world.retain(on, Retention { age, bytes }));
+            world.set_retention(on, age_ms, bytes);
+            totals.starts += u64::from(world.retain(on));
         }
         _ => {}
     }
@@ -316,6 +324,9 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
     };
     world.fit_max = 1 + random.below(6);
     world.inquires = true;
+    world.batch_max = if seed.is_multiple_of(5) { 1 } else { 4 };
+    // Every third world has an owner, which may seal the log near the end.
+    let is_owned = seed % 3 == 1;
     world.sound = (short && damage).then_some(1);
     for id in 1..=nodes {
         if random.one_in(4) {
@@ -371,7 +382,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
             83..91 => {
                 let on = world.leader().filter(|_| !random.one_in(5)).unwrap_or(node);
                 let client = usize::try_from(random.below(3)).unwrap();
-                if random.one_in(8) {
+                if random.one_in(4) {
                     number += 1;
                     rival(&mut world, &clients[client], on, &mut random, number);
                 }
@@ -385,10 +396,11 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
                 }
             }
             // Replicas that lack the removed entries get a base.
-            95 if short => {
-                let bytes = Some(128 * random.below(20));
+            95 | 98 if short && (action == 95 || spares == 0) => {
+                let bytes = 1 + 128 * random.below(20);
                 if let Some(leader) = world.leader() {
-                    totals.starts += u64::from(world.retain(leader, Retention { age: None, bytes }));
+                    world.set_retention(leader, 0, bytes);
+                    totals.starts += u64::from(world.retain(leader));
                 }
                 for id in 1..=nodes {
                     totals.raised += u64::from(world.is_up(id) && random.one_in(2) && world.let_go(id));
@@ -419,6 +431,11 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
                 reconfigure(&mut world, on, damage, &mut random, totals);
             }
             _ => {}
+        }
+        if is_owned && random.one_in(40) {
+            let (on, may_seal) = (world.leader().unwrap_or(node), event > events / 8 * 7);
+            number += 1;
+            totals.operations += u64::from(owner::turn(&mut world, on, &mut random, number, may_seal));
         }
         if random.one_in(weather.hang) && hung.len() < usize::try_from(nodes).unwrap() / 2 {
             hung.insert(node, event + 50 + random.below(600));
@@ -468,7 +485,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
             totals.snapshots += u64::from(world.is_up(peer) && take_snapshot(&mut world, peer));
             world.install(node, peer);
         }
-        if short && random.one_in(40) {
+        if short && random.one_in(if damage { 12 } else { 40 }) {
             world.fetch_base(node, 1 + random.below(nodes));
             // The other nodes must know the contents of the lost base.
             let known =
@@ -527,7 +544,17 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
     let leader = world
         .leader()
         .unwrap_or_else(|| panic!("{}: no leader after ten time-outs{}", world.event, states(&world)));
-    world.propose(leader, "last", None, None);
+    if world.replica(leader).log().newest_state().sealed().is_some() {
+        world.submit(
+            leader,
+            "last",
+            "",
+            Proposal::Cursor { name: "a".parse().unwrap(), at: None, expiry_ms: 0 },
+        );
+    } else {
+        world.conditions = (owner::writer(&world, leader), None);
+        world.propose(leader, "last", None, None);
+    }
     world.run(&all, ELECTION);
     let Some(Outcome::Acked(last)) = world.outcomes.get("last").cloned() else {
         panic!("{}: no progress: {:?}{}", world.event, world.outcomes.get("last"), states(&world));
@@ -558,6 +585,7 @@ pub fn run(plan: Plan, seed: u64, totals: &mut Totals) {
         let same = node.disk.durable == world.node(leader).disk.durable;
         assert!(same, "{}: node {id} has another log{}", world.event, states(&world));
         assert!(node.replica().marks().high_water >= last, "{}: node {id}", world.event);
+        world.checker.models.check(node.replica(), false, &world.event);
         assert_eq!(node.replica().log().damaged_entries(), 0, "{}: node {id} is not whole", world.event);
         assert_eq!(node.replica().status().malformed_messages, 0, "{}: node {id} got nonsense", world.event);
     }

@@ -4,10 +4,11 @@ use super::disk::Stored;
 use super::request::{Outcome, Refusal, Waiter};
 use super::show::show_no_transfer;
 use super::{ELECTION, World};
+use core::num::NonZeroU64;
 use tidelog_consensus::{
-    Admitted, Change, ChangeRefused, Effects, NoRecovery, NoTransfer, Proposal, Refused, Replica, Retention,
+    Admitted, Change, ChangeRefused, Effects, NoRecovery, NoTransfer, Proposal, Receipt, Refused, Replica,
 };
-use tidelog_types::{Index, NodeId, Position, RecordKind, SessionKey, SessionRef};
+use tidelog_types::{BatchHead, Index, LogSettings, NodeId, Position, SessionKey, SessionRef};
 
 impl World {
     /// Asks a leader to change the members. The change follows the leader's current configuration, unless `expect`
@@ -84,11 +85,28 @@ impl World {
         session: Option<SessionRef>,
         key: Option<SessionKey>,
     ) -> Option<Result<Admitted, Refused>> {
-        let kind = if key.is_some() { RecordKind::SessionOpen } else { RecordKind::Data };
         let payload_crc = payload.bytes().fold(7, |sum: u32, byte| sum.wrapping_mul(31) ^ u32::from(byte));
         let (fence, expect) = std::mem::take(&mut self.conditions);
-        let proposal =
-            Proposal { kind, session, fence, expect, session_key: key, record_bytes: 128, payload_crc };
+        let batch = BatchHead::framed(1 + payload_crc % self.batch_max);
+        let proposal = match key {
+            Some(key) => Proposal::OpenSession { key },
+            None => Proposal::Append { batch, session, fence, expect, record_bytes: 128, payload_crc },
+        };
+        self.submit(id, name, payload, proposal)
+    }
+
+    /// Proposes anything under a request name. An entry that the replica does not make itself gets `payload`.
+    pub fn submit(
+        &mut self,
+        id: u64,
+        name: &str,
+        payload: &str,
+        proposal: Proposal,
+    ) -> Option<Result<Admitted, Refused>> {
+        let (session, fence, expect) = match proposal {
+            Proposal::Append { session, fence, expect, .. } => (session, fence, expect),
+            _ => (None, None, None),
+        };
         let clock = self.clock(id);
         let mut effects = Effects::default();
         let replica = self.nodes.get_mut(&id)?.replica.as_mut()?;
@@ -96,18 +114,22 @@ impl World {
         let mut made = Vec::new();
         match result {
             Ok(admitted) => {
-                let position = match admitted {
-                    Admitted::New(meta) => {
-                        let before = Position::new(meta.position.index.prev(), meta.prev_generation);
-                        assert!(
-                            expect.is_none_or(|expect| expect.is(before)),
-                            "{expect:?}, and it is {meta:?}"
-                        );
-                        made.push(Stored::plain(meta, payload));
-                        meta.position
-                    }
-                    Admitted::Known(position) => position,
-                };
+                let Receipt { position, offset, count, .. } = admitted.receipt();
+                if let Admitted::New(meta) = admitted {
+                    assert!(
+                        expect.is_none_or(|expect| expect.offset == offset),
+                        "{expect:?}, and it is {meta:?}"
+                    );
+                    made.push(Stored::plain(meta, payload));
+                } else if session.is_some() {
+                    let first = self.checker.entry(position).meta;
+                    assert_eq!(
+                        (first.offset, first.batch.count),
+                        (offset, count),
+                        "{}: {first:?}",
+                        self.event
+                    );
+                }
                 let committed = replica.marks().high_water >= position.index;
                 let (at, generation) = (position.index, position.generation);
                 let is_kept = at >= replica.marks().low_water;
@@ -124,13 +146,7 @@ impl World {
                     node.waiters.push(Waiter { at, generation, request: name.into() });
                 }
             }
-            Err(
-                refused @ (Refused::SessionExpired
-                | Refused::SequenceGap { .. }
-                | Refused::SequenceReused { .. }
-                | Refused::Mismatch { .. }
-                | Refused::TokenTooOld { .. }),
-            ) => {
+            Err(refused) if refused.needs_confirmation() => {
                 // A refusal based on the log is reported only once that part of the log can no longer change.
                 self.refusals += 1;
                 let (number, end) = (self.refusals, replica.marks().last);
@@ -179,9 +195,18 @@ impl World {
         self.input(id, &[], |replica, _, effects| replica.raise_low_water(first, effects));
     }
 
-    /// Applies the retention limits on node `id`.
-    pub fn retain(&mut self, id: u64, retention: Retention) -> bool {
-        self.input(id, &[], |replica, clock, effects| replica.retain(clock, retention, effects).is_some())
+    /// Asks node `id` for other retention limits; 0 is none.
+    pub fn set_retention(&mut self, id: u64, age_ms: u64, bytes: u64) {
+        let Some(replica) = &self.node(id).replica else { return };
+        let version = replica.log().newest_state().settings_version().map_or(1, |version| version + 1);
+        let (retention_age_ms, retention_bytes) = (NonZeroU64::new(age_ms), NonZeroU64::new(bytes));
+        let settings = LogSettings { retention_age_ms, retention_bytes, ..LogSettings::default() };
+        self.submit(id, "settings", "", Proposal::Settings { version, settings });
+    }
+
+    /// Applies the log's retention limits on node `id`.
+    pub fn retain(&mut self, id: u64) -> bool {
+        self.input(id, &[], |replica, clock, effects| replica.retain(clock, effects).is_some())
             .unwrap_or(false)
     }
 

@@ -1,10 +1,13 @@
 //! The invariants, checked from disks and packets; a replica is only asked for its role and its marks.
 
 use super::disk::{Disk, Stored};
+use super::partition::Models;
 use super::{Body, Packet, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{Asserting, Configuration, Free, Member, Message, Refused, Repair, Replica};
-use tidelog_types::{Generation, Index, NodeId, Position, RecordKind, Sequence, SessionId, SessionRef};
+use tidelog_types::{
+    Control, Generation, Index, NodeId, Position, RecordKind, Sequence, SessionId, SessionRef,
+};
 
 #[derive(Clone, Debug, Default)]
 struct Seen {
@@ -30,6 +33,7 @@ pub struct Checker {
     durable_on: BTreeMap<(Index, Generation), BTreeSet<Member>>,
     /// Committed entries and the lowest generation in which a replica knew that they are.
     committed: BTreeMap<Index, (Stored, Generation)>,
+    pub models: Models,
     sessions: BTreeMap<SessionRef, Index>,
     /// The committed fences: by resource and entry, the token.
     fences: BTreeMap<(u128, Index), u64>,
@@ -57,6 +61,7 @@ impl Checker {
             entries: BTreeMap::new(),
             durable_on: BTreeMap::new(),
             committed: BTreeMap::new(),
+            models: Models::default(),
             sessions: BTreeMap::new(),
             fences: BTreeMap::new(),
             expired: BTreeMap::new(),
@@ -75,6 +80,11 @@ impl Checker {
         let position = |(index, (entry, _)): (&Index, &(Stored, Generation))| (*index, entry.meta.position);
         let committed: Vec<_> = self.committed.iter().map(position).collect();
         (&self.leaders, committed, self.acked_index())
+    }
+
+    /// An entry that some log has had.
+    pub fn entry(&self, at: Position) -> &Stored {
+        &self.entries[&(at.index, at.generation)]
     }
 
     pub fn committed_index(&self) -> Index {
@@ -156,7 +166,10 @@ impl Checker {
             assert!(vote == to, "invariant 1: node {id} voted for {vote} and {to} in {generation}");
         }
         // Invariant 10: removed entries are covered by the durable snapshot or a committed log start.
-        let starts = self.committed.values().filter_map(|(entry, _)| entry.meta.log_start);
+        let starts = self.committed.values().filter_map(|(entry, _)| match entry.meta.control {
+            Control::LogStart { index, .. } => Some(index),
+            _ => None,
+        });
         let covered = starts.fold(disk.snapshot.index.next(), Index::max);
         let low = disk.low_water;
         assert!(low <= covered, "invariant 10: node {id} keeps entries from {low} on, covered are {covered}");
@@ -283,6 +296,7 @@ impl Checker {
         assert_eq!(marks.last.0, disk.log().len() as u64, "{event}: node {id} knows its log");
         let agree = disk.log().iter().zip(&disk.durable).take_while(|(a, b)| a == b).count() as u64;
         assert!(marks.durable.0 <= agree, "RULES 1, {event}: node {id} believes {} durable", marks.durable);
+        let has_news = !news.is_empty();
         for i in news {
             let index = Index(i);
             let entry = disk.entry(index).unwrap_or_else(|| panic!("{event}: node {id} lacks {i}"));
@@ -303,6 +317,7 @@ impl Checker {
                 self.committed.entry(index).or_insert_with(|| (entry.clone(), generation));
             assert!(known == entry, "invariant 5, {event}: node {id} commits {entry:?}, not {known:?}");
             *known_in = generation.min(*known_in);
+            self.models.commit(&entry.meta, event);
             if let Some(request) = entry.meta.session {
                 let at = *self.sessions.entry(request).or_insert(index);
                 assert!(at == index, "invariant 12, {event}: {request:?} at {at} and {index}");
@@ -322,6 +337,10 @@ impl Checker {
                 let holds = log.get(usize::try_from(i - 1).unwrap()) == Some(&p);
                 assert!(holds, "invariant 4, {event}: the leader of {later} lacks {p:?}");
             }
+        }
+        if has_news {
+            let has_base = low > Index(1) || replica.is_raising();
+            self.models.check(replica, has_base && !replica.is_leader(), event);
         }
         for change in core::mem::take(&mut self.changes) {
             self.reconfigured(disk, &change, event);
@@ -369,14 +388,12 @@ impl Checker {
 
     /// Checks a definite refusal that a client was given (invariant 21).
     pub fn refused(&mut self, refusal: &Refusal, event: &str) {
+        assert!(
+            self.models.justify(refusal.refused, refusal.end),
+            "invariant 21, {event}: {refusal:?} is not so"
+        );
         match refusal.refused {
-            Refused::Mismatch { end } => {
-                let known = self.committed.get(&end.index).map(|(entry, _)| entry.meta.position);
-                assert!(
-                    end == known.unwrap_or(Position::ZERO),
-                    "invariant 21, {event}: {refusal:?} is not so"
-                );
-            }
+            Refused::TokenTooOld { newest } if self.models.writer(refusal.end).unwrap_or(0) == newest => {}
             Refused::TokenTooOld { newest } => {
                 let resource = refusal.fence.map_or(0, |fence| fence.resource.get());
                 let mut of_it = self.fences.range((resource, Index::ZERO)..=(resource, refusal.end));
@@ -399,9 +416,9 @@ impl Checker {
                 let there = at(expected).or(at(request.sequence)).is_some_and(|at| at <= refusal.end);
                 assert!(before && !there, "invariant 21, {event}: {refusal:?} is not so");
             }
-            Refused::SequenceReused { index } => {
-                let entry = &self.committed[&index].0;
-                let so = entry.meta.session == Some(request) && entry.payload != refusal.payload;
+            Refused::SequenceReused { offset } => {
+                let entry = &self.committed[&self.sessions[&request]].0;
+                let so = entry.meta.offset == offset && entry.payload != refusal.payload;
                 assert!(so, "invariant 21, {event}: {refusal:?}, and there is {entry:?}");
             }
             _ => {}

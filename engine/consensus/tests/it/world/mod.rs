@@ -10,6 +10,7 @@ mod asks;
 mod canonical;
 pub mod checker;
 pub mod disk;
+mod partition;
 mod passing;
 mod repair;
 mod request;
@@ -31,8 +32,8 @@ use tidelog_consensus::{
     Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Refused, Repair, Replica,
 };
 use tidelog_types::{
-    Clock, EntryMeta, Expect, Fence, Generation, Index, Monotonic, NodeId, PartitionId, Position, Ticket,
-    WallMs,
+    At, Clock, Control, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, PartitionId, Position,
+    Ticket, WallMs,
 };
 
 pub const ELECTION: Duration = Duration::from_millis(100);
@@ -103,7 +104,9 @@ pub struct World {
     refused: BTreeMap<(u64, u64), Refusal>,
     refusals: u64,
     /// The fence and the expected log end for the next proposed append.
-    pub conditions: (Option<Fence>, Option<Expect>),
+    pub conditions: (Option<Fence>, Option<At>),
+    /// The most records of a batch. The payload decides their number, so a retry has the same.
+    pub batch_max: u32,
     /// The session expiry for nodes that start from now on.
     pub session_expiry: Duration,
     /// Most entries put into one append.
@@ -170,6 +173,7 @@ impl World {
             refused: BTreeMap::new(),
             refusals: 1 << 32,
             conditions: (None, None),
+            batch_max: 1,
             session_expiry,
             fit_max: u64::MAX,
             inquires: false,
@@ -364,10 +368,14 @@ impl World {
                     }
                 }
                 LogOpKind::Make(meta) => {
-                    let payload = meta.log_start.map_or("noop".into(), |first| format!("start{first}"));
-                    DiskOp::Append(vec![Stored::plain(meta, &payload)])
+                    let payload = match meta.control {
+                        Control::LogStart { index, .. } => format!("start{index}"),
+                        _ => format!("{:?}", meta.kind).to_lowercase(),
+                    };
+                    DiskOp::Append(vec![Stored::plain(*meta, &payload)])
                 }
                 LogOpKind::Configure { entry, payload } => {
+                    let entry = *entry;
                     let content = Reconfiguration::decode(&payload).expect("what was encoded");
                     let name = disk::name(&content.configuration);
                     DiskOp::Append(vec![Stored { meta: entry, payload: name, change: payload }])

@@ -1,0 +1,222 @@
+use crate::replica::admission::tests::leader;
+use crate::{Admitted, Effects, Proposal, Receipt, Refused, Replica};
+use core::num::NonZeroU64;
+use tidelog_types::limits::CURSORS_MAX;
+use tidelog_types::{
+    At, BatchHead, Clock, Control, EntryMeta, Era, Fence, Generation, Index, LogSettings, Monotonic, Offset,
+    ResourceId, Sequence, SessionId, SessionKey, SessionRef, Ticket, WallMs,
+};
+
+/// A single voter that commits each entry at once.
+struct Partition {
+    replica: Replica,
+    ticket: Ticket,
+    clock: Clock,
+}
+
+impl Partition {
+    fn new(settings: LogSettings) -> Partition {
+        let (replica, ticket, effects) = leader();
+        let mut partition = Partition { replica, ticket, clock: Clock::default() };
+        partition.commit(&effects);
+        partition.ask(Proposal::Settings { version: 1, settings }).unwrap();
+        partition
+    }
+
+    fn commit(&mut self, effects: &Effects) {
+        self.ticket = effects.append.last().map_or(self.ticket, |step| step.ticket);
+        self.replica.durable(self.clock, self.ticket, &mut Effects::default());
+    }
+
+    fn propose(&mut self, proposal: Proposal) -> Result<Admitted, Refused> {
+        let mut effects = Effects::default();
+        let answer = self.replica.propose(self.clock, proposal, &mut effects);
+        self.commit(&effects);
+        answer
+    }
+
+    fn ask(&mut self, proposal: Proposal) -> Result<Receipt, Refused> {
+        self.propose(proposal).map(|admitted| admitted.receipt())
+    }
+
+    fn refusal(&mut self, proposal: Proposal) -> Refused {
+        self.ask(proposal).unwrap_err()
+    }
+
+    fn retain(&mut self) -> Option<Control> {
+        let mut effects = Effects::default();
+        let entry = self.replica.retain(self.clock, &mut effects);
+        self.commit(&effects);
+        entry.map(|entry| entry.control)
+    }
+
+    fn wait_until(&mut self, ms: u64) {
+        self.clock = Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) };
+    }
+}
+
+fn append(count: u32, session: Option<SessionRef>, fence: Option<Fence>, expect: Option<At>) -> Proposal {
+    Proposal::Append {
+        batch: BatchHead::framed(count),
+        session,
+        fence,
+        expect,
+        record_bytes: 256,
+        payload_crc: 0,
+    }
+}
+
+fn plain(count: u32) -> Proposal {
+    append(count, None, None, None)
+}
+
+fn trim(offset: u64) -> Proposal {
+    Proposal::Trim { below: Offset(offset).into(), hint: Index::ZERO, fence: None }
+}
+
+fn cursor(name: &str, offset: Option<u64>, expiry_ms: u64) -> Proposal {
+    Proposal::Cursor {
+        name: name.parse().unwrap(),
+        at: offset.map(|offset| Offset(offset).into()),
+        expiry_ms,
+    }
+}
+
+fn take_over(key: u128, token: Option<u64>) -> Proposal {
+    Proposal::TakeOver { key: SessionKey(key), token }
+}
+
+fn start(index: u64, offset: u64) -> Control {
+    Control::LogStart { index: Index(index), offset: Offset(offset) }
+}
+
+#[test]
+fn a_retry_gets_its_offsets_after_a_trim_a_take_over_and_a_seal() {
+    let mut log = Partition::new(LogSettings::default());
+    log.ask(plain(2)).unwrap();
+    let opening = log.ask(Proposal::OpenSession { key: SessionKey(1) }).unwrap().position.index;
+    let session = Some(SessionRef { session: SessionId(opening.0), sequence: Sequence(1) });
+    let request = append(3, session, None, Some(Offset(2).into()));
+    let first = log.ask(request).unwrap();
+    assert_eq!((first.offset, first.count), (Offset(2), 3), "control entries take no offset");
+    for later in [trim(5), take_over(2, None), Proposal::Seal { fence: None }] {
+        log.ask(later).unwrap();
+        assert_eq!(log.propose(request), Ok(Admitted::Known(first)));
+    }
+    assert_eq!(log.refusal(append(4, session, None, None)), Refused::SequenceReused { offset: Offset(2) });
+    assert_eq!(log.refusal(plain(1)), Refused::Sealed { end: Offset(5) });
+    assert_eq!(log.ask(Proposal::Seal { fence: None }).map(|again| again.offset), Ok(Offset(5)));
+    let deletion = log.ask(Proposal::Delete).unwrap().position.index;
+    assert_eq!(log.replica.log_start(), deletion, "it releases every entry");
+    assert_eq!([request, trim(5), take_over(3, None)].map(|late| log.refusal(late)), [Refused::Deleted; 3]);
+    assert!(matches!(log.propose(Proposal::Delete), Ok(Admitted::Known(_))));
+}
+
+#[test]
+fn a_take_over_admits_only_its_own_token() {
+    let mut log = Partition::new(LogSettings::default());
+    let fenced = |token| append(1, None, Some(Fence::writer(token)), None);
+    assert_eq!(log.refusal(fenced(1)), Refused::FenceRequired);
+    let first = log.ask(take_over(1, Some(6))).unwrap();
+    assert_eq!(log.refusal(take_over(2, Some(6))), Refused::TokenTooOld { newest: 6 });
+    log.ask(fenced(6)).unwrap();
+    let second = log.ask(take_over(2, None)).unwrap();
+    assert_eq!(
+        [(first.token, first.offset), (second.token, second.offset)],
+        [(6, Offset(0)), (7, Offset(1))]
+    );
+    assert_eq!(log.propose(take_over(1, Some(6))), Ok(Admitted::Known(first)), "a retry fences nobody");
+    let (other, old) = (Some(Fence { resource: ResourceId::own(1), token: 7 }), Some(Fence::writer(6)));
+    let old_trim = Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, fence: old };
+    for late in [
+        plain(1),
+        fenced(6),
+        fenced(8),
+        append(1, None, other, None),
+        old_trim,
+        Proposal::Seal { fence: old },
+    ] {
+        assert_eq!(log.refusal(late), Refused::TokenTooOld { newest: 7 }, "{late:?}");
+    }
+    assert!(log.ask(fenced(7)).is_ok() && log.ask(trim(1)).is_ok());
+    log.ask(Proposal::OpenSession { key: SessionKey(3) }).unwrap();
+    assert_eq!(log.refusal(take_over(3, None)), Refused::KeyInUse);
+}
+
+#[test]
+fn a_trim_is_exact_and_loses_against_an_earlier_cursor() {
+    let mut log = Partition::new(LogSettings::default());
+    (0..3).for_each(|_| _ = log.ask(plain(10)).unwrap());
+    log.ask(cursor("a", Some(15), 100)).unwrap();
+    assert_eq!(
+        log.refusal(trim(16)),
+        Refused::HeldByCursor { name: "a".parse().unwrap(), offset: Offset(15) }
+    );
+    assert_eq!(
+        [trim(31), cursor("b", Some(31), 0)].map(|it| log.refusal(it)),
+        [Refused::BeyondEnd { end: Offset(30) }; 2]
+    );
+    let wrong_hint = Proposal::Trim { below: Offset(15).into(), hint: Index(5), fence: None };
+    assert!(matches!(log.propose(wrong_hint), Ok(Admitted::New(entry)) if entry.control == start(4, 15)));
+    assert!(matches!(log.propose(trim(3)), Ok(Admitted::Known(_))));
+    assert_eq!(log.refusal(cursor("b", Some(14), 0)), Refused::BelowStart { start: Offset(15) });
+    log.wait_until(100);
+    let own = log.ask(trim(30)).unwrap().position.index;
+    assert_eq!((log.replica.log_start(), log.replica.state().start()), (own, Offset(30)));
+    assert_eq!(log.ask(plain(1)).unwrap().offset, Offset(30));
+}
+
+#[test]
+fn cursors_are_bounded() {
+    let mut log = Partition::new(LogSettings::default());
+    (0..CURSORS_MAX).for_each(|name| _ = log.ask(cursor(&name.to_string(), Some(0), 0)).unwrap());
+    assert_eq!(log.refusal(cursor("more", Some(0), 0)), Refused::CursorsFull);
+    for allowed in [cursor("0", Some(0), 0), cursor("0", None, 0), cursor("more", Some(0), 0)] {
+        log.ask(allowed).unwrap();
+    }
+}
+
+#[test]
+fn retention_follows_the_settings_and_stops_at_a_cursor() {
+    let mut log = Partition::new(LogSettings::default());
+    (0..3).for_each(|_| _ = log.ask(plain(10)).unwrap());
+    log.ask(cursor("a", Some(15), 5000)).unwrap();
+    log.wait_until(1000);
+    assert!(log.retain().is_none() && !log.replica.may_expire(), "the default removes nothing");
+    let settings = LogSettings { retention_age_ms: NonZeroU64::new(10), ..LogSettings::default() };
+    log.ask(Proposal::Settings { version: 1, settings }).unwrap();
+    assert_eq!(log.retain(), None, "that version is not new");
+    log.ask(Proposal::Settings { version: 2, settings }).unwrap();
+    assert_eq!([log.retain(), log.retain()], [Some(start(4, 15)), None]);
+    log.wait_until(5000);
+    assert_eq!([log.retain(), log.retain()], [Some(start(9, 30)), None]);
+}
+
+#[test]
+fn the_settings_refuse_appends_and_drop_nothing() {
+    let mut log = Partition::new(LogSettings { quota_bytes: NonZeroU64::new(700), ..LogSettings::default() });
+    assert!(log.ask(plain(1)).is_ok() && log.ask(plain(1)).is_ok());
+    assert_eq!(log.refusal(plain(1)), Refused::QuotaExceeded { quota: 700 });
+    assert!(log.retain().is_none() && log.ask(cursor("a", Some(2), 0)).is_ok());
+    assert!(log.ask(trim(2)).is_ok() && log.ask(plain(1)).is_ok());
+    let settings = LogSettings { require_fence: true, ..LogSettings::default() };
+    log.ask(Proposal::Settings { version: 2, settings }).unwrap();
+    assert_eq!(log.refusal(plain(1)), Refused::FenceRequired);
+    log.ask(append(1, None, Some(Fence { resource: ResourceId::own(1), token: 1 }), None)).unwrap();
+}
+
+#[test]
+fn a_place_that_a_recovery_has_lost_is_refused() {
+    let mut log = Partition::new(LogSettings::default());
+    log.ask(plain(9)).unwrap();
+    let (last, era) = (log.replica.log.last(), Generation::ERA);
+    let first = crate::fixtures::entry(last.index.0 + 1, era, last.generation.0);
+    log.replica.log.append(&EntryMeta { offset: Offset(9), ..first }).unwrap();
+    let (rules, now) = (super::Rules(&log.replica.log), log.replica.log.newest_timestamp());
+    let (lost, diverged) = (At::new(Offset(10), Era(0)), Some(Refused::Diverged { end: Offset(9) }));
+    assert_eq!(rules.append(None, Some(lost)).err(), diverged);
+    assert_eq!(rules.trim(lost, Index::ZERO, None, now).err(), diverged);
+    assert_eq!(rules.cursor("a".parse().unwrap(), Some(lost), now).err(), diverged);
+    assert_eq!(rules.append(None, Some(At::new(Offset(10), Era(1)))), Ok(()));
+    assert_eq!(rules.writer_token(None), Ok(1 << 48));
+}
