@@ -1,4 +1,4 @@
-//! Creating and listing directories, with blocking calls.
+//! Creating, listing and removing directories, with blocking calls.
 
 use crate::IoError;
 use crate::sys::file_error;
@@ -15,6 +15,11 @@ pub(crate) fn create(path: &Path) -> Result<(), IoError> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
         other => other.map_err(|error| refused(&error, "create directory", path)),
     }
+}
+
+/// Removes an empty directory.
+pub(crate) fn remove(path: &Path) -> Result<(), IoError> {
+    std::fs::remove_dir(path).map_err(|error| refused(&error, "remove", path))
 }
 
 /// Returns the sorted names in a directory.

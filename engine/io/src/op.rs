@@ -155,9 +155,9 @@ pub enum Op {
         /// New name.
         to: PathBuf,
     },
-    /// Removes a file. Durable after `SyncDir`. Output: `Done`.
+    /// Removes a file, or an empty directory. Durable after `SyncDir`. Output: `Done`.
     Remove {
-        /// The file to remove.
+        /// The file or directory to remove.
         path: PathBuf,
     },
     /// Creates a directory; an existing one is fine. Output: `Done`.

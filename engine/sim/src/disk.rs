@@ -332,7 +332,7 @@ impl Disk {
     pub(crate) fn remove(&mut self, path: &Path) -> Result<(), Refusal> {
         let (parent, name) = self.parent(path)?;
         let inode = *self.directory(parent)?.now.get(&name).ok_or(Refusal::NOT_FOUND)?;
-        if self.file(inode).is_none() {
+        if self.directory(inode).is_ok_and(|directory| !directory.now.is_empty()) {
             return Err(Refusal::IS_A_DIRECTORY);
         }
         let seq = self.next_seq();

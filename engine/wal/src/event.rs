@@ -67,8 +67,8 @@ pub enum WalEvent {
         /// The location and kind of the damage.
         error: ReadError,
     },
-    /// The WAL is over its budget, and a snapshot of this partition (or a higher low-water mark) would free its oldest
-    /// segment. After the third request the live entries are moved instead.
+    /// The WAL is over its budget, and a snapshot of this partition (or a higher low-water mark) would help to free
+    /// an old segment.
     SnapshotWanted {
         /// The partition.
         partition: PartitionId,
@@ -90,12 +90,12 @@ pub struct Closed {
 /// Counters since opening, and gauges.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
-    /// Batches submitted, seals among them.
+    /// Batches submitted, sync markers among them.
     pub batches: u64,
     /// Durable writes completed.
     pub syncs: u64,
-    /// Seals submitted.
-    pub seals: u64,
+    /// Sync markers submitted.
+    pub markers: u64,
     /// Records in submitted batches, padding included.
     pub records: u64,
     /// Bytes of submitted batches.
@@ -110,6 +110,8 @@ pub struct Stats {
     pub spares: usize,
     /// Batches in flight.
     pub in_flight: usize,
+    /// Reads of segments that were submitted to the disk.
+    pub disk_reads: u64,
     /// Reads in flight.
     pub reads: usize,
     /// Memory held by the tail cache.

@@ -2,7 +2,7 @@
 //!
 //! Replicas submit entries, hard state and truncations with tickets. The WAL puts them into a growing batch, makes the
 //! batches durable in order with one aligned write each, and reports the tickets. It finds entries by partition and
-//! index, serves recent ones from memory and older ones from the disk, and replays itself when it is opened.
+//! by index, offset or time, serves recent ones from memory and older ones from the disk, and replays itself when it is opened.
 //!
 //! # Guarantees
 //!
@@ -133,6 +133,7 @@ mod wal;
 
 pub use error::{BadWhy, Busy, BusyWhy, Finding, OpenError, ReadError, Verdict, WalError};
 pub use event::{Closed, ReadId, Run, Stats, Sweep, WalEvent};
+pub use index::seek::Seek;
 pub use options::{BATCH_BYTES_MIN, CHECKPOINT_SHARE, IN_FLIGHT_LIMIT, Options, SPARES_LIMIT};
 pub use recovery::open::RecoveryReport;
 pub use scan::salvage::Lost;

@@ -38,16 +38,16 @@ pub struct Options {
     pub in_flight_max: usize,
     /// The number of zero-filled files kept ready beyond the next segment, at least 1.
     pub spares: usize,
-    /// Idle time after which a seal is written to prove the last batch durable.
-    pub seal_after: Duration,
+    /// Idle time after which a sync marker is written to prove the last batch durable.
+    pub marker_after: Duration,
     /// Maximum bytes of recent batches kept in memory for readers and peers. Batches in flight are kept even above this
     /// limit.
     pub cache_bytes_max: usize,
     /// Minimum bytes of WAL between two base checkpoints. The distance is larger if a checkpoint is large
     /// ([`CHECKPOINT_SHARE`]).
     pub checkpoint_every: u64,
-    /// Target size of the segments in bytes. Above it, live records of the oldest segments are moved and snapshots are
-    /// requested. This is a soft bound: nothing is refused because of it.
+    /// Target size of the segments in bytes. Above it, snapshots are requested.
+    /// This is a soft bound: nothing is refused because of it.
     pub log_bytes_target: u64,
     /// Whether space is reclaimed as soon as that is cheap. Otherwise live records are moved only above
     /// `log_bytes_target`, and no checkpoint is written early to free a segment. That is for tests and measurements
@@ -57,8 +57,6 @@ pub struct Options {
     pub scrub_rate: u64,
     /// Minimum time between the starts of two scrubbing passes.
     pub scrub_every: Duration,
-    /// Whether this node's partitions have no other voter, and so no peers from which to repair entries.
-    pub single_voter: bool,
     /// The opening raises the generation of every partition by this many [eras](tidelog_types::Generation::ERA). It is
     /// 0 unless this WAL may be an older copy of itself.
     pub skip_eras: u64,
@@ -80,14 +78,13 @@ impl Options {
             batch_bytes_max: BATCH_BYTES_MAX,
             in_flight_max: 1,
             spares: 2,
-            seal_after: Duration::from_millis(5),
+            marker_after: Duration::from_millis(5),
             cache_bytes_max: 32 << 20,
             checkpoint_every: 64 << 20,
             log_bytes_target: 4 << 30,
             steady: true,
             scrub_rate: 0,
             scrub_every: Duration::from_secs(24 * 3600),
-            single_voter: false,
             skip_eras: 0,
             epoch_min: 0,
         }

@@ -49,8 +49,11 @@ impl BlockingIo {
             Op::Remove { path } => {
                 let raw = c_path("remove", &path)?;
                 // SAFETY: the path is a C string that outlives the call.
-                check(unsafe { libc::unlink(raw.as_ptr()) })
-                    .map_err(|errno| file_error(errno, "remove", &path))?;
+                match check(unsafe { libc::unlink(raw.as_ptr()) }) {
+                    Ok(_) => {}
+                    Err(libc::EISDIR) => crate::directory::remove(&path)?,
+                    Err(errno) => return Err(file_error(errno, "remove", &path)),
+                }
             }
             Op::CreateDir { path } => crate::directory::create(&path)?,
             Op::SyncDir { path } => sync_directory(&path)?,

@@ -226,6 +226,11 @@ fn names(b: &mut Bench) {
     demand!(b, list(b) == ["b"], "removed");
     b.ok(Op::SyncDir { path: dir.clone() });
     b.error_of_kind(Op::Open { path: dir.join("a"), mode: OpenMode::Read }, IoErrorKind::NotFound);
+    // a directory can be removed once it is empty
+    b.error_of_kind(Op::Remove { path: dir.clone() }, IoErrorKind::Other);
+    b.ok(Op::Remove { path: dir.join("b") });
+    b.ok(Op::Remove { path: dir.clone() });
+    b.error_of_kind(Op::List { path: dir.clone() }, IoErrorKind::NotFound);
 }
 
 /// A prepared segment is renamed while it is open. Errors must name a path that exists.

@@ -295,6 +295,9 @@ impl UringIo {
                 }
                 renamed
             }
+            Work::Remove { path, .. } if result == -libc::EISDIR => {
+                crate::directory::remove(path).map(|()| Output::Done)
+            }
             Work::Remove { path, .. } => done("remove", path),
             Work::SyncDir { path, .. } => done("sync directory", path),
             Work::Write { failed, .. } => failed.clone().map_or(Ok(Output::Done), Err),

@@ -8,7 +8,7 @@ use crate::batch::frozen::{Frozen, Identity, Link};
 use crate::batch::layout::{Class, Shape, measure};
 use crate::batch::spans::{BatchSpans, ENTRY_SPANS_MAX, EntrySpan, SPANS_MAX};
 use crate::format::{
-    BATCH_HEADER_BYTES, BatchHeader, FLAG_DONE, FLAG_OPEN, FLAG_SEAL, Footer, SPAN_BYTES, footer_bytes,
+    BATCH_HEADER_BYTES, BatchHeader, FLAG_DONE, FLAG_MARKER, FLAG_OPEN, Footer, SPAN_BYTES, footer_bytes,
 };
 use crate::index::partition::PartitionLog;
 use tidelog_io::{AlignedBuf, BufferPool};
@@ -159,7 +159,7 @@ impl Growing {
     }
 
     /// Whether the batch, which is empty, has room for its footer.
-    pub(crate) fn takes_seal(&self) -> bool {
+    pub(crate) fn takes_marker(&self) -> bool {
         self.fits(PAGE_BYTES, 0, Class::Control)
     }
 
@@ -343,7 +343,7 @@ impl Growing {
             wall: identity.wall,
         };
         assert!(
-            flags & (FLAG_SEAL | FLAG_OPEN | FLAG_DONE) != 0 || self.records > 0,
+            flags & (FLAG_MARKER | FLAG_OPEN | FLAG_DONE) != 0 || self.records > 0,
             "a batch without records says why it is there"
         );
         let mut head = [0; BATCH_HEADER_BYTES];
@@ -415,7 +415,7 @@ mod tests {
     use proptest::prelude::*;
     use tidelog_types::limits::PAGED_PAYLOAD_BYTES;
     use tidelog_types::record::Extension;
-    use tidelog_types::{Generation, Incarnation, Index, NodeId, ReplicatedMs, WallMs};
+    use tidelog_types::{Generation, Incarnation, Index, NodeId, Offset, ReplicatedMs, WallMs};
 
     const STORE: Incarnation = Incarnation(0x1122_3344_5566_7788);
 
@@ -442,11 +442,12 @@ mod tests {
             index: Index(index),
             generation: Generation(generation),
             prev_generation: Generation(prev),
+            offset: Offset(5),
             timestamp: ReplicatedMs(1_790_000_000_000),
             cluster: 0xc1a5_7e12,
             payload_len: payload.len() as u32,
             payload_crc: crc32c::crc32c(payload),
-            extension: extended.then_some(Extension { a: 4, b: 9, ..Extension::default() }),
+            extension: extended.then_some(Extension([4, 9, 0, 0, 0, 0, 0])),
             ..RecordHeader::new(RecordKind::Data, PartitionId(3))
         }
     }
@@ -482,7 +483,7 @@ mod tests {
     /// The encoder writes exactly the example in `docs/formats/batch.md`.
     #[test]
     fn the_documents_example() {
-        let document = include_str!("../../../../docs/formats/batch.md");
+        let document = include_str!("../../pages/batch.txt");
         let mut expected = Vec::new();
         for line in document.split("```hex\n").nth(1).unwrap().split("```").next().unwrap().lines() {
             let mut words = line.split_whitespace();

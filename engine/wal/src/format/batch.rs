@@ -17,8 +17,8 @@ pub const FLAG_OPEN: u32 = 1;
 /// The last batch written during opening. The epoch is in use from here on.
 pub const FLAG_DONE: u32 = 2;
 /// The batch was written while idle, to prove earlier batches durable. It holds no entry, hard state or truncation.
-pub const FLAG_SEAL: u32 = 4;
-const FLAGS_KNOWN: u32 = FLAG_OPEN | FLAG_DONE | FLAG_SEAL;
+pub const FLAG_MARKER: u32 = 4;
+const FLAGS_KNOWN: u32 = FLAG_OPEN | FLAG_DONE | FLAG_MARKER;
 
 const _: () = assert!(BATCH_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));
 const _: () = assert!(FOOTER_OFFSET_MIN >= BATCH_HEADER_BYTES && FOOTER_OFFSET_MIN < PAGE_BYTES);
@@ -179,7 +179,7 @@ mod tests {
     fn sample() -> BatchHeader {
         BatchHeader {
             crc: 0,
-            flags: FLAG_SEAL,
+            flags: FLAG_MARKER,
             store: Incarnation(1),
             segment_seq: 2,
             epoch: 3,

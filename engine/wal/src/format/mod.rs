@@ -5,6 +5,7 @@
 //! from: identity (store, segment, epoch, position) is compared by the caller.
 
 mod batch;
+mod boundary;
 mod checkpoint;
 mod footer;
 mod segment;
@@ -12,14 +13,15 @@ mod summary;
 pub(crate) mod varint;
 
 pub use batch::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC, BATCH_VERSION, BatchHeader, FLAG_DONE, FLAG_OPEN, FLAG_SEAL,
+    BATCH_HEADER_BYTES, BATCH_MAGIC, BATCH_VERSION, BatchHeader, FLAG_DONE, FLAG_MARKER, FLAG_OPEN,
     FOOTER_OFFSET_MIN,
 };
+pub use boundary::Boundary;
 pub use checkpoint::{CHECKPOINT_END_VERSION, CheckpointEnd, ChunkPlace};
 pub use footer::{FOOTER_BYTES, FOOTER_MAGIC, Footer, SPAN_BYTES, Span, footer_bytes};
 pub use segment::{BATCHES_START, SEGMENT_MAGIC, SEGMENT_VERSION, SegmentHeader};
 pub use summary::{
-    SUMMARY_HEAD_BYTES, SUMMARY_VERSION, SummaryHead, SummarySpan, encode_summary, visit_summary,
+    PieceStart, SUMMARY_HEAD_BYTES, SUMMARY_VERSION, SummaryHead, SummarySpan, encode_summary, visit_summary,
 };
 pub(crate) use summary::{summary_groups, visit_group};
 

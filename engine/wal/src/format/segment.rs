@@ -7,7 +7,7 @@ use tidelog_types::{Incarnation, Lsn, NodeId, ShardId};
 /// First four bytes of a segment.
 pub const SEGMENT_MAGIC: [u8; 4] = *b"TLsg";
 /// The version of the segment format.
-pub const SEGMENT_VERSION: u32 = 2;
+pub const SEGMENT_VERSION: u32 = 3;
 /// Offset of a segment's first batch.
 pub const BATCHES_START: u64 = 2 * PAGE_BYTES as u64;
 
@@ -183,10 +183,10 @@ mod tests {
     fn a_newer_version_is_told_from_damage() {
         let mut page = [0; PAGE_BYTES];
         sample().encode(&mut page);
-        page[8] = 3;
+        page[8] = 4;
         let crc = crc32c::crc32c(&page[8..]);
         page[4..8].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(SegmentHeader::decode(&page), Err(FormatError::Version(3)));
+        assert_eq!(SegmentHeader::decode(&page), Err(FormatError::Version(4)));
     }
 
     proptest! {

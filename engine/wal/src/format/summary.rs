@@ -1,15 +1,15 @@
 //! A segment's summary: where the entries in it lie, partition by partition. `docs/formats/summary.md`.
 
-use super::{Fields, FormatError, varint};
+use super::{Boundary, Fields, FormatError, varint};
 use tidelog_types::limits::RECORD_ALIGN;
 use tidelog_types::{Generation, Incarnation, Index, Lsn, PartitionId};
 
 /// The summary format written now.
-pub const SUMMARY_VERSION: u32 = 1;
+pub const SUMMARY_VERSION: u32 = 2;
 /// Length of a piece's head, in front of its groups.
 pub const SUMMARY_HEAD_BYTES: usize = 40;
 /// Maximum encoded bytes of a span.
-const SPAN_BYTES_MAX: usize = 6 * 10;
+const SPAN_BYTES_MAX: usize = 8 * 10;
 const UNIT: u64 = RECORD_ALIGN as u64;
 
 /// A run of entries in a segment.
@@ -29,6 +29,26 @@ pub struct SummarySpan {
     pub held: u32,
     /// Whether no other records lie between them.
     pub pure: bool,
+    /// The boundary before the first entry.
+    pub before: Boundary,
+}
+
+/// The first span of a piece, by which a reader chooses among the pieces without reading them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct PieceStart {
+    /// The span's partition.
+    pub partition: PartitionId,
+    /// Its first index.
+    pub index: Index,
+    /// The boundary before that entry.
+    pub before: Boundary,
+}
+
+impl PieceStart {
+    /// The start of a piece that begins with this span.
+    pub const fn of(partition: PartitionId, span: &SummarySpan) -> PieceStart {
+        PieceStart { partition, index: span.first, before: span.before }
+    }
 }
 
 /// The head of a summary's piece.
@@ -85,14 +105,14 @@ impl SummaryHead {
     }
 }
 
-/// Encodes a segment's spans as one or more pieces of at most `piece_bytes_max` bytes, each returned with its first
-/// partition. `groups` must be sorted by partition, and each group by index.
+/// Encodes a segment's spans as one or more pieces of at most `piece_bytes_max` bytes, each returned with its
+/// start. `groups` must be sorted by partition, and each group by index.
 pub fn encode_summary<'a>(
     head: &SummaryHead,
     groups: impl Iterator<Item = (PartitionId, &'a [SummarySpan])>,
     piece_bytes_max: usize,
-) -> Vec<(PartitionId, Vec<u8>)> {
-    let mut pieces: Vec<(PartitionId, Vec<u8>)> = Vec::new();
+) -> Vec<(PieceStart, Vec<u8>)> {
+    let mut pieces: Vec<(PieceStart, Vec<u8>)> = Vec::new();
     let mut body = Vec::new();
     let mut partition_before = 0;
     let room = piece_bytes_max.saturating_sub(SUMMARY_HEAD_BYTES + 2 * SPAN_BYTES_MAX);
@@ -103,7 +123,7 @@ pub fn encode_summary<'a>(
             // As many spans of this group as fit; at least one, or the piece ends here.
             let mut group = Vec::new();
             let (mut index, mut generation, mut offset) = (0, 0, 0);
-            let mut taken = 0;
+            let (mut taken, mut boundary) = (0, Boundary::default());
             for span in rest {
                 if body.len() + group.len() + SPAN_BYTES_MAX > room && (taken > 0 || !body.is_empty()) {
                     break;
@@ -116,12 +136,13 @@ pub fn encode_summary<'a>(
                 if !span.pure {
                     varint::put(&mut group, u64::from(span.held) / UNIT);
                 }
+                span.before.put(&mut group, &mut boundary);
+                first_of_piece.get_or_insert(PieceStart::of(partition, span));
                 index = span.first.0 + u64::from(span.count);
                 (generation, offset) = (span.generation.0, span.offset / UNIT);
                 taken += 1;
             }
             if taken > 0 {
-                first_of_piece.get_or_insert(partition);
                 varint::put(&mut body, partition.0 - partition_before);
                 varint::put(&mut body, taken as u64);
                 body.append(&mut group);
@@ -129,13 +150,13 @@ pub fn encode_summary<'a>(
                 rest = rest.get(taken..).unwrap_or_default();
             }
             if !rest.is_empty() {
-                pieces.push((first_of_piece.take().unwrap_or(partition), std::mem::take(&mut body)));
+                pieces.push((first_of_piece.take().unwrap_or_default(), std::mem::take(&mut body)));
                 partition_before = 0;
             }
         }
     }
     if !body.is_empty() || pieces.is_empty() {
-        pieces.push((first_of_piece.unwrap_or(PartitionId(0)), body));
+        pieces.push((first_of_piece.unwrap_or_default(), body));
     }
     let count = pieces.len() as u32; // a segment has at most 2^26 records
     for (at, (_, body)) in pieces.iter_mut().enumerate() {
@@ -190,6 +211,7 @@ fn each_group(
 fn group(fields: &mut Fields<'_>, mut visit: impl FnMut(SummarySpan)) -> Result<(), FormatError> {
     let spans = fields.count()?;
     let (mut index, mut generation, mut offset) = (0u64, 0, 0);
+    let mut boundary = Boundary::default();
     for _ in 0..spans {
         let first = index.checked_add(fields.varint()?).ok_or(FormatError::Field("first"))?;
         let count = u32::try_from(fields.varint()?).map_err(|_| FormatError::Field("count"))?;
@@ -216,6 +238,7 @@ fn group(fields: &mut Fields<'_>, mut visit: impl FnMut(SummarySpan)) -> Result<
             bytes,
             held,
             pure,
+            before: fields.boundary(&mut boundary)?,
         };
         visit(span);
     }
@@ -226,6 +249,7 @@ fn group(fields: &mut Fields<'_>, mut visit: impl FnMut(SummarySpan)) -> Result<
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use tidelog_types::{Offset, ReplicatedMs};
 
     fn head() -> SummaryHead {
         SummaryHead { store: Incarnation(7), segment_seq: 3, base: Lsn(8 << 20), piece: 0, pieces: 1 }
@@ -252,6 +276,10 @@ mod tests {
                         bytes,
                         held,
                         pure,
+                        before: match gap % 8 {
+                            0 => Boundary::UNKNOWN,
+                            _ => Boundary { offset: Offset(first * 3), time: ReplicatedMs(offset) },
+                        },
                     }
                 })
                 .collect()
@@ -271,11 +299,11 @@ mod tests {
                 prop_assert!(payload.len() <= limit);
                 let mut seen = None;
                 let found = visit_summary(payload, &mut |partition, span| {
-                    seen.get_or_insert(partition);
+                    seen.get_or_insert(PieceStart::of(partition, &span));
                     got.push((partition.0, span));
                 }).unwrap();
                 prop_assert_eq!(found, SummaryHead { piece: at as u32, pieces: pieces.len() as u32, ..head() });
-                prop_assert_eq!(seen.unwrap_or(PartitionId(0)), *first);
+                prop_assert_eq!(seen.unwrap_or_default(), *first);
             }
             let all: Vec<_> = groups.iter().flat_map(|(p, spans)| spans.iter().map(|s| (*p, *s))).collect();
             prop_assert_eq!(got, all);

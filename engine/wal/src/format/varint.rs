@@ -36,11 +36,15 @@ impl Fields<'_> {
         Err(FormatError::Field("varint"))
     }
 
+    /// Decodes a signed difference.
+    pub(crate) fn signed(&mut self) -> Result<i64, FormatError> {
+        let folded = self.varint()?;
+        Ok((folded >> 1).cast_signed() ^ -(folded & 1).cast_signed())
+    }
+
     /// Decodes a signed difference and adds it to `from`.
     pub(crate) fn delta(&mut self, from: u64) -> Result<u64, FormatError> {
-        let folded = self.varint()?;
-        let delta = (folded >> 1).cast_signed() ^ -(folded & 1).cast_signed();
-        from.checked_add_signed(delta).ok_or(FormatError::Field("delta"))
+        from.checked_add_signed(self.signed()?).ok_or(FormatError::Field("delta"))
     }
 
     /// Decodes a count of items, each of which takes at least one of the remaining bytes.

@@ -4,14 +4,17 @@
 //! and consecutive indexes within one batch, over at most [`SPAN_RANGE_MAX`] bytes, so finding an entry walks a bounded
 //! range. Records of other partitions may lie between them; a `pure` span has none, and is read whole without a walk.
 //! For older segments only *refs* stay in memory. A ref says that the entries from some index on lie in a segment,
-//! whose summary has the spans. A span is always newer than a ref that covers the same index.
+//! whose summary has the spans. It reaches up to the next ref or span: every run of old entries begins with a ref of
+//! its own. So spans and refs tile the log, and each has the [`Boundary`] at its start, for searches by offset and time.
 //!
 //! Every span and every ref holds a reference to its segment, which [`Holds`] counts. A segment without references has
 //! no live entries. The index follows what was sequenced, and says nothing about durability.
 
+use crate::format::Boundary;
+use crate::index::seek::Seek;
 use crate::index::span::{GenerationRun, LookupSpan, Place, Ref};
 use std::collections::VecDeque;
-use tidelog_types::{Generation, Index, Lsn, NodeId, Position, Ticket};
+use tidelog_types::{Generation, Index, Lsn, NodeId, Position, RecordHeader, ReplicatedMs, Ticket};
 
 /// Maximum bytes to which a span may grow when a record is added.
 pub(crate) const SPAN_RANGE_MAX: u64 = 64 << 10;
@@ -29,6 +32,8 @@ pub(crate) trait Holds {
 pub(crate) struct PartitionLog {
     /// The last entry, sequenced or not.
     pub(crate) last: Position,
+    /// The timestamp of the last entry, if it is known.
+    pub(crate) last_time: Option<ReplicatedMs>,
     /// Last index that is in a submitted batch.
     pub(crate) sequenced: Index,
     /// The highest high-water mark reported. The next field has the last one written.
@@ -58,10 +63,12 @@ pub(crate) struct PartitionLog {
 }
 
 impl PartitionLog {
-    /// Adds an entry of `bytes` bytes at `lsn`, in the batch at `batch`. Indexes must arrive in order.
+    /// Adds an entry of `bytes` bytes at `lsn`, in the batch at `batch`. Indexes must arrive in order. `before` has the
+    /// entry's own offset and timestamp.
     pub(crate) fn note(
         &mut self,
         position: Position,
+        before: Boundary,
         lsn: Lsn,
         bytes: u32,
         batch: Lsn,
@@ -75,12 +82,16 @@ impl PartitionLog {
             self.runs.push(GenerationRun { first: position.index, generation: position.generation });
         }
         self.last = position;
+        let last_time = self.last_time.replace(before.time);
         if !self.closed && self.grow(self.spans.len(), position, lsn, bytes, batch) {
             return;
         }
         self.closed = false;
         let (first, generation) = (position.index, position.generation);
-        self.spans.push_back(LookupSpan { first, generation, lsn, count: 1, bytes, held: bytes, pure: true });
+        // With the timestamp of the previous entry, a search by time never reads the span before its target.
+        let before = Boundary { time: last_time.unwrap_or(before.time), ..before };
+        let span = LookupSpan { first, generation, lsn, count: 1, bytes, held: bytes, pure: true, before };
+        self.spans.push_back(span);
         holds.hold(lsn);
     }
 
@@ -90,16 +101,25 @@ impl PartitionLog {
             self.runs.push(GenerationRun { first, generation: last.generation });
         }
         let count = u32::try_from(last.index.0.saturating_sub(first.0) + 1).unwrap_or(u32::MAX);
-        let generation = last.generation;
-        self.spans.push_back(LookupSpan { first, generation, lsn, count, bytes: 0, held: 0, pure: false });
+        let (generation, before) = (last.generation, Boundary::UNKNOWN);
+        self.spans.push_back(LookupSpan {
+            first,
+            generation,
+            lsn,
+            count,
+            bytes: 0,
+            held: 0,
+            pure: false,
+            before,
+        });
         holds.hold(lsn);
         self.closed = true;
-        self.last = last;
+        (self.last, self.last_time) = (last, None);
     }
 
     /// Marks the newest copy of an entry as damaged.
     pub(crate) fn mark_damaged(&mut self, position: Position, lsn: Lsn, holds: &mut impl Holds) {
-        self.relocate(position, lsn, 0, Lsn(u64::MAX), holds);
+        self.repoint(position, [Boundary::UNKNOWN; 2], lsn, 0, Lsn(u64::MAX), holds);
     }
 
     /// Stops the last span from growing, because the bytes after it cannot be walked.
@@ -128,44 +148,91 @@ impl PartitionLog {
     }
 
     /// Records that an entry was copied to `lsn`. This never changes which entries the log has.
-    pub(crate) fn relocate(
+    pub(crate) fn relocate(&mut self, entry: &RecordHeader, lsn: Lsn, batch: Lsn, holds: &mut impl Holds) {
+        let around = [Boundary::before(entry), Boundary::after(entry)];
+        let bytes = entry.record_bytes() as u32; // a record
+        self.repoint(entry.position(), around, lsn, bytes, batch, holds);
+    }
+
+    /// Points the index at a new place for one entry, given the boundaries before and after the entry.
+    fn repoint(
         &mut self,
         position: Position,
+        [mut before, after]: [Boundary; 2],
         lsn: Lsn,
         bytes: u32,
         batch: Lsn,
         holds: &mut impl Holds,
     ) {
         let index = position.index;
-        if let Some(Place::Span(at)) = self.find(index)
-            && let Some(span) = self.spans.remove(at)
-        {
-            // The entries before and after it in the span stay where they are, except those below the low-water mark.
-            // Such a remainder would hold its segment until the mark moves on.
-            let mut parts = 0;
-            if index < span.last() {
-                self.spans.insert(at, span.clipped(index.next(), span.last()));
-                parts += 1;
-            }
-            if span.first < index && self.low_water < index {
-                self.spans.insert(at, span.clipped(span.first, index.prev()));
-                parts += 1;
-            }
-            match parts {
-                0 => holds.let_go(span.lsn),
-                2 => holds.hold(span.lsn),
-                _ => {}
-            }
+        if let Some(known) = self.boundary_at(index) {
+            before = before.tighter(*known);
+        }
+        match self.find(index) {
+            Some(Place::Span(at)) => self.split_span(at, index, after, holds),
+            Some(Place::Segment { last, .. }) => self.split_ref(index, last, after, holds),
+            None => {}
+        }
+        // A repair makes the boundary after the entry known again.
+        if let Some(next) = self.boundary_at(index.next()) {
+            *next = after.tighter(*next);
         }
         let at = self.spans.partition_point(|s| s.first < index);
         if !self.grow(at, position, lsn, bytes, batch) {
             let (first, generation) = (index, position.generation);
-            let span = LookupSpan { first, generation, lsn, count: 1, bytes, held: bytes, pure: true };
+            let span =
+                LookupSpan { first, generation, lsn, count: 1, bytes, held: bytes, pure: true, before };
+            if self.spans.capacity() == 0 {
+                // Most moves are of quiet partitions, which get no second span.
+                self.spans.reserve_exact(1);
+            }
             self.spans.insert(at, span);
             holds.hold(lsn);
         }
-        if let Some(at) = self.refs.partition_point(|r| r.first <= index).checked_sub(1) {
-            self.tighten(at, holds);
+    }
+
+    /// The boundary of the span or ref that begins at `index`.
+    fn boundary_at(&mut self, index: Index) -> Option<&mut Boundary> {
+        if let Ok(at) = self.spans.binary_search_by_key(&index, |s| s.first) {
+            return self.spans.get_mut(at).map(|span| &mut span.before);
+        }
+        let at = self.refs.binary_search_by_key(&index, |r| r.first).ok()?;
+        self.refs.get_mut(at).map(|r| &mut r.before)
+    }
+
+    /// Takes the entry `index` out of the span at `at`. The other entries stay where they are, except those below the
+    /// low-water mark. Such a remainder would hold its segment until the mark moves on.
+    fn split_span(&mut self, at: usize, index: Index, after: Boundary, holds: &mut impl Holds) {
+        let Some(span) = self.spans.remove(at) else { return };
+        let mut parts = 0;
+        if index < span.last() {
+            self.spans.insert(at, span.rest_from(index.next(), after));
+            parts += 1;
+        }
+        if span.first < index && self.low_water < index {
+            self.spans.insert(at, span.up_to(index.prev()));
+            parts += 1;
+        }
+        match parts {
+            0 => holds.let_go(span.lsn),
+            2 => holds.hold(span.lsn),
+            _ => {}
+        }
+    }
+
+    /// Takes the entry `index` out of its ref, which reaches up to `last`.
+    fn split_ref(&mut self, index: Index, last: Index, after: Boundary, holds: &mut impl Holds) {
+        let Some(at) = self.refs.partition_point(|r| r.first <= index).checked_sub(1) else { return };
+        let Some(found) = self.refs.get_mut(at) else { return };
+        let rest = Ref { first: index.next(), before: after, ..*found };
+        match (found.first < index, index < last) {
+            (false, true) => *found = rest,
+            (false, false) => holds.let_go(self.refs.remove(at).segment),
+            (true, true) => {
+                self.refs.insert(at + 1, rest);
+                holds.hold(rest.segment);
+            }
+            (true, false) => {}
         }
     }
 
@@ -178,7 +245,7 @@ impl PartitionLog {
         if let Some(span) = self.spans.back_mut()
             && span.last() > keep.index
         {
-            *span = span.clipped(span.first, keep.index);
+            *span = span.up_to(keep.index);
         }
         while let Some(last) = self.refs.last().copied().filter(|r| r.first > keep.index) {
             self.refs.pop();
@@ -188,12 +255,9 @@ impl PartitionLog {
             self.runs.pop();
         }
         self.closed = true;
-        self.last = keep;
+        (self.last, self.last_time) = (keep, None);
         self.sequenced = self.sequenced.min(keep.index);
         self.footer_span = (0, 0);
-        if let Some(at) = self.refs.len().checked_sub(1) {
-            self.tighten(at, holds);
-        }
         // The remainder of a span may lie below the first entry kept.
         self.trim(self.low_water, holds);
     }
@@ -230,108 +294,49 @@ impl PartitionLog {
             self.spans.pop_front();
             holds.let_go(span.lsn);
         }
-        while let Some(oldest) = self.refs.first().copied() {
-            let before = self.refs.len();
-            if oldest.first < first {
-                self.tighten(0, holds);
-            }
-            if self.refs.len() == before {
-                break;
-            }
+        let mut dead = self.refs.partition_point(|r| r.first <= first);
+        if matches!(self.find(first), Some(Place::Segment { .. })) {
+            dead -= 1; // the last of them has the entry
+            // Its boundary stays true, because no entry before it is left.
+            self.refs[dead].first = first;
         }
+        self.refs.drain(..dead).for_each(|old| holds.let_go(old.segment));
         let runs = self.runs.partition_point(|r| r.first < first).saturating_sub(1);
         self.runs.drain(..runs);
-    }
-
-    /// Advances the ref at `at` to the first entry that it still covers, or drops it if there is none.
-    fn tighten(&mut self, at: usize, holds: &mut impl Holds) {
-        let Some(found) = self.refs.get(at).copied() else { return };
-        let first = self.uncovered(found.first.max(self.low_water));
-        let next = self.refs.get(at + 1).map_or(Index(u64::MAX), |r| r.first);
-        if first >= next || first > self.last.index {
-            self.refs.remove(at);
-            holds.let_go(found.segment);
-        } else if let Some(found) = self.refs.get_mut(at) {
-            found.first = first;
-        }
-    }
-
-    /// The first index from `index` on that no span covers.
-    fn uncovered(&self, mut index: Index) -> Index {
-        let mut at = self.spans.partition_point(|s| s.last() < index);
-        while let Some(span) = self.spans.get(at)
-            && span.first <= index
-        {
-            index = span.last().next();
-            at += 1;
-        }
-        index
     }
 
     /// Replaces the spans in the segment at `base .. end` by refs, now that the segment has a durable summary.
     pub(crate) fn demote(&mut self, base: Lsn, end: Lsn, holds: &mut impl Holds) {
         let inside = |s: &LookupSpan| base <= s.lsn && s.lsn < end;
-        if !self.spans.iter().any(inside) {
-            return;
-        }
-        // Merge adjacent spans into ranges of indexes.
-        let mut ranges: Vec<(Index, Index)> = Vec::new();
+        let mut reached = None;
         for span in self.spans.iter().filter(|s| inside(s)) {
-            holds.let_go(span.lsn);
-            // A ref that began below the low-water mark would outlive the entries above it, and hold its segment
-            // needlessly.
-            let first = span.first.max(self.low_water);
-            match ranges.last_mut() {
-                Some(range) if range.1.next() == first => range.1 = span.last(),
-                _ => ranges.push((first, span.last())),
+            // Adjacent spans share one ref, which takes over the hold of the first.
+            if reached == Some(span.first) {
+                holds.let_go(span.lsn);
+            } else {
+                // A ref that began below the low-water mark would outlive the entries above it, and hold its segment
+                // needlessly.
+                let first = span.first.max(self.low_water);
+                let at = self.refs.partition_point(|r| r.first < first);
+                self.refs.insert(at, Ref { first, segment: base, before: span.before });
             }
+            reached = Some(span.last().next());
+        }
+        if reached.is_none() {
+            return;
         }
         self.spans.retain(|s| !inside(s));
         if self.spans.is_empty() {
             self.spans = VecDeque::new();
         }
-        for (first, last) in ranges {
-            self.assign(first, last, base, holds);
-        }
         self.refs.shrink_to_fit();
     }
 
-    /// Points entries `first ..= last` at `segment`. If the ref that covered them reached further, it resumes after
-    /// them.
-    fn assign(&mut self, first: Index, last: Index, segment: Lsn, holds: &mut impl Holds) {
-        let from = self.refs.partition_point(|r| r.first < first);
-        let to = self.refs.partition_point(|r| r.first <= last);
-        let before = to.checked_sub(1).and_then(|at| self.refs.get(at)).copied();
-        for old in self.refs.drain(from..to) {
-            holds.let_go(old.segment);
-        }
-        let mut at = from;
-        if let Some(previous) = at.checked_sub(1).and_then(|at| self.refs.get(at)).copied() {
-            if previous.segment == segment {
-                // The previous ref extends to these entries. If something newer covers indexes in between, a read that
-                // begins there finds the newer one first.
-                at -= 1;
-            } else {
-                self.refs.insert(at, Ref { first, segment });
-                holds.hold(segment);
-            }
-        } else {
-            self.refs.insert(at, Ref { first, segment });
-            holds.hold(segment);
-        }
-        if let Some(old) = before.filter(|old| old.segment != segment) {
-            let goes_on = self.uncovered(last.next());
-            let next = self.refs.get(at + 1).map_or(Index(u64::MAX), |r| r.first);
-            if goes_on < next && goes_on <= self.last.index {
-                self.refs.insert(at + 1, Ref { first: goes_on, segment: old.segment });
-                holds.hold(old.segment);
-            }
-        }
-        if let Some(at) =
-            from.checked_sub(1).filter(|at| self.refs.get(*at).is_some_and(|r| r.segment != segment))
-        {
-            self.tighten(at, holds);
-        }
+    /// The start of the span or ref in which a search begins. It is never below the first entry kept.
+    pub(crate) fn floor(&self, seek: Seek) -> Index {
+        let span = seek.floor(self.spans.len(), |at| self.spans.get(at).map(|s| (s.first, s.before)));
+        let old = seek.floor(self.refs.len(), |at| self.refs.get(at).map(|r| (r.first, r.before)));
+        span.max(old).max(self.low_water).max(Index(1))
     }
 
     /// Locates the entry at `index`. Returns `None` if it is not in the log.
@@ -385,6 +390,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
+    use tidelog_types::{Offset, PartitionId, RecordKind};
 
     /// A fixed segment length, so that a position's segment is easy to compute.
     const SEGMENT: u64 = 1 << 20;
@@ -410,19 +416,40 @@ mod tests {
         Position::new(Index(index), Generation(generation))
     }
 
+    /// An entry of two records, whose timestamp is ten times its index.
+    fn entry(position: Position) -> RecordHeader {
+        let Position { index, generation } = position;
+        let mut header = RecordHeader::new(RecordKind::Data, PartitionId(0));
+        (header.index, header.generation, header.prev_generation) = (index, generation, generation);
+        (header.offset, header.batch.count) = (Offset(index.0 * 2), 2);
+        header.timestamp = ReplicatedMs(index.0 * 10);
+        header
+    }
+
+    fn note(
+        log: &mut PartitionLog,
+        position: Position,
+        lsn: Lsn,
+        bytes: u32,
+        batch: Lsn,
+        holds: &mut Counts,
+    ) {
+        log.note(position, Boundary::before(&entry(position)), lsn, bytes, batch, holds);
+    }
+
     #[test]
     fn contiguous_records_share_a_span() {
         let (mut log, mut holds) = (PartitionLog::default(), Counts::default());
         for i in 0..10u64 {
-            log.note(position(i + 1, 1), Lsn(8320 + i * 64), 64, Lsn(8192), &mut holds);
+            note(&mut log, position(i + 1, 1), Lsn(8320 + i * 64), 64, Lsn(8192), &mut holds);
         }
         assert_eq!(log.spans.len(), 1);
         assert!(log.spans[0].pure);
-        log.note(position(11, 1), Lsn(8320 + 20 * 64), 64, Lsn(8192), &mut holds);
+        note(&mut log, position(11, 1), Lsn(8320 + 20 * 64), 64, Lsn(8192), &mut holds);
         assert_eq!((log.spans.len(), log.spans[0].pure, log.spans[0].count), (1, false, 11));
         assert_eq!((log.spans[0].bytes, log.spans[0].held), (21 * 64, 11 * 64));
-        log.note(position(12, 2), Lsn(8320 + 21 * 64), 64, Lsn(8192), &mut holds);
-        log.note(position(13, 2), Lsn(16512), 64, Lsn(16384), &mut holds);
+        note(&mut log, position(12, 2), Lsn(8320 + 21 * 64), 64, Lsn(8192), &mut holds);
+        note(&mut log, position(13, 2), Lsn(16512), 64, Lsn(16384), &mut holds);
         assert_eq!(log.spans.len(), 3, "neither generations nor batches share one");
         assert_eq!(log.generation_at(Index(11)), Some(Generation(1)));
         assert_eq!(log.generation_at(Index(13)), Some(Generation(2)));
@@ -434,7 +461,14 @@ mod tests {
     fn a_trimmed_log_keeps_the_generation_before_its_first_entry() {
         let (mut log, mut holds) = (PartitionLog::default(), Counts::default());
         for (index, generation) in [(1, 1), (2, 1), (3, 2), (4, 5)] {
-            log.note(position(index, generation), Lsn(index * 8192), 64, Lsn(index * 8192 - 128), &mut holds);
+            note(
+                &mut log,
+                position(index, generation),
+                Lsn(index * 8192),
+                64,
+                Lsn(index * 8192 - 128),
+                &mut holds,
+            );
         }
         log.trim(Index(3), &mut holds);
         assert_eq!(log.generation_at(Index(2)), Some(Generation(1)));
@@ -442,7 +476,7 @@ mod tests {
         log.trim(Index(5), &mut holds);
         assert_eq!(log.generation_at(Index(4)), Some(Generation(5)));
         assert!(holds.0.is_empty(), "nothing is held for a log that is trimmed to its end");
-        log.note(position(5, 5), Lsn(90_000), 64, Lsn(89_000), &mut holds);
+        note(&mut log, position(5, 5), Lsn(90_000), 64, Lsn(89_000), &mut holds);
         assert_eq!(log.find(Index(5)), Some(Place::Span(0)));
     }
 
@@ -451,13 +485,13 @@ mod tests {
         let mut log = PartitionLog::default();
         let mut holds = Counts::default();
         for i in 0..4u64 {
-            log.note(position(i + 1, 1), Lsn(8320 + i * 64), 64, Lsn(8192), &mut holds);
+            note(&mut log, position(i + 1, 1), Lsn(8320 + i * 64), 64, Lsn(8192), &mut holds);
         }
         log.trim(Index(3), &mut holds);
         log.demote(Lsn(0), Lsn(1 << 20), &mut holds);
-        assert_eq!(log.refs, [Ref { first: Index(3), segment: Lsn(0) }]);
+        assert!(matches!(log.refs[..], [Ref { first: Index(3), segment: Lsn(0), .. }]));
         for i in 3..=4u64 {
-            log.relocate(position(i, 1), Lsn((2 << 20) + i * 64), 64, Lsn(2 << 20), &mut holds);
+            log.relocate(&entry(position(i, 1)), Lsn((2 << 20) + i * 64), Lsn(2 << 20), &mut holds);
         }
         assert!(log.refs.is_empty(), "{:?}", log.refs);
     }
@@ -468,11 +502,11 @@ mod tests {
     fn what_a_move_leaves_below_the_low_water_mark_is_let_go() {
         let (mut log, mut holds) = (PartitionLog::default(), Counts::default());
         for i in 0..4u64 {
-            log.note(position(i + 1, 1), Lsn(8320 + i * 64), 64, Lsn(8192), &mut holds);
+            note(&mut log, position(i + 1, 1), Lsn(8320 + i * 64), 64, Lsn(8192), &mut holds);
         }
         log.trim(Index(3), &mut holds);
         for i in 3..=4u64 {
-            log.relocate(position(i, 1), Lsn((2 << 20) + i * 64), 64, Lsn(2 << 20), &mut holds);
+            log.relocate(&entry(position(i, 1)), Lsn((2 << 20) + i * 64), Lsn(2 << 20), &mut holds);
         }
         let first: Vec<_> = log.spans.iter().map(|s| s.first).collect();
         assert_eq!(first, [Index(3)], "one span, of the moved ones");
@@ -483,7 +517,7 @@ mod tests {
     fn a_cut_to_the_low_water_mark_leaves_nothing_held() {
         let (mut log, mut holds) = (PartitionLog::default(), Counts::default());
         for index in 1..=3 {
-            log.note(position(index, 1), Lsn(8192 + index * 64), 64, Lsn(8192), &mut holds);
+            note(&mut log, position(index, 1), Lsn(8192 + index * 64), 64, Lsn(8192), &mut holds);
         }
         log.trim(Index(2), &mut holds);
         log.truncate(position(1, 1), &mut holds);
@@ -527,12 +561,12 @@ mod tests {
                     6 if (low_water..=model.len() as u64).contains(&keep) => {
                         let moved = &mut model[keep as usize - 1];
                         moved.1 = lsn;
-                        log.relocate(position(keep, moved.0), Lsn(lsn), 64, Lsn(batch), &mut holds);
+                        log.relocate(&entry(position(keep, moved.0)), Lsn(lsn), Lsn(batch), &mut holds);
                         lsn += 64;
                     }
                     _ => {
                         model.push((generation, lsn));
-                        log.note(position(model.len() as u64, generation), Lsn(lsn), amount as u32 * 64, Lsn(batch), &mut holds);
+                        note(&mut log, position(model.len() as u64, generation), Lsn(lsn), amount as u32 * 64, Lsn(batch), &mut holds);
                         lsn += amount * 64;
                     }
                 }
@@ -548,6 +582,9 @@ mod tests {
                         continue;
                     }
                     segments.insert(lsn / SEGMENT);
+                    let floor = log.floor(Seek::Offset(Offset(index.0 * 2 + 1)));
+                    prop_assert!(floor <= index && log.find(floor) == log.find(index), "{} for {}", floor, index);
+                    prop_assert!(log.floor(Seek::Time(ReplicatedMs(index.0 * 10))) <= index);
                     match log.find(index) {
                         Some(Place::Span(at)) => {
                             let span = log.span(at).unwrap();

@@ -1,42 +1,29 @@
-//! The indexes of all partitions of a shard, by number.
+//! The indexes of all partitions of a shard, by id.
 //!
-//! Partitions are numbered densely from 0, at most [`PARTITIONS_MAX`] of them, so a vector finds each directly. With
-//! thousands of partitions a search would cost more than the work that follows. A larger number is that of the
-//! consistent core, or was read from disk. Such partitions are kept in a map, so that no number can cause a large
-//! allocation.
+//! Ids are sparse, and partitions come and go. A hash map finds each directly, because with thousands of partitions a
+//! search would cost more than the work that follows. Checkpoints and summaries need the order, which a set keeps.
 
-use crate::index::partition::PartitionLog;
-use std::collections::BTreeMap;
+use crate::index::partition::{Holds, PartitionLog};
+use std::collections::BTreeSet;
 use tidelog_io::Processor;
-use tidelog_types::PartitionId;
-use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::memory::Prefetch;
+use tidelog_types::{FixedMap, PartitionId};
 
-/// The index of each partition, by partition number.
+/// The index of each partition, by id.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Partitions {
-    dense: Vec<Option<Box<PartitionLog>>>,
-    others: BTreeMap<PartitionId, PartitionLog>,
-}
-
-/// The partition's position in the vector, if it has one.
-fn slot(id: PartitionId) -> Option<usize> {
-    (id.0 < PARTITIONS_MAX).then_some(id.0 as usize)
+    logs: FixedMap<PartitionId, Box<PartitionLog>>,
+    /// The keys of `logs`.
+    ids: BTreeSet<PartitionId>,
 }
 
 impl Partitions {
     pub(crate) fn get(&self, id: PartitionId) -> Option<&PartitionLog> {
-        match slot(id) {
-            Some(at) => self.dense.get(at)?.as_deref(),
-            None => self.others.get(&id),
-        }
+        self.logs.get(&id).map(|log| &**log)
     }
 
     pub(crate) fn get_mut(&mut self, id: PartitionId) -> Option<&mut PartitionLog> {
-        match slot(id) {
-            Some(at) => self.dense.get_mut(at)?.as_deref_mut(),
-            None => self.others.get_mut(&id),
-        }
+        self.logs.get_mut(&id).map(|log| &mut **log)
     }
 
     /// Prefetches the memory that an append touches: at depth 0 the log's own, at depth 1 its newest span.
@@ -50,15 +37,22 @@ impl Partitions {
 
     /// The log of `id`, which is created if it is missing.
     pub(crate) fn of(&mut self, id: PartitionId) -> &mut PartitionLog {
-        let Some(at) = slot(id) else { return self.others.entry(id).or_default() };
-        if self.dense.len() <= at {
-            self.dense.resize_with(at + 1, || None);
-        }
-        self.dense[at].get_or_insert_default()
+        self.logs.entry(id).or_insert_with(|| {
+            self.ids.insert(id);
+            Box::default()
+        })
     }
 
     pub(crate) fn insert(&mut self, id: PartitionId, log: PartitionLog) {
         *self.of(id) = log;
+    }
+
+    /// Removes a partition, and releases its segments.
+    pub(crate) fn forget(&mut self, id: PartitionId, holds: &mut impl Holds) {
+        if let Some(mut log) = self.logs.remove(&id) {
+            self.ids.remove(&id);
+            log.clear(holds);
+        }
     }
 
     /// Iterates over all partitions in ascending order.
@@ -68,41 +62,46 @@ impl Partitions {
 
     /// Iterates over the partitions from `first` on.
     pub(crate) fn iter_from(&self, first: PartitionId) -> impl Iterator<Item = (PartitionId, &PartitionLog)> {
-        let from = slot(first).unwrap_or(self.dense.len());
-        let numbered = self.dense.iter().enumerate().skip(from);
-        let dense = numbered.filter_map(|(at, log)| Some((PartitionId(at as u64), log.as_deref()?)));
-        dense.chain(self.others.range(first..).map(|(id, log)| (*id, log)))
+        self.ids.range(first..).filter_map(|id| Some((*id, self.get(*id)?)))
     }
 
-    pub(crate) fn iter_mut_from(
+    /// Changes up to `count` partitions from `first` on. Returns the next one, if any is left.
+    pub(crate) fn change_from(
         &mut self,
         first: PartitionId,
-    ) -> impl Iterator<Item = (PartitionId, &mut PartitionLog)> {
-        let from = slot(first).unwrap_or(self.dense.len());
-        let numbered = self.dense.iter_mut().enumerate().skip(from);
-        let dense = numbered.filter_map(|(at, log)| Some((PartitionId(at as u64), log.as_deref_mut()?)));
-        dense.chain(self.others.range_mut(first..).map(|(id, log)| (*id, log)))
+        count: usize,
+        mut change: impl FnMut(&mut PartitionLog),
+    ) -> Option<PartitionId> {
+        let mut ids = self.ids.range(first..);
+        for id in ids.by_ref().take(count) {
+            if let Some(log) = self.logs.get_mut(id) {
+                change(log);
+            }
+        }
+        ids.next().copied()
     }
 
-    /// The partition numbers, ascending.
+    /// The ids, ascending.
     pub(crate) fn ids(&self) -> impl Iterator<Item = PartitionId> {
-        self.iter().map(|(id, _)| id)
+        self.ids.iter().copied()
     }
 
+    /// Iterates over all partitions, in no particular order.
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut PartitionLog> {
-        self.iter_mut_from(PartitionId(0)).map(|(_, log)| log)
+        self.logs.values_mut().map(|log| &mut **log)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::segment::table::SegmentTable;
     use tidelog_types::Index;
 
     #[test]
     fn numbers_of_any_size_are_found_and_none_asks_for_memory() {
         let mut logs = Partitions::default();
-        let ids = [3, 0, PARTITIONS_MAX - 1, PARTITIONS_MAX, u64::MAX].map(PartitionId);
+        let ids = [3, 0, 1 << 16, 1 << 48, u64::MAX].map(PartitionId);
         for (at, id) in ids.into_iter().enumerate() {
             assert!(logs.get(id).is_none() && logs.get_mut(id).is_none());
             logs.of(id).low_water = Index(at as u64 + 1);
@@ -112,14 +111,26 @@ mod tests {
         }
         assert!(logs.ids().is_sorted() && logs.ids().count() == ids.len());
         assert_eq!(logs.iter_mut().count(), ids.len());
-        for first in [0, 1, 3, 4, PARTITIONS_MAX - 1, PARTITIONS_MAX, PARTITIONS_MAX + 1, u64::MAX] {
-            let first = PartitionId(first);
+        for first in [0, 1, 3, 4, 1 << 16, 1 << 48, u64::MAX].map(PartitionId) {
             let from: Vec<_> = logs.iter_from(first).map(|(id, _)| id).collect();
             let mut wanted: Vec<_> = ids.into_iter().filter(|id| *id >= first).collect();
             wanted.sort_unstable();
             assert_eq!(from, wanted);
-            assert_eq!(logs.iter_mut_from(first).map(|(id, _)| id).collect::<Vec<_>>(), wanted);
+            let mut changed = 0;
+            assert_eq!(logs.change_from(first, 2, |_| changed += 1), wanted.get(2).copied());
+            assert_eq!(changed, wanted.len().min(2));
         }
-        assert!(logs.dense.len() as u64 <= PARTITIONS_MAX);
+        assert!(logs.logs.capacity() < 16);
+    }
+
+    #[test]
+    fn memory_follows_the_live_partitions() {
+        let (mut logs, mut files) = (Partitions::default(), SegmentTable::default());
+        for id in 1000..101_000 {
+            logs.of(PartitionId(id));
+            logs.forget(PartitionId(id - 1000), &mut files);
+        }
+        assert_eq!((logs.logs.len(), logs.ids.len()), (1000, 1000));
+        assert!(logs.logs.capacity() <= 4096);
     }
 }

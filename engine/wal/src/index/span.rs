@@ -2,6 +2,7 @@
 //!
 //! These are plain values. `partition` keeps them consistent and counts which segments they hold.
 
+use crate::format::Boundary;
 use tidelog_types::{Generation, Index, Lsn};
 
 /// A run of entries.
@@ -18,6 +19,8 @@ pub(crate) struct LookupSpan {
     pub(crate) held: u32,
     /// Whether the range holds these records and nothing else.
     pub(crate) pure: bool,
+    /// The boundary before `first`.
+    pub(crate) before: Boundary,
 }
 
 impl LookupSpan {
@@ -31,9 +34,15 @@ impl LookupSpan {
     pub(crate) fn end(&self) -> Lsn {
         self.lsn.plus(u64::from(self.bytes))
     }
-    /// The part of the span within `first ..= last`, which must overlap it.
-    pub(crate) fn clipped(&self, first: Index, last: Index) -> LookupSpan {
-        let (from, to) = (self.first.max(first), self.last().min(last));
+    /// The part of the span up to `last`, which must not lie before it.
+    pub(crate) fn up_to(&self, last: Index) -> LookupSpan {
+        self.clipped(self.first, self.last().min(last))
+    }
+    /// The part of the span from `first` on, which must lie in it. `before` is the boundary there.
+    pub(crate) fn rest_from(&self, first: Index, before: Boundary) -> LookupSpan {
+        LookupSpan { before, ..self.clipped(first, self.last()) }
+    }
+    fn clipped(&self, from: Index, to: Index) -> LookupSpan {
         if (from, to) == (self.first, self.last()) {
             return *self;
         }
@@ -43,11 +52,13 @@ impl LookupSpan {
     }
 }
 
-/// A pointer to an old segment. Entries from `first` on lie in it, unless something newer covers them.
+/// A pointer to an old segment. Entries from `first` on lie in it, up to the next ref or span.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Ref {
     pub(crate) first: Index,
     pub(crate) segment: Lsn,
+    /// The boundary before `first`.
+    pub(crate) before: Boundary,
 }
 
 /// A run of entries of one generation, starting at `first`.

@@ -58,7 +58,7 @@ impl Missing {
 }
 
 /// Gives the findings their final verdicts. `old` has those before the position from which an opening reads, and `new`
-/// those of the opening.
+/// those of the opening. One of `open_ends` counts only if entries of its segment are missing that no finding explains.
 pub(crate) fn judge(
     disk: &mut Disk<'_>,
     options: &Options,
@@ -66,6 +66,7 @@ pub(crate) fn judge(
     state: &State,
     old: Vec<Finding>,
     new: Vec<Finding>,
+    open_ends: Vec<Finding>,
 ) -> Result<OldDamage, OpenError> {
     let mut by_segment: BTreeMap<Lsn, Vec<Finding>> = BTreeMap::new();
     let mut findings = Vec::new();
@@ -78,6 +79,14 @@ pub(crate) fn judge(
                 finding.verdict = Verdict::Superseded;
                 findings.push(finding);
             }
+        }
+    }
+    for end in open_ends {
+        if let Some((base, _)) = state.files.holding(end.lsn)
+            && !by_segment.contains_key(&base)
+            && !missing(disk, options, names, state, base)?.is_empty()
+        {
+            by_segment.insert(base, vec![end]);
         }
     }
     let mut damaged = 0;

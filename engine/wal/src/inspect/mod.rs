@@ -10,15 +10,14 @@
 
 mod before_checkpoint;
 
-use crate::batch::frozen::Link;
 use crate::error::{BadWhy, Finding, OpenError, Verdict};
-use crate::format::{BatchHeader, Footer, SegmentHeader, Span};
+use crate::format::{BatchHeader, Footer, FormatError, SegmentHeader, Span};
 use crate::inspect::before_checkpoint::OldDamage;
 use crate::options::Options;
 use crate::recovery::open::{Opening, RecoveryReport, ScanResult};
 use crate::scan::directory::{finding, newest_in_use, sources_as_they_are, survey};
 use crate::scan::disk::Disk;
-use crate::scan::epochs::{From, chain};
+use crate::scan::epochs::kept;
 use crate::scan::salvage::Lost;
 use crate::scan::scanner::{Found, Scanner, Source, footer_of, records_of};
 use crate::scan::verdict::verdict;
@@ -141,8 +140,6 @@ impl Report {
 /// The node's settings that affect what an opening would do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct InspectOptions {
-    /// Whether its partitions have no other voter ([`Options::single_voter`]).
-    pub single_voter: bool,
     /// The cluster's tag. If `None`, the tag of the first record is used.
     pub cluster_tag: Option<u32>,
     /// The epoch that its directory's identity knows of ([`Options::epoch_min`]).
@@ -178,7 +175,8 @@ pub fn walk(
     visit: &mut dyn FnMut(Item<'_>),
 ) -> Result<Report, OpenError> {
     let mut disk = Disk::new(io);
-    let mut walk = Walk { visit, report: Report::default(), cluster: eyes.cluster_tag };
+    let mut walk =
+        Walk { visit, report: Report::default(), cluster: eyes.cluster_tag, open_ends: Vec::new() };
     let result = walk.run(&mut disk, dir, eyes);
     // A tool has its own ring, so there are no completions of other submitters.
     drop(disk.finish());
@@ -244,6 +242,8 @@ struct Walk<'v> {
     report: Report,
     /// The cluster's tag, taken from the first record unless the caller gave one.
     cluster: Option<u32>,
+    /// The ends of the runs before reclaimed segments. Only the index can tell whether batches are lost there.
+    open_ends: Vec<Finding>,
 }
 
 impl Walk<'_> {
@@ -269,8 +269,8 @@ impl Walk<'_> {
                 self.report.epoch = read.newest;
                 let left_over = read.chain.left_over.iter().filter_map(|&at| read.sources.get(at));
                 self.report.left_over = left_over.map(|source| source.path.clone()).collect();
-                let old_damage =
-                    before_checkpoint::judge(disk, &options, &directory.names, state, old, findings)?;
+                let (names, ends) = (&directory.names, std::mem::take(&mut self.open_ends));
+                let old_damage = before_checkpoint::judge(disk, &options, names, state, old, findings, ends)?;
                 self.conclude(state, old_damage, &damaged);
             }
             Err(error @ (OpenError::Io(_) | OpenError::SegmentHeader { .. } | OpenError::Foreign { .. })) => {
@@ -295,12 +295,11 @@ impl Walk<'_> {
         self.report.epoch = newest;
         let headers: Vec<_> = sources.iter().map(|s| s.header).collect();
         // Visit every segment that is kept, including those before a checkpoint.
-        let Ok(chain) = chain(&headers, newest, From::Kept) else { return Ok(Vec::new()) };
+        let runs = kept(&headers, newest);
         let mut seen = Vec::new();
-        // The batch before the first segment that is kept is unknown.
-        let mut link: Option<Link> = None;
-        for part in &chain.parts {
-            let mut scanner = Scanner::new(sources, part, link);
+        for (at, part) in runs.iter().enumerate() {
+            // The batch before a run may have been reclaimed.
+            let mut scanner = Scanner::new(sources, part, None);
             let (mut segment, mut again) = (None, None);
             loop {
                 let found = match scanner.next(disk) {
@@ -359,9 +358,24 @@ impl Walk<'_> {
                     }
                 }
             }
+            if part.end.is_none()
+                && at + 1 < runs.len()
+                && let Some(source) = scanner.here()
+            {
+                self.open_ends.push(Finding {
+                    verdict: Verdict::Damaged,
+                    file: source.path.clone(),
+                    offset: source.offset(scanner.lsn),
+                    lsn: scanner.lsn.min(Lsn(source.header.end().0 - 1)),
+                    epoch: part.epoch,
+                    bytes: source.header.end().0.saturating_sub(scanner.lsn.0),
+                    why: BadWhy::Header(FormatError::Magic),
+                    spans: Vec::new(),
+                    quarantined: None,
+                });
+            }
             scanner.finish(disk)?;
             self.report.bytes += scanner.bytes_read();
-            link = scanner.link;
         }
         Ok(seen)
     }
@@ -424,8 +438,7 @@ fn options(dir: &Path, sources: &[Source], cluster_tag: u32, eyes: InspectOption
     let header = sources.last().map(|source| source.header);
     let (node, shard, store) =
         header.map_or((NodeId(1), ShardId(0), Incarnation(0)), |h| (h.node, h.shard, h.store));
-    let InspectOptions { single_voter, epoch_min, .. } = eyes;
-    Options { cluster_tag, single_voter, epoch_min, ..Options::new(dir, node, shard, store) }
+    Options { cluster_tag, epoch_min: eyes.epoch_min, ..Options::new(dir, node, shard, store) }
 }
 
 /// The final state of each partition's log.

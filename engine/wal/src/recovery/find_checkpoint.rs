@@ -105,6 +105,10 @@ impl Search {
             Ok(None) => {}
             Ok(Some(loaded)) => self.loaded = Some(loaded),
             Err(why) => {
+                let why = match holder(names, batch) {
+                    Some(name) => format!("{}: byte {}: {why}", name.path.display(), batch.0 - name.base.0),
+                    None => why,
+                };
                 tracing::warn!(lsn = batch.0, %why, "a checkpoint is bad");
                 self.damaged.push((batch, why));
             }

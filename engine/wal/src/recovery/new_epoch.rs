@@ -12,10 +12,14 @@ use crate::segment::allocator::{JobOutcome, RESERVED_SEGMENTS, SegmentAllocator,
 use crate::segment::name;
 use crate::state::log_state::State;
 use crate::wal::Wal;
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_io::{IoError, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, RecordHeader, RecordKind};
+
+/// The kinds of records that discard a partition's entries.
+const RESETS: [RecordKind; 4] = [RecordKind::Joined, RecordKind::Left, RecordKind::Base, RecordKind::Forget];
 
 /// A batch whose content is written again.
 enum Rewrite {
@@ -172,13 +176,23 @@ impl Opening<'_, '_> {
         }
         // If a replica was replaced within the unproven tail, only its hard state is rewritten. A base restarts the
         // log, but the replica remains the one that had joined.
-        let resets = last_of(&batches, &[RecordKind::Joined, RecordKind::Left, RecordKind::Base]);
+        let resets = last_of(&batches, &RESETS);
         let members = last_of(&batches, &[RecordKind::Joined, RecordKind::Left]);
         // Keep the last `Joined` record, so that the WAL still says which replica has left.
         let joins = last_of(&batches, &[RecordKind::Joined]);
         let is_past = |batch: usize, record: usize, partition: PartitionId| {
             resets.get(&partition).is_some_and(|reset| (batch, record) < *reset)
                 && [&members, &joins].iter().all(|kept| kept.get(&partition) != Some(&(batch, record)))
+        };
+        let forgets = last_of(&batches, &[RecordKind::Forget]);
+        let is_left_out = |batch: usize, record: usize, partition: PartitionId, kind: Option<RecordKind>| {
+            let forgotten = forgets.get(&partition).map(|forget| (batch, record).cmp(forget));
+            match (kind, forgotten) {
+                (Some(RecordKind::CatalogMark), _) | (_, Some(Ordering::Equal)) => false,
+                (_, Some(Ordering::Less)) => true,
+                (Some(RecordKind::HardState | RecordKind::Created), _) => false,
+                _ => is_past(batch, record, partition),
+            }
         };
         // Rewind each partition's index to the first entry that the tail affects. The rewrite indexes the entries
         // again.
@@ -200,7 +214,7 @@ impl Opening<'_, '_> {
                             RecordKind::Moved => moved = record.index.0,
                             kind if kind.is_entry() && moved > 0 => moved -= 1,
                             _ if is_past(at, nth, record.partition) => {}
-                            RecordKind::Joined | RecordKind::Left | RecordKind::Base => {
+                            kind if RESETS.contains(&kind) => {
                                 rewind(record.partition, Index::ZERO, Some(Generation::ZERO), wal);
                             }
                             RecordKind::Truncate => {
@@ -222,10 +236,7 @@ impl Opening<'_, '_> {
                         match &part.what {
                             _ if is_past(at, nth, part.partition) => {}
                             PieceKind::Control(record) | PieceKind::Base { record, .. }
-                                if matches!(
-                                    record.kind,
-                                    RecordKind::Joined | RecordKind::Left | RecordKind::Base
-                                ) =>
+                                if RESETS.contains(&record.kind) =>
                             {
                                 rewind(part.partition, Index::ZERO, Some(Generation::ZERO), wal);
                             }
@@ -257,8 +268,11 @@ impl Opening<'_, '_> {
             let header = match again {
                 Rewrite::Invalid(parts) => {
                     for (nth, part) in parts.iter().enumerate() {
-                        let hard_state = matches!(&part.what, PieceKind::Control(record) if record.kind == RecordKind::HardState);
-                        if is_past(at, nth, part.partition) && !hard_state {
+                        let kind = match &part.what {
+                            PieceKind::Control(record) | PieceKind::Base { record, .. } => Some(record.kind),
+                            PieceKind::Entry { .. } | PieceKind::Damaged { .. } => None,
+                        };
+                        if is_left_out(at, nth, part.partition, kind) {
                             continue;
                         }
                         self.put_part(disk, wal, bytes, part)?;
@@ -271,7 +285,7 @@ impl Opening<'_, '_> {
             let mut moved = Vec::new();
             let mut left = 0;
             for (nth, (_, record, _, whole)) in records_of(bytes, header).enumerate() {
-                let past = is_past(at, nth, record.partition);
+                let past = is_left_out(at, nth, record.partition, Some(record.kind));
                 match record.kind {
                     // These are written afresh when they are next due.
                     RecordKind::Pad
@@ -285,7 +299,7 @@ impl Opening<'_, '_> {
                             moved.push((record, whole));
                         }
                     }
-                    kind if past && kind != RecordKind::HardState => {}
+                    _ if past => {}
                     _ => {
                         self.put_again(disk, wal, &record, whole)?;
                         self.report.rewritten += 1;
@@ -304,23 +318,14 @@ impl Opening<'_, '_> {
                 "writing the window again changes where entries lie, not which there are"
             );
         }
-        for span in &judged.hard_states {
-            let vote = (span.a.0 != 0).then_some(NodeId(span.a.0));
-            if wal.raise_hard_state(span.partition, span.generation, vote) {
-                self.replay.hard_state(span.partition, span.generation, vote);
-                judged.adopted.insert(span.partition);
-            }
-        }
         // A log that may have lost acknowledged entries begins a new era, in the same durable step.
-        let (lost_ends, eras) = match self.options.skip_eras {
-            0 => (std::mem::take(&mut judged.shortened), 1),
-            eras => (wal.partitions_with_entries(), eras),
-        };
+        let eras = self.options.skip_eras;
+        let lost_ends = if eras == 0 { BTreeSet::new() } else { wal.partitions_with_entries() };
         for partition in lost_ends {
             let (generation, vote) = wal.hard_state(partition);
             let (generation, vote) =
                 (generation.plus_eras(eras), vote.filter(|vote| *vote == NodeId::NOBODY));
-            wal.raise_hard_state(partition, generation, vote);
+            wal.set_hard_state(partition, generation, vote);
             self.replay.hard_state(partition, generation, vote);
             judged.adopted.insert(partition);
         }

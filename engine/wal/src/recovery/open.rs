@@ -10,14 +10,13 @@
 //! - *torn*: the WAL is truncated there.
 //! - *damaged*: the WAL continues after it. Its good entries are kept, its control records are known from its spans,
 //!   and its other entries are reported as damaged.
-//! - *suspect*, with other voters: like damaged, and everything that it held is written again.
-//! - *suspect*, with a single voter: a copy is quarantined, its hard state is kept (which can only rise), and the WAL
-//!   is truncated.
+//! - *suspect*: like damaged; a copy is quarantined, and everything that it held is written again. Each partition then
+//!   decides about its entries by its own voters.
 //! - *unknown*: the opening ends with an error, and the files stay as they are.
 
 use crate::batch::frozen::Link;
 use crate::error::{BadWhy, Finding, OpenError, Verdict};
-use crate::format::{BatchHeader, Span};
+use crate::format::BatchHeader;
 use crate::options::Options;
 use crate::recovery::find_checkpoint::{self, Loaded, Search};
 use crate::recovery::quarantine;
@@ -35,7 +34,7 @@ use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use tidelog_io::{Completion, Io, IoErrorKind, Op, OpenMode};
-use tidelog_types::{Lsn, PartitionId, RecordKind};
+use tidelog_types::{Lsn, PartitionId};
 
 /// The report of an opening.
 #[derive(Clone, Debug, Default)]
@@ -90,10 +89,6 @@ pub(crate) struct ScanResult {
     pub(crate) link: Link,
     /// The batches after the proven end.
     pub(crate) window: Vec<Held>,
-    /// The hard states of a suspect batch that was truncated.
-    pub(crate) hard_states: Vec<Span>,
-    /// Partitions that had entries in the truncated suspect batch.
-    pub(crate) shortened: BTreeSet<PartitionId>,
     /// Partitions whose hard state or marks are known only from the spans of an invalid batch.
     pub(crate) adopted: BTreeSet<PartitionId>,
     /// Segments at the end in which nothing was ever written.
@@ -384,13 +379,7 @@ impl Opening<'_, '_> {
                 spans: Vec::new(),
                 quarantined: None,
             };
-            let alone = self.options.single_voter;
-            let rest = if alone {
-                "are lost, if they were committed"
-            } else {
-                "come from the other replicas when they are needed"
-            };
-            tracing::error!(%finding, "the WAL is opened without this part of it: the entries that lay there {rest}");
+            tracing::error!(%finding, "the WAL is opened without this part of it: the entries that lay there come from other replicas when they are needed, and are lost if there are none");
             self.report.findings.push(finding);
         }
         Ok(())
@@ -483,13 +472,12 @@ impl Opening<'_, '_> {
                         let Some(mut finding) = finding(&scanner, &invalid, &evidence, part.epoch) else {
                             break;
                         };
-                        // With other voters, a batch that cannot be told from a torn write counts as damaged: its
-                        // entries keep their places, but cannot be read.
-                        let goes_on = match finding.verdict {
-                            Verdict::Damaged => true,
-                            Verdict::Suspect => !self.options.single_voter,
-                            _ => false,
-                        };
+                        // A batch that cannot be told from a torn write counts as damaged: its entries keep their
+                        // places, but cannot be read.
+                        let goes_on = matches!(finding.verdict, Verdict::Damaged | Verdict::Suspect);
+                        if let Some((end, _)) = evidence.end.filter(|_| finding.verdict != Verdict::Torn) {
+                            judged.state.files.set_written(end);
+                        }
                         if let (true, Some((end, link))) = (goes_on, evidence.end) {
                             foldable = false;
                             let suspect = finding.verdict == Verdict::Suspect;
@@ -515,7 +503,7 @@ impl Opening<'_, '_> {
                             continue;
                         }
                         match finding.verdict {
-                            Verdict::Damaged | Verdict::Unknown => {
+                            Verdict::Damaged | Verdict::Suspect | Verdict::Unknown => {
                                 return Err(OpenError::Damaged(Box::new(finding)));
                             }
                             Verdict::Superseded => {
@@ -530,19 +518,6 @@ impl Opening<'_, '_> {
                             }
                             Verdict::Torn if evidence.leavings.is_empty() => {}
                             Verdict::Torn => self.report.findings.push(finding),
-                            Verdict::Suspect => {
-                                if !self.looks_only {
-                                    finding.quarantined =
-                                        quarantine::keep(disk, self.options, &scanner, &invalid, &evidence)?;
-                                    tracing::warn!(%finding, "truncated, and there is no other voter to ask");
-                                }
-                                judged
-                                    .hard_states
-                                    .extend(finding.spans.iter().filter(|s| s.kind == RecordKind::HardState));
-                                let entries = finding.spans.iter().filter(|s| s.is_of_entries());
-                                judged.shortened.extend(entries.map(|s| s.partition));
-                                self.report.findings.push(finding);
-                            }
                         }
                         judged.blank = scanner
                             .behind()

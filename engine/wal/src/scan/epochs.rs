@@ -47,8 +47,6 @@ pub(crate) enum From {
     Beginning,
     /// From a checkpoint's position, which the first of the headers holds.
     Checkpoint(Lsn),
-    /// From the oldest segment kept. Older segments may have been reclaimed.
-    Kept,
 }
 
 /// Builds the chain that ends with epoch `newest`, or an empty one for 0. `headers` ascend by base.
@@ -80,12 +78,7 @@ pub(crate) fn chain(headers: &[SegmentHeader], newest: u64, from: From) -> Resul
             let last = Lsn(prev.0 - 1);
             // Leftovers of failed openings never overlap with what was there before them.
             let holder = headers.iter().find(|h| h.base <= last && last < h.end());
-            match (holder, from) {
-                (Some(holder), _) => epoch = holder.epoch,
-                // That segment was reclaimed, with all before it.
-                (None, From::Kept) if headers.first().is_none_or(|h| h.base > last) => {}
-                (None, _) => return Err(ChainError::Missing(last)),
-            }
+            epoch = holder.ok_or(ChainError::Missing(last))?.epoch;
             end = Some(prev);
         }
     }
@@ -94,13 +87,41 @@ pub(crate) fn chain(headers: &[SegmentHeader], newest: u64, from: From) -> Resul
     Ok(Chain { parts, left_over })
 }
 
+/// The runs of contiguous segments that are kept of the epochs up to `newest`, oldest first. Any segment between them
+/// may have been reclaimed. A run has no known end unless it is the last of an earlier epoch.
+pub(crate) fn kept(headers: &[SegmentHeader], newest: u64) -> Vec<EpochPart> {
+    let mut runs: Vec<EpochPart> = Vec::new();
+    // The epoch of the segment after this one, the end of that epoch if it is known, and the end of the one before.
+    let (mut epoch, mut end, mut prev_epoch_end) = (None, None, Lsn(u64::MAX));
+    let mut reached = None;
+    for (at, header) in headers.iter().enumerate().rev().filter(|(_, header)| header.epoch <= newest) {
+        if epoch != Some(header.epoch) {
+            if header.base >= prev_epoch_end {
+                continue; // left over
+            }
+            end = (prev_epoch_end <= header.end()).then_some(prev_epoch_end);
+            (epoch, prev_epoch_end, reached) = (Some(header.epoch), header.prev_epoch_end, None);
+        }
+        if reached.replace(header.base) != Some(header.end()) {
+            let (epoch, start, end) = (header.epoch, header.start(), end.take());
+            runs.push(EpochPart { epoch, segments: Vec::new(), start, end, prev_epoch_end, durable: Lsn(0) });
+        }
+        if let Some(run) = runs.last_mut() {
+            run.segments.push(at);
+            (run.start, run.durable) = (header.start(), run.durable.max(header.durable));
+        }
+    }
+    runs.reverse();
+    runs.iter_mut().for_each(|run| run.segments.reverse());
+    runs
+}
+
 /// Checks that the durable position in each segment header lies in an existing segment of the same epoch. A segment
 /// that was in use is never removed before later ones, unless a checkpoint replaces it.
 fn witnesses(headers: &[SegmentHeader], part: &EpochPart, from: From) -> Result<(), ChainError> {
     let begins = match from {
         From::Beginning => Lsn(0),
         From::Checkpoint(at) => at,
-        From::Kept => headers.first().map_or(Lsn(0), |h| h.base),
     };
     let own = || part.segments.iter().filter_map(|&at| headers.get(at));
     for header in own().filter(|h| h.durable > Lsn(0)) {
@@ -216,13 +237,17 @@ mod tests {
     fn a_log_may_begin_behind_what_was_given_back() {
         let end1 = 2 * MIB + 12288;
         let headers = [header(2, 1, 0), header(4, 2, end1), header(5, 2, end1)];
-        let kept = super::chain(&headers, 2, From::Kept).unwrap();
-        assert_eq!(parts(&kept), [(1, vec![0]), (2, vec![1, 2])]);
-        let without = super::chain(&headers[1..], 2, From::Kept).unwrap();
-        assert_eq!(parts(&without), [(2, vec![0, 1])]);
+        let runs = |headers: &[SegmentHeader]| -> Vec<_> {
+            kept(headers, 2).into_iter().map(|run| (run.epoch, run.segments, run.end)).collect()
+        };
+        assert_eq!(runs(&headers), [(1, vec![0], Some(Lsn(end1))), (2, vec![1, 2], None)]);
+        assert_eq!(runs(&headers[1..]), [(2, vec![0, 1], None)]);
         assert_eq!(super::chain(&headers[1..], 2, From::Beginning), Err(ChainError::Missing(Lsn(end1 - 1))));
-        let hole = [header(0, 1, 0), header(4, 2, end1)];
-        assert_eq!(super::chain(&hole, 2, From::Kept), Err(ChainError::Missing(Lsn(end1 - 1))));
+        // The second segment is a tail behind its epoch's end, and the last one is of an unfinished opening.
+        let holes =
+            [header(0, 1, 0), header(3, 1, 0), header(4, 2, end1), header(6, 2, end1), header(7, 3, end1)];
+        assert_eq!(runs(&holes), [(1, vec![0], None), (2, vec![2], None), (2, vec![3], None)]);
+        assert_eq!(super::chain(&holes, 2, From::Beginning), Err(ChainError::Missing(Lsn(5 * MIB))));
         let at = Lsn(2 * MIB + 8192);
         let behind = super::chain(&headers, 2, From::Checkpoint(at)).unwrap();
         assert_eq!(

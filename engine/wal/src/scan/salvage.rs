@@ -39,7 +39,7 @@ pub(crate) struct Piece {
 pub(crate) enum PieceKind {
     /// A control record, rebuilt from its span.
     Control(RecordHeader),
-    /// A log's base, at `offset` in the batch. The record has no payload if the payload is damaged.
+    /// A log's base or origin, at `offset` in the batch. The record has no payload if the payload is damaged.
     Base { offset: usize, record: RecordHeader },
     /// An entry at `offset` in the batch. If `moved`, it is the newest copy of an entry that is already in the log.
     Entry { offset: usize, record: RecordHeader, moved: bool },
@@ -75,7 +75,8 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
                 cluster: cluster.unwrap_or_default(),
                 ..RecordHeader::new(span.kind, partition)
             };
-            let what = if matches!(span.kind, RecordKind::Base | RecordKind::KnownBase) {
+            let what = if matches!(span.kind, RecordKind::Base | RecordKind::KnownBase | RecordKind::Created)
+            {
                 let offset = span.offset as usize;
                 let whole = bytes.get(offset..).and_then(|rest| RecordHeader::decode_record(rest).ok());
                 let same = |found: &RecordHeader| {
@@ -214,6 +215,7 @@ mod tests {
         let header = RecordHeader {
             index: Index(index),
             generation: Generation(2),
+            prev_generation: Generation(2),
             payload_len: payload.len() as u32,
             payload_crc: crc32c::crc32c(payload),
             cluster: TAG,

@@ -473,6 +473,7 @@ mod tests {
         let header = RecordHeader {
             index: Index(index),
             generation: Generation(1),
+            prev_generation: Generation(1),
             payload_len: 40,
             payload_crc: crc32c::crc32c(&payload),
             ..RecordHeader::new(RecordKind::Data, PartitionId(1))

@@ -4,7 +4,7 @@
 //! footer names are salvaged as in an opening. Pages that hold no batch of the segment are skipped. Their entries are
 //! then not found, which is how damage shows. The scan does not know which entries are still live.
 
-use crate::format::{BATCHES_START, BatchHeader};
+use crate::format::{BATCHES_START, BatchHeader, Boundary};
 use crate::index::partition::{Holds, PartitionLog};
 use crate::index::summary_cache::SegmentSpans;
 use crate::scan::salvage::{PieceKind, salvaged};
@@ -115,17 +115,18 @@ impl SegmentScan {
 
     fn batch(&mut self, batch: &BatchHeader, bytes: &[u8]) {
         let mut moved = 0;
-        for (offset, record, _, whole) in records_of(bytes, batch) {
+        for (offset, record, _, _) in records_of(bytes, batch) {
             let lsn = batch.lsn.plus(offset as u64);
-            let len = whole.len() as u32; // a record
             match record.kind {
                 RecordKind::Moved => moved = record.index.0,
                 kind if kind.is_entry() => {
-                    self.entry(&record, lsn, len, batch.lsn, moved > 0);
+                    self.entry(&record, lsn, batch.lsn, moved > 0);
                     moved = moved.saturating_sub(1);
                 }
                 RecordKind::Truncate => self.truncate(&record),
-                RecordKind::Joined | RecordKind::Left | RecordKind::Base => self.clear(record.partition),
+                RecordKind::Joined | RecordKind::Left | RecordKind::Base | RecordKind::Forget => {
+                    self.clear(record.partition);
+                }
                 _ => {}
             }
         }
@@ -140,14 +141,13 @@ impl SegmentScan {
             match piece.what {
                 PieceKind::Entry { offset, record, moved } => {
                     let lsn = batch.lsn.plus(offset as u64);
-                    let len = record.record_bytes() as u32; // within a batch
                     // The bytes between two salvaged records may not be records, so each gets its own span.
-                    self.entry(&record, lsn, len, Lsn(u64::MAX), moved);
+                    self.entry(&record, lsn, Lsn(u64::MAX), moved);
                     self.found.entry(record.partition).or_default().close();
                 }
                 PieceKind::Control(record) if record.kind == RecordKind::Truncate => self.truncate(&record),
                 PieceKind::Control(record)
-                    if matches!(record.kind, RecordKind::Joined | RecordKind::Left) =>
+                    if matches!(record.kind, RecordKind::Joined | RecordKind::Left | RecordKind::Forget) =>
                 {
                     self.clear(record.partition);
                 }
@@ -159,13 +159,13 @@ impl SegmentScan {
         }
     }
 
-    fn entry(&mut self, record: &RecordHeader, lsn: Lsn, len: u32, batch: Lsn, moved: bool) {
+    fn entry(&mut self, record: &RecordHeader, lsn: Lsn, batch: Lsn, moved: bool) {
         let log = self.found.entry(record.partition).or_default();
         if moved {
             if record.index > log.last.index {
-                log.last = record.position();
+                (log.last, log.last_time) = (record.position(), None);
             }
-            log.relocate(record.position(), lsn, len, batch, &mut Uncounted);
+            log.relocate(record, lsn, batch, &mut Uncounted);
             return;
         }
         if record.index <= log.last.index {
@@ -173,7 +173,11 @@ impl SegmentScan {
             let before = Position::new(record.index.prev(), record.prev_generation);
             log.truncate(before, &mut Uncounted);
         }
-        log.note(record.position(), lsn, len, batch, &mut Uncounted);
+        if record.index > log.last.index.next() {
+            log.last_time = None; // the previous entry was not found
+        }
+        let len = record.record_bytes() as u32; // a record
+        log.note(record.position(), Boundary::before(record), lsn, len, batch, &mut Uncounted);
     }
 
     fn truncate(&mut self, record: &RecordHeader) {

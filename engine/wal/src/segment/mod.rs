@@ -3,3 +3,4 @@
 pub(crate) mod allocator;
 pub(crate) mod name;
 pub(crate) mod table;
+pub(crate) mod usage;

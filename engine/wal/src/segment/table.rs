@@ -1,24 +1,24 @@
 //! The table of the WAL's segments: the file of each, its readers, its live entries, and the location of its summary.
 //!
-//! The table is ordered by position. A segment's `holds` counts the spans and refs into it; the table does not know
-//! which they are.
+//! The table is ordered by position, and has gaps where segments were reclaimed. A segment's `holds` counts the spans and refs into it;
+//! the table does not know which they are.
 
-use crate::format::SegmentHeader;
+use crate::format::{PieceStart, SegmentHeader};
 use crate::index::partition::Holds;
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+use crate::segment::usage::Usage;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use tidelog_io::FileId;
-use tidelog_types::{Lsn, PartitionId};
+use tidelog_types::Lsn;
 
 /// Maximum segments kept open, including the active one but not those that are being read. Cold ones are closed, and
 /// reopened by the next read.
 pub(crate) const FILES_OPEN_MAX: usize = 16;
 
-/// A record of a segment's summary: its first partition and its location.
+/// A record of a segment's summary: its first span and its location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Piece {
-    pub(crate) first: PartitionId,
+    pub(crate) first: PieceStart,
     pub(crate) lsn: Lsn,
     /// Length of its payload.
     pub(crate) len: u32,
@@ -29,6 +29,8 @@ pub(crate) struct Piece {
 pub(crate) struct SegmentFile {
     pub(crate) path: PathBuf,
     pub(crate) end: Lsn,
+    /// The end of its batches. The next segment says so too, but may have been reclaimed.
+    pub(crate) written: Lsn,
     pub(crate) seq: u64,
     pub(crate) epoch: u64,
     pub(crate) file: Option<FileId>,
@@ -39,30 +41,23 @@ pub(crate) struct SegmentFile {
     /// Whether part of the file was unreadable. Such a file is not recycled, because an unreadable page after the WAL's
     /// end would look like one that may have been acknowledged.
     pub(crate) unfit: bool,
-    /// The pieces of its durable summary, in order, or `None` while its spans are in memory.
+    /// The pieces of its durable summary, in order, or `None` while its spans are in memory. It changes only
+    /// through [`SegmentTable::set_summary`].
     pub(crate) summary: Option<Vec<Piece>>,
-    /// Bytes of its live records at the last measurement. This is an upper bound, because they only decrease.
-    live_most: Option<u64>,
-    /// [`SegmentTable::removals`] when that measurement began.
-    measured_at: Option<u64>,
+    /// The number of pieces of other segments' summaries that lie in it.
+    pub(crate) hosted: u32,
+    /// The batch since which nothing needs it. That batch must be durable before the segment is reclaimed.
+    pub(crate) unused_since: Option<u64>,
+    pub(crate) usage: Usage,
     used: u64,
-}
-
-/// Whether the oldest segments are worth emptying.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Worth {
-    /// Some of them together have little enough live data.
-    Yes,
-    /// The decision needs a measurement of this segment first.
-    Unmeasured(Lsn),
-    /// However many are taken together, too much of them is live.
-    No,
 }
 
 /// All segments of the WAL, a bounded number of them open.
 #[derive(Debug, Default)]
 pub(crate) struct SegmentTable {
     by_base: BTreeMap<Lsn, SegmentFile>,
+    /// The segments without holds.
+    dead: BTreeSet<Lsn>,
     clock: u64,
     open: usize,
     /// The number of holds released so far.
@@ -81,6 +76,7 @@ impl SegmentTable {
         let segment = SegmentFile {
             path,
             end: header.end(),
+            written: header.start(),
             seq: header.segment_seq,
             epoch: header.epoch,
             file,
@@ -88,12 +84,14 @@ impl SegmentTable {
             holds: 0,
             unfit: false,
             summary: None,
-            live_most: None,
-            measured_at: None,
+            hosted: 0,
+            unused_since: None,
+            usage: Usage::default(),
             used: self.clock,
         };
         self.bytes += header.bytes;
         self.by_base.insert(header.base, segment);
+        self.dead.insert(header.base);
     }
 
     /// Adds the new active segment.
@@ -112,6 +110,7 @@ impl SegmentTable {
         self.open += replayed.open;
         self.bytes += replayed.bytes;
         self.by_base.extend(replayed.by_base);
+        self.dead.extend(replayed.dead);
     }
 
     /// Segments whose spans are in memory, oldest first, the active one last.
@@ -126,7 +125,9 @@ impl SegmentTable {
 
     /// Forgets a segment.
     pub(crate) fn remove(&mut self, base: Lsn) -> Option<SegmentFile> {
+        self.set_summary(base, None);
         let removed = self.by_base.remove(&base)?;
+        self.dead.remove(&base);
         self.open -= usize::from(removed.file.is_some());
         self.bytes -= removed.end.0 - base.0;
         self.release(base);
@@ -147,9 +148,43 @@ impl SegmentTable {
         self.by_base.iter().map(|(base, file)| (*base, file))
     }
 
-    /// The oldest segment.
-    pub(crate) fn oldest(&self) -> Option<(Lsn, &SegmentFile)> {
-        self.by_base.first_key_value().map(|(base, file)| (*base, file))
+    /// The segments before `end` without live entries, ascending.
+    pub(crate) fn dead(&self, end: Lsn) -> impl DoubleEndedIterator<Item = (Lsn, &SegmentFile)> {
+        self.dead.range(..end).filter_map(|base| Some((*base, self.by_base.get(base)?)))
+    }
+
+    /// Replaces the summary of the segment at `base`, and counts its pieces in the segments where they lie.
+    pub(crate) fn set_summary(&mut self, base: Lsn, summary: Option<Vec<Piece>>) {
+        let Some(file) = self.by_base.get_mut(&base) else { return };
+        let old = std::mem::replace(&mut file.summary, summary.clone());
+        for (pieces, change) in [(old, -1), (summary, 1)] {
+            for piece in pieces.iter().flatten() {
+                if let Some(host) = self.holding(piece.lsn).and_then(|(host, _)| self.by_base.get_mut(&host))
+                {
+                    host.hosted = host.hosted.saturating_add_signed(change);
+                }
+            }
+        }
+    }
+
+    /// The segments with live entries that have a piece of their summary in `base .. end`.
+    pub(crate) fn summarised_in(&self, base: Lsn, end: Lsn) -> impl Iterator<Item = Lsn> {
+        let inside = move |piece: &Piece| base <= piece.lsn && piece.lsn < end;
+        let found =
+            self.iter().filter(move |(_, file)| file.holds > 0 && file.summary.iter().flatten().any(inside));
+        found.map(|(owner, _)| owner)
+    }
+
+    /// Records that the batches of a segment end at `end`.
+    pub(crate) fn set_written(&mut self, end: Lsn) {
+        if let Some((_, file)) = self.by_base.range_mut(..end).next_back().filter(|(_, file)| end <= file.end)
+        {
+            file.written = end;
+        }
+    }
+
+    pub(crate) fn usage(&mut self, base: Lsn) -> Option<&mut Usage> {
+        self.by_base.get_mut(&base).map(|file| &mut file.usage)
     }
 
     /// The segment that holds `lsn`, as (base, end).
@@ -194,44 +229,6 @@ impl SegmentTable {
         self.removals
     }
 
-    /// Records a segment's live bytes. `removals` is the value of [`Self::removals`] when the measurement began.
-    pub(crate) fn measured(&mut self, base: Lsn, live_bytes: u64, removals: u64) {
-        if let Some(file) = self.by_base.get_mut(&base) {
-            (file.live_most, file.measured_at) = (Some(live_bytes), Some(removals));
-        }
-    }
-
-    /// Whether some prefix of the oldest segments has at most one part in `part` of live data. Emptier segments after a
-    /// fuller one count too, because they are reclaimed with it.
-    pub(crate) fn worth_emptying(&self, active: Lsn, part: u64) -> Worth {
-        let (mut live, mut bytes) = (0, 0);
-        for (&base, file) in self.by_base.range(..active) {
-            live += match file.live_most {
-                _ if file.holds == 0 => 0,
-                Some(live) => live,
-                None if file.summary.is_some() => return Worth::Unmeasured(base),
-                None => return Worth::No,
-            };
-            bytes += file.end.0 - base.0;
-            if live * part <= bytes {
-                return Worth::Yes;
-            }
-        }
-        Worth::No
-    }
-
-    /// The next segment after `base` that can be measured, and may hold less than at its last measurement.
-    pub(crate) fn measurable_behind(&self, base: Lsn, active: Lsn) -> Option<Lsn> {
-        if base >= active {
-            return None;
-        }
-        let mut behind = self.by_base.range((Bound::Excluded(base), Bound::Excluded(active)));
-        let is_known = |file: &SegmentFile| file.measured_at == Some(self.removals);
-        behind
-            .find(|(_, file)| file.holds > 0 && file.summary.is_some() && !is_known(file))
-            .map(|(base, _)| *base)
-    }
-
     /// Picks a file to close if too many are open: the least recently used one before `keep`.
     pub(crate) fn surplus(&mut self, keep: Lsn) -> Option<FileId> {
         if self.open <= FILES_OPEN_MAX {
@@ -256,16 +253,22 @@ impl SegmentTable {
 
 impl Holds for SegmentTable {
     fn hold(&mut self, lsn: Lsn) {
-        if let Some((_, file)) = self.by_base.range_mut(..=lsn).next_back() {
+        if let Some((base, file)) = self.by_base.range_mut(..=lsn).next_back() {
             file.holds += 1;
+            if file.holds == 1 {
+                self.dead.remove(base);
+            }
         }
     }
 
     fn let_go(&mut self, lsn: Lsn) {
-        if let Some((_, file)) = self.by_base.range_mut(..=lsn).next_back() {
+        if let Some((base, file)) = self.by_base.range_mut(..=lsn).next_back() {
             assert!(file.holds > 0, "a segment is let go as often as it was held");
             file.holds -= 1;
             self.let_go += 1;
+            if file.holds == 0 {
+                self.dead.insert(*base);
+            }
         }
     }
 }

@@ -6,16 +6,16 @@
 //! `recovery::find_checkpoint` finds them.
 
 use crate::batch::frozen::Link;
-use crate::format::{Fields, FormatError, varint};
+use crate::format::{Boundary, Fields, FormatError, PieceStart, varint};
 use crate::index::partition::PartitionLog;
 use crate::index::span::{GenerationRun, LookupSpan, Ref};
 use crate::segment::table::{Piece, SegmentTable};
 use tidelog_types::limits::RECORD_ALIGN;
-use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, Position};
+use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, Position, ReplicatedMs};
 
 /// Maximum bytes of a checkpoint, which an opening must hold in memory.
 pub(crate) const CHECKPOINT_BYTES_MAX: u64 = 1 << 30;
-const CONTENT_VERSION: u64 = 1;
+const CONTENT_VERSION: u64 = 2;
 const UNIT: u64 = RECORD_ALIGN as u64;
 
 /// A checkpoint that was read back.
@@ -34,6 +34,8 @@ pub(crate) struct Kept {
 pub(crate) struct KnownSegment {
     pub(crate) base: Lsn,
     pub(crate) bytes: u64,
+    /// The end of its batches.
+    pub(crate) written: Lsn,
     pub(crate) seq: u64,
     pub(crate) epoch: u64,
     pub(crate) summary: Option<Vec<Piece>>,
@@ -46,6 +48,8 @@ pub(crate) struct Content {
     pub(crate) link: Link,
     /// The newest checkpoint that was kept when this one was begun.
     pub(crate) older: Option<Kept>,
+    /// The shard's catalog mark.
+    pub(crate) catalog_mark: Position,
     /// Ascending by base.
     pub(crate) segments: Vec<KnownSegment>,
     /// Each partition's index, with the replica state that the shard supplied.
@@ -57,6 +61,7 @@ pub(crate) fn begin(
     out: &mut Vec<u8>,
     link: Link,
     older: Option<Kept>,
+    catalog_mark: Position,
     files: &SegmentTable,
     at: Lsn,
     partitions: usize,
@@ -68,13 +73,16 @@ pub(crate) fn begin(
     for field in older.map_or([0; 3], |k| [k.at.0, k.batch.0, k.bytes]) {
         varint::put(out, field);
     }
+    varint::put(out, catalog_mark.index.0);
+    varint::put(out, catalog_mark.generation.0);
     let known = || files.iter().filter(|(base, _)| *base < at);
     varint::put(out, known().count() as u64);
-    let mut before = 0;
+    let (mut before, mut boundary) = (0, Boundary::default());
     for (base, file) in known() {
         varint::put(out, base.0 - before);
         before = base.0;
         varint::put(out, file.end.0 - base.0);
+        varint::put(out, file.end.0 - file.written.0);
         varint::put(out, file.seq);
         varint::put(out, file.epoch);
         match &file.summary {
@@ -82,7 +90,9 @@ pub(crate) fn begin(
             Some(pieces) => {
                 varint::put(out, 1 + pieces.len() as u64);
                 for piece in pieces {
-                    varint::put(out, piece.first.0);
+                    varint::put(out, piece.first.partition.0);
+                    varint::put(out, piece.first.index.0);
+                    piece.first.before.put(out, &mut boundary);
                     varint::put(out, piece.lsn.0);
                     varint::put(out, u64::from(piece.len));
                 }
@@ -99,6 +109,7 @@ pub(crate) fn partition(out: &mut Vec<u8>, id: PartitionId, log: &PartitionLog, 
     varint::put(out, log.vote.map_or(0, NodeId::get));
     varint::put(out, log.last.index.0);
     varint::put(out, log.last.generation.0);
+    varint::put(out, log.last_time.map_or(0, |time| time.0));
     varint::put(out, log.high_water.min(log.last.index).0);
     varint::put(out, log.low_water.0);
     varint::put(out, log.snapshot.index.0);
@@ -112,9 +123,11 @@ pub(crate) fn partition(out: &mut Vec<u8>, id: PartitionId, log: &PartitionLog, 
     }
     varint::put(out, log.refs.len() as u64);
     index = 0;
+    let mut boundary = Boundary::default();
     for r in &log.refs {
         varint::put(out, r.first.0 - index);
         varint::put(out, r.segment.0);
+        r.before.put(out, &mut boundary);
         index = r.first.0;
     }
     varint::put(out, log.spans.len() as u64);
@@ -127,6 +140,7 @@ pub(crate) fn partition(out: &mut Vec<u8>, id: PartitionId, log: &PartitionLog, 
         varint::put_delta(out, span.lsn.0 / UNIT, at);
         varint::put(out, u64::from(span.bytes) / UNIT * 2 + u64::from(span.pure));
         varint::put(out, u64::from(span.held));
+        span.before.put(out, &mut boundary);
         index = span.last().0 + 1;
         at = span.lsn.0 / UNIT;
     }
@@ -150,6 +164,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Content, FormatError> {
     };
     let (at, batch, bytes) = (Lsn(fields.varint()?), Lsn(fields.varint()?), fields.varint()?);
     content.older = (batch != Lsn(0)).then_some(Kept { at, batch, bytes });
+    content.catalog_mark = position(&mut fields)?;
+    let mut boundary = Boundary::default();
     let mut reached = 0u64;
     let mut before = 0u64;
     for _ in 0..fields.count()? {
@@ -161,19 +177,22 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Content, FormatError> {
             return Err(FormatError::Field("base"));
         }
         reached = end;
+        let written = end.checked_sub(fields.varint()?).filter(|written| *written > base);
+        let written = Lsn(written.ok_or(FormatError::Field("unused"))?);
         let (seq, epoch) = (fields.varint()?, fields.varint()?);
         let summary = match fields.count()?.checked_sub(1) {
             None => None,
             Some(count) => Some(
                 (0..count)
                     .map(|_| {
-                        let first = PartitionId(fields.varint()?);
+                        let (partition, index) = (PartitionId(fields.varint()?), Index(fields.varint()?));
+                        let first = PieceStart { partition, index, before: fields.boundary(&mut boundary)? };
                         Ok(Piece { first, lsn: Lsn(fields.varint()?), len: fields.small()? })
                     })
                     .collect::<Result<Vec<_>, FormatError>>()?,
             ),
         };
-        content.segments.push(KnownSegment { base: Lsn(base), bytes, seq, epoch, summary });
+        content.segments.push(KnownSegment { base: Lsn(base), bytes, written, seq, epoch, summary });
     }
     let mut last = None;
     for _ in 0..fields.count()? {
@@ -193,6 +212,7 @@ fn decode_log(fields: &mut Fields<'_>) -> Result<PartitionLog, FormatError> {
     let vote = fields.varint()?;
     log.vote = (vote != 0).then_some(NodeId(vote));
     log.last = position(fields)?;
+    log.last_time = Some(ReplicatedMs(fields.varint()?)).filter(|time| time.0 > 0);
     log.sequenced = log.last.index;
     log.high_water = Index(fields.varint()?);
     log.high_water_written = log.high_water;
@@ -215,19 +235,22 @@ fn decode_log(fields: &mut Fields<'_>) -> Result<PartitionLog, FormatError> {
         log.runs.push(run);
     }
     index = 0;
+    let mut boundary = Boundary::default();
     let refs = fields.count()?;
     log.refs.reserve_exact(refs);
     for _ in 0..refs {
         index = index.checked_add(fields.varint()?).ok_or(FormatError::Field("ref"))?;
-        let r = Ref { first: Index(index), segment: Lsn(fields.varint()?) };
+        let segment = Lsn(fields.varint()?);
+        let r = Ref { first: Index(index), segment, before: fields.boundary(&mut boundary)? };
         if log.refs.last().is_some_and(|before| before.first >= r.first) {
             return Err(FormatError::Field("ref"));
         }
         log.refs.push(r);
     }
     index = 0;
-    let mut at = 0;
-    for _ in 0..fields.count()? {
+    let (mut at, spans) = (0, fields.count()?);
+    log.spans.reserve_exact(spans);
+    for _ in 0..spans {
         index = index.checked_add(fields.varint()?).ok_or(FormatError::Field("span"))?;
         let count = fields.small()?;
         let generation = Generation(fields.varint()?);
@@ -242,8 +265,8 @@ fn decode_log(fields: &mut Fields<'_>) -> Result<PartitionLog, FormatError> {
         if count == 0 || first == Index::ZERO || index > log.last.index.0 + 1 {
             return Err(FormatError::Field("count"));
         }
-        let held = fields.small()?;
-        log.spans.push_back(LookupSpan { first, generation, lsn, count, bytes, held, pure });
+        let (held, before) = (fields.small()?, fields.boundary(&mut boundary)?);
+        log.spans.push_back(LookupSpan { first, generation, lsn, count, bytes, held, pure, before });
     }
     Ok(log)
 }
@@ -266,9 +289,9 @@ mod worked;
 mod tests {
     use super::*;
     use crate::format::SegmentHeader;
-    use tidelog_types::{Incarnation, ShardId};
+    use tidelog_types::{Incarnation, Offset, ShardId};
 
-    const DOCUMENT: &str = include_str!("../../../../docs/formats/checkpoint.md");
+    const DOCUMENT: &str = include_str!("../../pages/checkpoint.txt");
 
     /// A WAL of two segments, the older one with a summary. Of its two partitions one is busy, and one has only a hard
     /// state.
@@ -289,12 +312,17 @@ mod tests {
             };
             files.insert(&header, "a.wal".into(), None);
         }
-        let piece = Piece { first: PartitionId(3), lsn: Lsn(0x3f_f080), len: 89 };
-        files.get(Lsn(0)).unwrap().summary = Some(vec![piece]);
+        let boundary = |offset, time| Boundary { offset: Offset(offset), time: ReplicatedMs(time) };
+        let first = PieceStart { partition: PartitionId(3), index: Index(1), before: boundary(0, 1000) };
+        let piece = Piece { first, lsn: Lsn(0x3f_f080), len: 89 };
+        files.set_summary(Lsn(0), Some(vec![piece]));
+        files.set_written(Lsn(0x40_0000));
+        files.set_written(Lsn(0x40_4000));
         let link = Link { lsn: Lsn(0x40_3000), crc: 0xdead_beef, seq: 6 };
         let older = Kept { at: Lsn(0x2000), batch: Lsn(0x4000), bytes: 300 };
         let busy = PartitionLog {
             last: Position::new(Index(9), Generation(2)),
+            last_time: Some(ReplicatedMs(1030)),
             high_water: Index(7),
             low_water: Index(3),
             generation: Generation(4),
@@ -305,10 +333,10 @@ mod tests {
                 GenerationRun { first: Index(6), generation: Generation(2) },
             ],
             spans: [
-                (Index(7), Lsn(0x40_2080), 2, 192, 192, true),
-                (Index(9), Lsn(0x40_2200), 1, 128, 64, false),
+                (Index(7), Lsn(0x40_2080), 2, 192, 192, true, boundary(12, 1010)),
+                (Index(9), Lsn(0x40_2200), 1, 128, 64, false, boundary(17, 1020)),
             ]
-            .map(|(first, lsn, count, bytes, held, pure)| LookupSpan {
+            .map(|(first, lsn, count, bytes, held, pure, before)| LookupSpan {
                 first,
                 generation: Generation(2),
                 lsn,
@@ -316,14 +344,16 @@ mod tests {
                 bytes,
                 held,
                 pure,
+                before,
             })
             .into(),
-            refs: vec![Ref { first: Index(3), segment: Lsn(0) }],
+            refs: vec![Ref { first: Index(3), segment: Lsn(0), before: boundary(0, 1000) }],
             ..PartitionLog::default()
         };
         let promised = PartitionLog { generation: Generation(1), ..PartitionLog::default() };
         let mut out = Vec::new();
-        begin(&mut out, link, Some(older), &files, Lsn(0x40_4000), 2);
+        let mark = Position::new(Index(40), Generation(6));
+        begin(&mut out, link, Some(older), mark, &files, Lsn(0x40_4000), 2);
         partition(&mut out, PartitionId(3), &busy, b"busy");
         partition(&mut out, PartitionId(200), &promised, b"");
         out
@@ -353,26 +383,27 @@ mod tests {
         let bytes = worked::example(DOCUMENT, 1);
         let mut at = 0;
         let mut take = |count| numbers(&bytes, &mut at, count);
-        assert_eq!(take(4), [1, 0x40_3000, 0xdead_beef, 6], "version, last batch");
+        assert_eq!(take(4), [2, 0x40_3000, 0xdead_beef, 6], "version, last batch");
         assert_eq!(take(3), [0x2000, 0x4000, 300], "older checkpoint");
-        assert_eq!(take(1), [2], "segments: the third begins behind the position");
-        assert_eq!(take(5), [0, 0x40_0000, 1, 2, 2], "one piece of a summary");
-        assert_eq!(take(3), [3, 0x3f_f080, 89], "its place");
-        assert_eq!(take(5), [0x40_0000, 0x40_0000, 2, 2, 0], "no summary yet");
-        assert_eq!(take(1), [2], "partitions");
-        assert_eq!(take(9), [3, 4, 1, 9, 2, 7, 3, 5, 1], "promise, last, marks, snapshot");
-        assert_eq!(take(5), [2, 2, 1, 4, 2], "generations: from 2 on, and from 6");
-        assert_eq!(take(3), [1, 3, 0], "refs: from 3 on, in the first segment");
-        assert_eq!(take(1), [2], "spans");
+        assert_eq!(take(2), [40, 6], "catalog mark");
         let folded = |delta: u64| delta * 2;
-        assert_eq!(take(6), [7, 2, 2, folded(0x40_2080 / 64), 3 * 2 + 1, 192]);
-        assert_eq!(take(6), [0, 1, 2, folded((0x2200 - 0x2080) / 64), 2 * 2, 64]);
+        assert_eq!(take(1), [2], "segments: the third begins behind the position");
+        assert_eq!(take(6), [0, 0x40_0000, 0, 1, 2, 2], "one piece of a summary");
+        assert_eq!(take(6), [3, 1, 0, folded(1000), 0x3f_f080, 89], "its start and its place");
+        assert_eq!(take(6), [0x40_0000, 0x40_0000, 0x3f_c000, 2, 2, 0], "no summary yet");
+        assert_eq!(take(1), [2], "partitions");
+        assert_eq!(take(10), [3, 4, 1, 9, 2, 1030, 7, 3, 5, 1], "promise, last, marks, snapshot");
+        assert_eq!(take(5), [2, 2, 1, 4, 2], "generations: from 2 on, and from 6");
+        assert_eq!(take(5), [1, 3, 0, 0, folded(1000)], "refs: from 3 on, in the first segment");
+        assert_eq!(take(1), [2], "spans");
+        assert_eq!(take(8), [7, 2, 2, folded(0x40_2080 / 64), 3 * 2 + 1, 192, folded(12), folded(10)]);
+        assert_eq!(take(8), [0, 1, 2, folded((0x2200 - 0x2080) / 64), 2 * 2, 64, folded(5), folded(10)]);
         assert_eq!(take(1), [4]);
         assert_eq!(&bytes[at..at + 4], b"busy");
         at += 4;
         assert_eq!(
-            numbers(&bytes, &mut at, 12),
-            [200, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
+            numbers(&bytes, &mut at, 13),
+            [200, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
             "promised, and no more"
         );
         assert_eq!(numbers(&bytes, &mut at, 1), [0], "no state");
@@ -386,7 +417,7 @@ mod tests {
             (*id, log.spans.len(), log.refs.len(), state.as_slice()),
             (PartitionId(3), 2, 1, &b"busy"[..])
         );
-        assert_eq!(log.spans[1].lsn, Lsn(0x40_2200));
+        assert_eq!((log.spans[1].lsn, log.spans[1].before.offset), (Lsn(0x40_2200), Offset(17)));
         for len in 0..bytes.len() {
             assert!(decode(&bytes[..len]).is_err(), "{len}");
         }

@@ -4,7 +4,9 @@
 //! records before it is an error and is never repaired. Batches are judged before they are replayed.
 
 use crate::error::OpenError;
-use crate::format::{BatchHeader, CheckpointEnd, FormatError, SummaryHead, visit_summary};
+use crate::format::{
+    BatchHeader, Boundary, CheckpointEnd, FormatError, PieceStart, SummaryHead, visit_summary,
+};
 use crate::index::partition::Holds;
 use crate::index::partitions::Partitions;
 use crate::index::span::Place;
@@ -30,7 +32,7 @@ pub(crate) struct InvalidBatch<'b> {
     pub(crate) suspect: bool,
 }
 
-/// The payload of a base, or `None` if it is damaged.
+/// The payload of a base or an origin, or `None` if it is damaged.
 fn some(payload: &[u8]) -> Option<&[u8]> {
     (!payload.is_empty()).then_some(payload)
 }
@@ -44,6 +46,8 @@ fn is_local(kind: RecordKind) -> bool {
 pub(crate) struct State {
     pub(crate) partitions: Partitions,
     pub(crate) files: SegmentTable,
+    /// The last catalog mark of the shard.
+    pub(crate) catalog_mark: Position,
     /// The two checkpoints that batch headers named last.
     pub(crate) named: (Lsn, Lsn),
     /// The checkpoints seen so far, by the batch that holds their end record.
@@ -60,12 +64,12 @@ impl State {
     /// Loads a checkpoint, whose segments must be in `files` already.
     pub(crate) fn load(&mut self, kept: Kept, content: Content, replay: &mut dyn Replay) {
         self.named = (kept.batch, content.older.map_or(Lsn(0), |k| k.batch));
+        self.catalog_mark = content.catalog_mark;
         self.ends.insert(kept.batch, kept);
         self.ends.extend(content.older.map(|k| (k.batch, k)));
         for segment in content.segments {
-            if let Some(file) = self.files.get(segment.base) {
-                file.summary = segment.summary;
-            }
+            self.files.set_written(segment.written);
+            self.files.set_summary(segment.base, segment.summary);
         }
         for (id, mut log, state) in content.partitions {
             log.spans.iter().for_each(|s| self.files.hold(s.lsn));
@@ -97,8 +101,8 @@ impl State {
             if pieces.values().any(|(_, head)| head.segment_seq != file.seq) {
                 continue;
             }
-            file.summary = Some(pieces.into_values().map(|(piece, _)| piece).collect());
             let end = file.end;
+            self.files.set_summary(base, Some(pieces.into_values().map(|(piece, _)| piece).collect()));
             for log in self.partitions.iter_mut() {
                 log.demote(base, end, &mut self.files);
             }
@@ -116,6 +120,7 @@ impl State {
         if batch.checkpoint > self.named.0 {
             self.named = (batch.checkpoint, batch.older_checkpoint);
         }
+        self.files.set_written(batch.end());
         let mut records = 0;
         // The number of entries that the last `Moved` marker still covers.
         let mut moved = 0;
@@ -142,9 +147,9 @@ impl State {
                 moved = record.index.0;
                 continue;
             }
-            let log = self.partitions.of(record.partition);
             match record.kind {
                 kind if kind.is_entry() && moved > 0 => {
+                    let log = self.partitions.of(record.partition);
                     moved -= 1;
                     if record.index < log.low_water
                         || log.generation_at(record.index) != Some(record.generation)
@@ -152,11 +157,11 @@ impl State {
                         return Err(wrong("a moved entry is not one of the log: entries are lost"));
                     }
                     let lsn = batch.lsn.plus(offset as u64);
-                    let bytes = record.record_bytes() as u32; // a record
-                    log.relocate(record.position(), lsn, bytes, batch.lsn, &mut self.files);
+                    log.relocate(&record, lsn, batch.lsn, &mut self.files);
                     replay.moved(record.partition, &record.meta(), payload);
                 }
                 kind if kind.is_entry() => {
+                    let log = self.partitions.of(record.partition);
                     if record.index != log.last.index.next() || record.prev_generation != log.last.generation
                     {
                         return Err(wrong("an entry does not follow the one before it: entries are lost"));
@@ -164,6 +169,7 @@ impl State {
                     let lsn = batch.lsn.plus(offset as u64);
                     log.note(
                         record.position(),
+                        Boundary::before(&record),
                         lsn,
                         record.record_bytes() as u32,
                         batch.lsn,
@@ -188,8 +194,30 @@ impl State {
         Ok(records)
     }
 
-    /// Replays a control record of a partition. The error describes an inconsistency, or is `None` for an unknown kind.
+    /// Replays a control record. The error describes an inconsistency, or is `None` for an unknown kind.
     fn control(
+        &mut self,
+        batch: Lsn,
+        record: &RecordHeader,
+        payload: &[u8],
+        replay: &mut dyn Replay,
+    ) -> Result<(), Option<&'static str>> {
+        // These records must not create a partition.
+        match record.kind {
+            RecordKind::Moved => {}
+            RecordKind::CatalogMark => self.catalog_mark = record.position(),
+            RecordKind::Forget => {
+                self.partitions.forget(record.partition, &mut self.files);
+                self.adopted.remove(&record.partition);
+                replay.forgotten(record.partition);
+            }
+            _ => return self.change_log(batch, record, payload, replay),
+        }
+        Ok(())
+    }
+
+    /// Replays a control record that changes the log of its partition. The error is as for [`Self::control`].
+    fn change_log(
         &mut self,
         batch: Lsn,
         record: &RecordHeader,
@@ -288,7 +316,7 @@ impl State {
                 log.begin_behind_own(record.index, &mut self.files);
                 replay.base(record.partition, record.position(), true, some(payload));
             }
-            RecordKind::Moved => {}
+            RecordKind::Created => replay.created(record.partition, some(payload)),
             _ => return Err(None),
         }
         Ok(())
@@ -310,9 +338,9 @@ impl State {
                 index,
                 what,
             };
-            let log = self.partitions.of(partition);
             match &part.what {
                 PieceKind::Entry { offset, record, moved } => {
+                    let log = self.partitions.of(partition);
                     let lsn = at.plus(*offset as u64);
                     let bytes = record.record_bytes() as u32; // within a batch
                     let payload = batch.bytes.get(offset + record.head_bytes()..).unwrap_or_default();
@@ -328,7 +356,7 @@ impl State {
                             ));
                         }
                         // The bytes between the records of an invalid batch may not be walkable, so no span grows here.
-                        log.relocate(record.position(), lsn, bytes, Lsn(u64::MAX), &mut self.files);
+                        log.relocate(record, lsn, Lsn(u64::MAX), &mut self.files);
                         replay.moved(partition, &record.meta(), payload);
                     } else {
                         let follows = record.index == log.last.index.next()
@@ -337,7 +365,14 @@ impl State {
                             let what = "an entry does not follow the one before it: entries are lost";
                             return Err(wrong(*offset, record.index, what));
                         }
-                        log.note(record.position(), lsn, bytes, at, &mut self.files);
+                        log.note(
+                            record.position(),
+                            Boundary::before(record),
+                            lsn,
+                            bytes,
+                            at,
+                            &mut self.files,
+                        );
                         log.close();
                         replay.entry(partition, &record.meta(), payload);
                     }
@@ -345,6 +380,7 @@ impl State {
                 // Fall back to the older copy if it still exists. Its segment is reclaimed only some time after the
                 // newer copy is durable. Without an older copy the entry is damaged.
                 PieceKind::Damaged { first, last, generation, moved: true, changes } => {
+                    let log = self.partitions.of(partition);
                     let (first, last, generation, changes) = (*first, *last, *generation, *changes);
                     for index in first.0..=last.0 {
                         let index = Index(index);
@@ -365,6 +401,7 @@ impl State {
                     }
                 }
                 PieceKind::Damaged { first, last, generation, moved: false, changes } => {
+                    let log = self.partitions.of(partition);
                     let (first, last, generation) = (*first, *last, *generation);
                     let follows =
                         first == log.last.index.next() && generation >= log.last.generation && first <= last;
@@ -380,7 +417,10 @@ impl State {
                 // Checkpoints and summaries are written again later. Losing one only costs more reading.
                 PieceKind::Control(record) if is_local(record.kind) => {}
                 PieceKind::Control(record) | PieceKind::Base { record, .. } => {
-                    if record.kind != RecordKind::HighWater && record.kind != RecordKind::Moved {
+                    if !matches!(
+                        record.kind,
+                        RecordKind::HighWater | RecordKind::Moved | RecordKind::CatalogMark
+                    ) {
                         self.adopted.insert(partition);
                     }
                     let payload = part.what.payload(batch.bytes);
@@ -415,9 +455,11 @@ impl State {
             }
             RecordKind::Summary => {
                 let mut first = None;
-                let head = visit_summary(payload, &mut |partition, _| _ = first.get_or_insert(partition))?;
+                let head = visit_summary(payload, &mut |partition, span| {
+                    first.get_or_insert(PieceStart::of(partition, &span));
+                })?;
                 let lsn = batch.plus(offset as u64);
-                let first = first.unwrap_or(PartitionId(0));
+                let first = first.unwrap_or_default();
                 let piece = Piece { first, lsn, len: record.payload_len };
                 let pieces = self.pieces.entry(head.base).or_default();
                 if head.piece == 0 {

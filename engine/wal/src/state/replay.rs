@@ -41,6 +41,15 @@ pub trait Replay {
     fn removed(&mut self, partition: PartitionId, added: Position) {
         let _ = (partition, added);
     }
+    /// The origin given to [`crate::Wal::append_created`], or `None` if it is damaged. It discards nothing, and may be
+    /// repeated.
+    fn created(&mut self, partition: PartitionId, origin: Option<&[u8]>) {
+        let _ = (partition, origin);
+    }
+    /// The end of a deleted partition. Everything is discarded, including the hard state.
+    fn forgotten(&mut self, partition: PartitionId) {
+        self.truncate(partition, Position::ZERO);
+    }
     /// The log now begins after the entry `start`. If `keeps`, the log has that entry and keeps the later ones;
     /// otherwise everything earlier is discarded, except the hard state. `base` is the payload given to
     /// [`crate::Wal::append_base`], or `None` if it is damaged.

@@ -5,11 +5,13 @@
 use crate::batch::layout::{Class, Shape};
 use crate::batch::spans::EntrySpan;
 use crate::error::Busy;
+use crate::format::Boundary;
 use crate::index::partition::PartitionLog;
 use crate::segment::table::SegmentTable;
 use crate::wal::Wal;
 use crate::wal::wal_core::records_in;
-use tidelog_types::record::{FLAG_EXTENDED, HEADER_BYTES};
+use tidelog_types::limits::PAGE_BYTES;
+use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{
     EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind, Ticket,
 };
@@ -39,7 +41,14 @@ impl Wal {
         let offset = core.growing.put(&header, payload);
         let lsn = core.growing.lsn;
         let place = lsn.plus(offset as u64);
-        log.note(header.position(), place, shape.bytes() as u32, lsn, &mut core.files);
+        log.note(
+            header.position(),
+            Boundary::before(&header),
+            place,
+            shape.bytes() as u32,
+            lsn,
+            &mut core.files,
+        );
         let span = EntrySpan {
             partition: header.partition,
             generation: header.generation,
@@ -127,7 +136,8 @@ impl Wal {
             follows(log, meta.position, meta.prev_generation);
             let offset = core.growing.put_encoded(record.bytes, record.shape);
             let place = lsn.plus(offset as u64);
-            log.note(meta.position, place, record.bytes.len() as u32, lsn, &mut core.files);
+            let before = Boundary { offset: meta.offset, time: meta.timestamp };
+            log.note(meta.position, before, place, record.bytes.len() as u32, lsn, &mut core.files);
             let (generation, index) = (meta.position.generation, meta.position.index);
             let span = EntrySpan { partition, generation, index, offset, kind: meta.kind };
             core.growing.span_entry(log, &span);
@@ -304,6 +314,92 @@ impl Wal {
             }
         })?;
         Ok(ticket)
+    }
+
+    /// Begins the log of an initial replica of a created partition. An opening replays `origin`
+    /// ([`crate::Replay::created`]). Returns this step's ticket, which the new replica's tickets must follow.
+    ///
+    /// # Errors
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    ///
+    /// # Panics
+    /// If `origin` is longer than a page.
+    pub fn append_created(&mut self, partition: PartitionId, origin: &[u8]) -> Result<Ticket, Busy> {
+        self.append_origin(partition, origin)?;
+        let log = self.core.partitions.of(partition);
+        let ticket = Ticket(log.ticket.0 + 1);
+        self.core.growing.ticket(partition, log, ticket);
+        Ok(ticket)
+    }
+
+    /// Writes the record of [`Self::append_created`] without a ticket, for a replica that exists already.
+    ///
+    /// # Errors
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    ///
+    /// # Panics
+    /// If `origin` is longer than a page.
+    pub fn append_origin(&mut self, partition: PartitionId, origin: &[u8]) -> Result<(), Busy> {
+        assert!(origin.len() <= PAGE_BYTES, "an origin fits the reserve for control records");
+        let header = RecordHeader {
+            payload_len: origin.len() as u32, // at most a page
+            payload_crc: tidelog_types::checksum(origin),
+            ..RecordHeader::new(RecordKind::Created, partition)
+        };
+        self.append_unticketed(header, origin)?;
+        self.core.partitions.of(partition);
+        Ok(())
+    }
+
+    /// Forgets a deleted partition entirely, including its hard state. The step is durable with the growing batch
+    /// ([`Self::growing_batch`]). Earlier tickets of the partition may still be reported.
+    ///
+    /// # Errors
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    pub fn append_forget(&mut self, partition: PartitionId) -> Result<(), Busy> {
+        if self.knows(partition) {
+            self.append_unticketed(RecordHeader::new(RecordKind::Forget, partition), &[])?;
+            self.core.partitions.forget(partition, &mut self.core.files);
+            self.core.files.note_removal();
+        }
+        Ok(())
+    }
+
+    /// Records how far the shard has followed the catalog. The WAL keeps the last mark and does not interpret it. The
+    /// mark is durable with the growing batch ([`Self::growing_batch`]).
+    ///
+    /// # Errors
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    ///
+    /// # Panics
+    /// If the mark's index is the largest number, which a footer cannot hold.
+    pub fn append_catalog_mark(&mut self, mark: Position) -> Result<(), Busy> {
+        let Position { index, generation } = mark;
+        assert!(index.0 < u64::MAX, "a span's index and count do not overflow");
+        let header = RecordHeader::new(RecordKind::CatalogMark, PartitionId(0));
+        self.append_unticketed(RecordHeader { index, generation, ..header }, &[])?;
+        self.core.catalog_mark = mark;
+        Ok(())
+    }
+
+    /// The last catalog mark, which may not be durable yet. It is zero if there is none.
+    pub const fn catalog_mark(&self) -> Position {
+        self.core.catalog_mark
+    }
+
+    /// The partitions of which this WAL has any state, ascending.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.core.partitions.ids()
+    }
+
+    fn append_unticketed(&mut self, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
+        let core = &mut self.core;
+        core.admit(Class::Control)?;
+        let header = RecordHeader { cluster: core.options.cluster_tag, ..header };
+        let plan = core.place(std::iter::once(Shape::of(&header)), 1, Class::Control)?;
+        core.growing.begin(plan);
+        core.growing.put_local(&header, payload);
+        Ok(())
     }
 
     /// Begins the log after the entry `start`. If `keeps`, the log has that entry and keeps the later ones; otherwise
@@ -563,8 +659,7 @@ impl<'a> Iterator for Raw<'a> {
     type Item = RawRecord<'a>;
     fn next(&mut self) -> Option<RawRecord<'a>> {
         let payload = u32::from_le_bytes(*self.0.get(8..)?.first_chunk()?) as usize;
-        let flags = u16::from_le_bytes(*self.0.get(14..)?.first_chunk()?);
-        let extended = flags & FLAG_EXTENDED != 0;
+        let extended = *self.0.get(14)? != 0; // every flag needs the extension
         let head = HEADER_BYTES * if extended { 2 } else { 1 };
         let shape = Shape { head, payload };
         let (partition, index, generation) = (self.u64(16)?, self.u64(24)?, self.u64(32)?);

@@ -9,6 +9,7 @@ use crate::batch::builder::Plan;
 use crate::batch::frozen::Frozen;
 use crate::batch::layout::{Class, Shape};
 use crate::batch::spans::EntrySpan;
+use crate::format::Boundary;
 use crate::index::span::{LookupSpan, Place};
 use crate::scan::salvage::damaged_range;
 use crate::segment::allocator::SegmentAllocator;
@@ -30,8 +31,9 @@ impl Wal {
     ) -> Vec<Lsn> {
         let behind = state.files.iter().map(|(base, _)| base).filter(|base| *base >= end).collect();
         self.checkpoints.restore(newest, older, self.core.growing.lsn, read);
-        self.core.partitions = state.partitions;
+        (self.core.partitions, self.core.catalog_mark) = (state.partitions, state.catalog_mark);
         self.core.files.adopt(state.files, end);
+        self.core.files.set_written(end);
         behind
     }
 
@@ -91,11 +93,23 @@ impl Wal {
         let core = &mut self.core;
         core.growing.begin(plan);
         let lsn = core.growing.lsn;
+        // The replay has applied these already, and they must not create a partition.
+        if matches!(record.kind, RecordKind::Forget | RecordKind::CatalogMark) {
+            core.growing.put_control(record);
+            return true;
+        }
         let log = core.partitions.of(record.partition);
         if record.kind.is_entry() {
             let offset = core.growing.put_encoded(whole, shape);
             let place = lsn.plus(offset as u64);
-            log.note(record.position(), place, whole.len() as u32, lsn, &mut core.files);
+            log.note(
+                record.position(),
+                Boundary::before(record),
+                place,
+                whole.len() as u32,
+                lsn,
+                &mut core.files,
+            );
             let (partition, generation, index) = (record.partition, record.generation, record.index);
             let span = EntrySpan { partition, generation, index, offset, kind: record.kind };
             core.growing.span_entry(log, &span);
@@ -149,20 +163,15 @@ impl Wal {
         })
     }
 
-    /// Raises a partition's hard state if this one is newer. Returns whether it was.
-    pub(crate) fn raise_hard_state(
+    /// Replaces a partition's hard state in memory. The caller writes it ([`Self::state_records`]).
+    pub(crate) fn set_hard_state(
         &mut self,
         partition: PartitionId,
         generation: Generation,
         vote: Option<NodeId>,
-    ) -> bool {
+    ) {
         let log = self.core.partitions.of(partition);
-        let raises = generation > log.generation
-            || (generation == log.generation && log.vote.is_none() && vote.is_some());
-        if raises {
-            (log.generation, log.vote) = (generation, vote);
-        }
-        raises
+        (log.generation, log.vote) = (generation, vote);
     }
 
     /// Control records that repeat a partition's hard state and marks.
@@ -176,11 +185,11 @@ impl Wal {
         self.core.durable_seq = frozen.link.seq;
     }
 
-    /// Puts the epoch into use, which every segment prepared from now on records. `sealed` says that nothing was
+    /// Puts the epoch into use, which every segment prepared from now on records. `proven` says that nothing was
     /// rewritten.
-    pub(crate) fn begin_service(&mut self, sealed: bool) {
+    pub(crate) fn begin_service(&mut self, proven: bool) {
         self.core.segments.note_durable(self.core.durable);
-        self.sealed = sealed;
+        self.proven = proven;
         for log in self.core.partitions.iter_mut() {
             log.sequenced = log.last.index;
         }

@@ -34,7 +34,7 @@ impl Hints {
 
     /// Notes a partition's high-water mark, capped at its last index.
     pub(super) fn note(&mut self, core: &mut WalCore, partition: PartitionId, mark: Index) {
-        let log = core.partitions.of(partition);
+        let Some(log) = core.partitions.get_mut(partition) else { return };
         log.high_water = log.high_water.max(mark.min(log.last.index));
         if log.high_water > log.high_water_written && !log.high_water_dirty {
             log.high_water_dirty = true;
@@ -47,7 +47,10 @@ impl Hints {
         self.next_at = core.clock.now.after(HINTS_EVERY);
         for _ in 0..HINTS_MAX.min(self.partitions.len()) {
             let Some(&partition) = self.partitions.front() else { break };
-            let Some(log) = core.partitions.get(partition) else { break };
+            let Some(log) = core.partitions.get(partition) else {
+                self.partitions.pop_front(); // forgotten since
+                continue;
+            };
             // A mark must not exceed the entries that precede the hint in the WAL.
             let mark = log.high_water.min(log.last.index);
             let header = RecordHeader {

@@ -1,4 +1,4 @@
-//! One shard's running WAL: sequencing, group commit, durability, seals and failure.
+//! One shard's running WAL: sequencing, group commit, durability, sync markers and failure.
 //!
 //! Records go into the growing batch. [`Wal::flush`] submits it as one durable write when fewer batches are in flight
 //! than allowed. A batch is reported durable after all batches before it. An error in a batch's write, or a device
@@ -26,12 +26,12 @@ use crate::batch::frozen::{Frozen, Link};
 use crate::batch::layout::Class;
 use crate::error::WalError;
 use crate::event::{Closed, Stats, WalEvent};
-use crate::format::FLAG_SEAL;
+use crate::format::FLAG_MARKER;
 use crate::options::Options;
 use crate::segment::allocator::{JobOutcome, Segment, SegmentAllocator};
 use background::checkpoint::Checkpoints;
 use background::compaction::Compaction;
-use background::reclaim::{self, Reclaim};
+use background::reclaim;
 use background::summary::Summaries;
 use core::time::Duration;
 use hints::Hints;
@@ -42,8 +42,8 @@ use tidelog_io::{Completion, Io, IoError, IoErrorKind, Op, Output, Wait};
 use tidelog_types::{Clock, Generation, Index, Monotonic, PartitionId, Position};
 use wal_core::WalCore;
 
-/// The retry delay of a seal that found no room.
-const SEAL_RETRY: Duration = Duration::from_millis(100);
+/// The retry delay of a sync marker that found no room.
+const MARKER_RETRY: Duration = Duration::from_millis(100);
 /// The time for which closing waits for abandoned reads.
 const READS_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Maximum wake-ups without a completion that [`Wal::close`] tolerates.
@@ -61,12 +61,11 @@ pub struct Wal {
     checkpoints: Checkpoints,
     summaries: Summaries,
     compaction: Compaction,
-    reclaim: Reclaim,
     scrubber: Scrubber,
     /// Whether everything before the end is proven.
-    sealed: bool,
-    /// The time at which an idle WAL is sealed.
-    seal_at: Monotonic,
+    proven: bool,
+    /// The time at which an idle WAL writes a sync marker.
+    marker_at: Monotonic,
 }
 
 impl Wal {
@@ -86,10 +85,9 @@ impl Wal {
             checkpoints: Checkpoints::default(),
             summaries: Summaries::default(),
             compaction: Compaction::default(),
-            reclaim: Reclaim::default(),
             scrubber: Scrubber::new(clock.now),
-            sealed: false,
-            seal_at: clock.now,
+            proven: false,
+            marker_at: clock.now,
             core: WalCore::new(options, epoch, growing, active, segments, link, clock),
         }
     }
@@ -249,7 +247,7 @@ impl Wal {
                 Pending::Verify => {
                     if self.checkpoints.verified(&mut self.core, io, result) {
                         // A batch has to name the checkpoint, also if there is no traffic.
-                        (self.sealed, self.seal_at) = (false, self.seal_time());
+                        (self.proven, self.marker_at) = (false, self.marker_time());
                     }
                 }
                 Pending::OpenHeader => self.scrubber.header_opened(&mut self.core, io, result),
@@ -260,15 +258,15 @@ impl Wal {
         events.append(&mut self.core.events);
     }
 
-    /// Runs the timers for seals, hints and retries.
+    /// Runs the timers for sync markers, hints and retries.
     pub fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<WalEvent>) {
         self.core.clock = io.clock();
         if !self.core.failed {
             let now = self.core.clock.now;
             // Between two batches of a busy WAL, hints wait for the next batch.
-            let unwritten = !self.sealed || !self.hints.is_empty() && now >= self.hints.next_at();
-            if self.core.is_idle() && unwritten && now >= self.seal_at {
-                self.seal(io);
+            let unwritten = !self.proven || !self.hints.is_empty() && now >= self.hints.next_at();
+            if self.core.is_idle() && unwritten && now >= self.marker_at {
+                self.write_marker(io);
             }
             self.weigh_space();
             self.give_back_segments();
@@ -291,10 +289,10 @@ impl Wal {
             return Some(now);
         }
         let moves = if idle { self.compaction.next_at(core) } else { None };
-        let seal = (idle && !self.sealed).then_some(self.seal_at);
-        let hints = (idle && !self.hints.is_empty()).then_some(self.hints.next_at().max(self.seal_at));
+        let marker = (idle && !self.proven).then_some(self.marker_at);
+        let hints = (idle && !self.hints.is_empty()).then_some(self.hints.next_at().max(self.marker_at));
         let scrub = self.scrubber.next_at(core, self.reader.is_busy());
-        [seal, hints, moves, core.segments.retry_at(), scrub, core.space.doubt_ends(now)]
+        [marker, hints, moves, core.segments.retry_at(), scrub, core.space.doubt_ends(now)]
             .into_iter()
             .flatten()
             .min()
@@ -313,7 +311,7 @@ impl Wal {
         failed_at.after(READS_WAIT_MAX)
     }
 
-    /// Writes what is left, seals, and waits for everything in flight. A failed WAL only waits.
+    /// Writes what is left and a sync marker, and waits for everything in flight. A failed WAL only waits.
     pub fn close(&mut self, io: &mut dyn Io) -> Closed {
         self.close_until(io, None)
     }
@@ -328,8 +326,11 @@ impl Wal {
                 if self.core.writes.is_empty() && !self.core.growing.is_empty() {
                     self.hints.put(&mut self.core);
                     self.submit(io, 0);
-                } else if self.core.is_idle() && (!self.sealed || !self.hints.is_empty()) && !self.seal(io) {
-                    break; // no room for a seal: the last batch stays unproven, which is safe
+                } else if self.core.is_idle()
+                    && (!self.proven || !self.hints.is_empty())
+                    && !self.write_marker(io)
+                {
+                    break; // no room for a sync marker: the last batch stays unproven, which is safe
                 }
             }
             let busy = !self.core.failed && !self.core.is_idle();
@@ -424,31 +425,31 @@ impl Wal {
         if self.core.writes.submitted(frozen, now) {
             self.compaction.note_traffic(bytes, now);
         }
-        self.sealed = flags & FLAG_SEAL != 0;
+        self.proven = flags & FLAG_MARKER != 0;
         self.core.submit(io, Pending::Batch(seq), op);
         self.resume_reads(io);
     }
 
     /// Writes a batch that is empty or holds only hints, to prove the batches before it. Returns `false` if there is no
     /// room for it.
-    fn seal(&mut self, io: &mut dyn Io) -> bool {
+    fn write_marker(&mut self, io: &mut dyn Io) -> bool {
         self.hints.put(&mut self.core);
-        // A seal may use the segments reserved for later openings only if it names a checkpoint that frees a segment.
+        // A marker may use the segments reserved for later openings only if it names a checkpoint that frees a segment.
         let core = &mut self.core;
         let makes_room = core.is_full() && reclaim::waits_for_names(core, &self.checkpoints);
         let class = if core.is_tight() && !makes_room { Class::Bulk } else { Class::Control };
         let rolls = core.may_roll(class);
-        if core.growing.is_empty() && !core.growing.takes_seal() && !(rolls && core.roll()) {
-            self.seal_at = core.clock.now.after(SEAL_RETRY);
+        if core.growing.is_empty() && !core.growing.takes_marker() && !(rolls && core.roll()) {
+            self.marker_at = core.clock.now.after(MARKER_RETRY);
             return false;
         }
-        self.submit(io, FLAG_SEAL);
+        self.submit(io, FLAG_MARKER);
         true
     }
 
-    /// The time of the seal if the WAL stays idle from now on.
-    fn seal_time(&self) -> Monotonic {
-        self.core.clock.now.after(self.core.options.seal_after)
+    /// The time of the sync marker if the WAL stays idle from now on.
+    fn marker_time(&self) -> Monotonic {
+        self.core.clock.now.after(self.core.options.marker_after)
     }
 
     fn make_segments(&mut self, io: &mut dyn Io) {
@@ -514,7 +515,7 @@ impl Wal {
             self.scrubber.note_rewritten();
         }
         if self.core.is_idle() {
-            self.seal_at = self.seal_time();
+            self.marker_at = self.marker_time();
         }
     }
 

@@ -14,11 +14,11 @@ use crate::batch::layout::{Class, Shape};
 use crate::batch::spans::EntrySpan;
 use crate::error::{Busy, BusyWhy};
 use crate::event::{Stats, WalEvent};
-use crate::format::FLAG_SEAL;
+use crate::format::FLAG_MARKER;
 use crate::index::partitions::Partitions;
 use crate::options::Options;
 use crate::segment::allocator::{RESERVED_SEGMENTS, Segment, SegmentAllocator};
-use crate::segment::table::SegmentTable;
+use crate::segment::table::{SegmentFile, SegmentTable};
 use bytes::Bytes;
 use tidelog_io::{Io, Op};
 use tidelog_types::{Clock, Generation, Index, Lsn, PartitionId, Position, RecordHeader, RecordKind, record};
@@ -31,6 +31,8 @@ pub(crate) struct WalCore {
     pub(super) clock: Clock,
     /// The index of each partition.
     pub(super) partitions: Partitions,
+    /// The last catalog mark of the shard.
+    pub(super) catalog_mark: Position,
     /// All segments of the WAL.
     pub(super) files: SegmentTable,
     /// The segment that is written.
@@ -94,6 +96,7 @@ impl WalCore {
             epoch,
             clock,
             partitions: Partitions::default(),
+            catalog_mark: Position::ZERO,
             files: SegmentTable::default(),
             active,
             segments,
@@ -256,11 +259,12 @@ impl WalCore {
         let frozen = self.growing.freeze(&identity, self.link, flags);
         self.turns.begun(false);
         self.link = frozen.link;
+        self.files.set_written(frozen.end());
         self.stats.batches += 1;
         self.stats.records += u64::from(frozen.records);
         self.stats.bytes += frozen.bytes;
         self.stats.payload_bytes += frozen.payload_bytes;
-        self.stats.seals += u64::from(flags & FLAG_SEAL != 0);
+        self.stats.markers += u64::from(flags & FLAG_MARKER != 0);
         let op = Op::WriteDurable {
             file: self.active.file,
             offset: frozen.link.lsn.0 - self.active.base().0,
@@ -268,6 +272,12 @@ impl WalCore {
         };
         self.retarget();
         (frozen, op)
+    }
+
+    /// The segments that nothing but a checkpoint or a read may need, ascending. On a full disk no summary can be
+    /// copied, so a segment goes even if summaries lie in it. They are rebuilt when there is space.
+    pub(super) fn unused_segments(&self) -> impl DoubleEndedIterator<Item = (Lsn, &SegmentFile)> {
+        self.files.dead(self.active.base()).filter(|(_, file)| file.hosted == 0 || self.is_full())
     }
 
     /// Closes the least recently used segments if too many are open.
@@ -307,8 +317,7 @@ impl WalCore {
         self.growing.not_the_clients(header.payload_len as usize);
         let lsn = self.growing.lsn;
         let log = self.partitions.of(header.partition);
-        let len = whole.len() as u32; // a record
-        log.relocate(header.position(), lsn.plus(offset as u64), len, lsn, &mut self.files);
+        log.relocate(header, lsn.plus(offset as u64), lsn, &mut self.files);
         self.files.note_removal();
         // Copies and new entries never share a span, because a damaged batch is replayed by its spans.
         log.footer_span = (0, 0);

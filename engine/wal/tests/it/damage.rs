@@ -462,7 +462,7 @@ fn suspect_tail(mut rig: Rig) -> Rig {
     rig.open().unwrap();
     rig.entry(0, &[1; 500]).unwrap();
     rig.drain();
-    rig.rest(Duration::from_millis(20)); // sealed
+    rig.rest(Duration::from_millis(20)); // a sync marker proves it
     rig.entry(0, &[2; 5000]).unwrap();
     rig.hard_state(1, 9, 2).unwrap();
     rig.flush();
@@ -474,47 +474,35 @@ fn suspect_tail(mut rig: Rig) -> Rig {
     rig
 }
 
+/// Only the partition knows whether it has other voters, so the WAL truncates nothing.
 #[test]
-fn a_suspect_tail_of_a_single_voter_is_set_aside_cut_and_reported() {
-    let mut rig = Rig::new(11, Options { single_voter: true, ..whole() });
-    rig.open().unwrap();
-    rig.entry(0, &[1; 500]).unwrap();
-    rig.drain();
-    rig.rest(Duration::from_millis(20)); // sealed
-    rig.entry(0, &[2; 5000]).unwrap();
-    rig.hard_state(1, 9, 2).unwrap();
-    rig.flush();
-    // The last write loses a sector in the middle, and is never acknowledged.
-    rig.poll(tidelog_io::Wait::Forever);
-    rig.acked = 2;
-    let (file, offset, _, _) = {
-        rig.world.kill(NODE);
-        batches(&mut rig).last().unwrap().clone()
-    };
-    rig.world.write_raw(NODE, &file, offset + 1024, &[0; 512]);
+fn a_suspect_tail_is_set_aside_and_left_to_its_partitions() {
+    let mut rig = suspect_tail(Rig::new(11, whole()));
+    let (file, offset, _, _) = batches(&mut rig).last().unwrap().clone();
+    let header = rig.world.read_raw(NODE, &file).unwrap()[offset as usize..][..128].to_vec();
+    let header = tidelog_wal::format::BatchHeader::decode(&header).unwrap();
+    let offset = offset + u64::from(header.total_len);
     let torn = rig.world.read_raw(NODE, &file).unwrap()[offset as usize..][..8192].to_vec();
     let report = rig.open().unwrap();
     let [finding] = &report.findings[..] else { panic!("{:?}", report.findings) };
     assert_eq!((finding.verdict, finding.offset), (Verdict::Suspect, offset));
     let copy = finding.quarantined.as_ref().expect("set aside");
     assert_eq!(rig.world.read_raw(NODE, copy).unwrap()[..8192], torn);
-    assert_eq!(report.adopted, 2);
     assert_eq!(rig.now[&1].hard_state, (9, 2), "its hard state is kept");
-    assert_eq!(
-        rig.now[&0].hard_state.0 / tidelog_types::Generation::ERA,
-        1,
-        "the entry may have been acknowledged"
-    );
-    assert_eq!(rig.now[&0].entries.len(), 1, "its entry is truncated");
+    rig.world.crash(NODE);
+    assert_eq!(rig.open().unwrap().findings, [], "judged once");
+    assert_eq!(rig.lost, [((0, 2), true)].into(), "the entry stays suspect until its partition decides");
+    rig.truncate(0, 1).unwrap();
     rig.entry(0, &[3; 10]).unwrap();
     rig.drain();
     rig.close();
-    assert_eq!(rig.open().unwrap().findings, [], "judged once");
+    rig.open().unwrap();
+    assert!(rig.lost.is_empty() && rig.check_all());
 }
 
 #[test]
 fn the_quarantine_is_bounded() {
-    let mut rig = Rig::new(12, Options { single_voter: true, ..whole() });
+    let mut rig = Rig::new(12, whole());
     for round in 0..20u64 {
         rig.open().unwrap();
         rig.entry(0, &[1; 500]).unwrap();

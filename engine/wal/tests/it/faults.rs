@@ -423,18 +423,18 @@ fn rolls_never_wait_in_the_steady_state() {
 }
 
 #[test]
-fn an_idle_log_is_sealed_and_then_quiet() {
+fn an_idle_wal_writes_a_sync_marker_and_is_then_quiet() {
     let mut rig = Rig::new(7, tiny());
     rig.open().unwrap();
     rig.entry(0, &[1; 10]).unwrap();
     rig.drain();
     rig.rest(Duration::from_millis(20));
-    assert_eq!(rig.wal().stats().seals, 1);
+    assert_eq!(rig.wal().stats().markers, 1);
     assert_eq!(rig.wal().deadline(), None);
     rig.mark(0, 1);
     rig.rest(Duration::from_millis(300));
     let stats = rig.wal().stats();
-    assert_eq!(stats.seals, 2, "a hint is written in an idle WAL, too");
+    assert_eq!(stats.markers, 2, "a hint is written in an idle WAL, too");
     rig.rest(Duration::from_secs(5));
     assert_eq!(rig.wal().stats(), stats, "and then nothing more");
     rig.world.crash(NODE);

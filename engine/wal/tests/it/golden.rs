@@ -2,12 +2,12 @@
 //! from the documents and sharing no code with the crate, reads from them what the documents say.
 
 use tidelog_types::{
-    Generation, Incarnation, Index, Lsn, NodeId, PartitionId, RecordHeader, RecordKind, ReplicatedMs,
+    Generation, Incarnation, Index, Lsn, NodeId, Offset, PartitionId, RecordHeader, RecordKind, ReplicatedMs,
     Sequence, SessionId, SessionRef, ShardId, record::Extension,
 };
 use tidelog_wal::format::{
-    BatchHeader, CheckpointEnd, ChunkPlace, Footer, SegmentHeader, SummaryHead, SummarySpan, encode_summary,
-    visit_summary,
+    BatchHeader, Boundary, CheckpointEnd, ChunkPlace, Footer, SegmentHeader, SummaryHead, SummarySpan,
+    encode_summary, visit_summary,
 };
 
 use crate::worked::{crc, example, number, pinned};
@@ -24,11 +24,12 @@ fn session_entry() -> (RecordHeader, Vec<u8>) {
         index: Index(7),
         generation: Generation(2),
         prev_generation: Generation(1),
+        offset: Offset(5),
         timestamp: ReplicatedMs(1_790_000_000_000),
         cluster: 0xc1a5_7e12,
         payload_len: 5,
         payload_crc: crc32c::crc32c(&payload),
-        extension: Some(Extension { a: 4, b: 9, fence_resource: [0; 2], fence_token: 0 }),
+        extension: Some(Extension([4, 9, 0, 0, 0, 0, 0])),
         ..RecordHeader::new(RecordKind::Data, PartitionId(3))
     };
     (header, payload)
@@ -50,7 +51,7 @@ fn encode(header: &RecordHeader, payload: &[u8]) -> Vec<u8> {
 
 /// The record at the start of `b`, from record.md alone: its fields by name, and its length.
 fn decode_record(b: &[u8]) -> (Vec<(&'static str, u64)>, Vec<u8>, usize) {
-    let extended = number(b, 14, 2) & 1 == 1;
+    let extended = number(b, 14, 1) != 0;
     let head = if extended { 128 } else { 64 };
     let len = number(b, 8, 4) as usize;
     assert_eq!(number(b, 0, 4), u64::from(crc(&b[4..head])), "header_crc");
@@ -58,18 +59,20 @@ fn decode_record(b: &[u8]) -> (Vec<(&'static str, u64)>, Vec<u8>, usize) {
     let mut fields = vec![
         ("kind", number(b, 12, 1)),
         ("version", number(b, 13, 1)),
-        ("flags", number(b, 14, 2)),
+        ("flags", number(b, 14, 1)),
         ("partition", number(b, 16, 8)),
         ("index", number(b, 24, 8)),
         ("generation", number(b, 32, 8)),
-        ("prev_generation", number(b, 40, 8)),
+        ("offset", number(b, 40, 8)),
         ("timestamp", number(b, 48, 8)),
         ("cluster", number(b, 56, 4)),
-        ("zero", number(b, 60, 4)),
+        ("format", number(b, 15, 1)),
+        ("count", number(b, 60, 4)),
     ];
     if extended {
         fields.push(("a", number(b, 64, 8)));
         fields.push(("b", number(b, 72, 8)));
+        fields.push(("prev_generation", number(b, 120, 8)));
     }
     (fields, b[head..head + len].to_vec(), (head + len).div_ceil(64) * 64)
 }
@@ -86,17 +89,19 @@ fn record() {
         fields,
         [
             ("kind", 2),
-            ("version", 1),
-            ("flags", 1),
+            ("version", 2),
+            ("flags", 3),
             ("partition", 3),
             ("index", 7),
             ("generation", 2),
-            ("prev_generation", 1),
+            ("offset", 5),
             ("timestamp", 1_790_000_000_000),
             ("cluster", 0xc1a5_7e12),
-            ("zero", 0),
+            ("format", 0),
+            ("count", 1),
             ("a", 4),
             ("b", 9),
+            ("prev_generation", 1),
         ]
     );
     let (header, _) = RecordHeader::decode_record(&example(RECORD, 0)).unwrap();
@@ -121,15 +126,16 @@ fn lost() {
         fields,
         [
             ("kind", 74),
-            ("version", 1),
+            ("version", 2),
             ("flags", 0),
             ("partition", 3),
             ("index", 7),
             ("generation", 2),
-            ("prev_generation", 0),
+            ("offset", 0),
             ("timestamp", 3),
             ("cluster", 0xc1a5_7e12),
-            ("zero", 0),
+            ("format", 0),
+            ("count", 0),
         ]
     );
     let bytes = example(RECORD, 1);
@@ -159,7 +165,7 @@ fn segment() {
     assert_eq!(&b[0..4], b"TLsg");
     assert_eq!(number(&b, 4, 4), u64::from(crc(&b[8..4096])));
     let fields: Vec<_> = [16, 24, 32, 40, 48, 56, 64, 80].iter().map(|at| number(&b, *at, 8)).collect();
-    assert_eq!((number(&b, 8, 4), number(&b, 12, 4)), (2, 0), "version, shard");
+    assert_eq!((number(&b, 8, 4), number(&b, 12, 4)), (3, 0), "version, shard");
     assert_eq!(fields, [0x1122_3344_5566_7788, 1, 3, 0x80_0000, 0x40_0000, 2, 0x3000, 0x40_4000]);
     assert!(b[72..80].iter().chain(&b[88..]).all(|b| *b == 0));
 }
@@ -200,6 +206,7 @@ fn summary() {
         bytes: 192,
         held: 192,
         pure: true,
+        before: Boundary { offset: Offset(5), time: ReplicatedMs(1000) },
     };
     let spans = [span];
     let groups = [(PartitionId(3), spans.as_slice())];

@@ -276,10 +276,11 @@ fn space_comes_back_long_before_the_budget_and_is_used_again() {
                     rig.rest(Duration::from_millis(1));
                 }
             }
-            rig.drain();
+            // The same batch releases them, or the size of a checkpoint would depend on its moment.
             let last = rig.part(0).entries.len() as u64;
             rig.mark(0, last);
             rig.low_water(0, last).unwrap();
+            rig.drain();
             rig.rest(Duration::from_millis(1));
             most = most.max(segments(rig));
         }
@@ -338,9 +339,9 @@ fn segments_are_not_measured_again_while_nothing_is_removed() {
         rig.entry(0, &[i as u8; 8000]).unwrap();
         rig.drain();
     }
-    // Each new segment causes two measurements: its own and the oldest segment's.
+    // Each segment is measured once, when it gets its summary.
     let (stats, segments) = (rig.wal().stats(), segments(&rig) as u64);
-    assert!(segments > 30 && (segments..=2 * segments).contains(&stats.measured), "{segments}: {stats:?}");
+    assert!(segments > 30 && (segments - 4..=segments).contains(&stats.measured), "{segments}: {stats:?}");
 }
 
 /// Segments that nobody reads are closed, and reopened by a read.
@@ -360,7 +361,7 @@ fn cold_segments_are_closed_and_opened_when_they_are_read() {
     assert!(rig.world.open_files(NODE) <= rig.options.files_open_max(), "{}", rig.world.open_files(NODE));
 }
 
-/// A segment that is mostly live is not moved before snapshots were asked for.
+/// A segment that is mostly live is not moved. Snapshots are asked for, and the later segments go without it.
 #[test]
 fn snapshots_are_asked_for_before_much_is_moved() {
     let options = Options { log_bytes_target: 400 << 10, ..tiny() };
@@ -376,8 +377,6 @@ fn snapshots_are_asked_for_before_much_is_moved() {
             rig.drain();
         }
     }
-    // The later segments hold nothing live, so the live ones are moved after three requests.
-    let (mut asked, mut moved_before) = (0, false);
     for _ in 0..40 {
         for _ in 0..40 {
             let _ = rig.entry(1, &[1; 3000]);
@@ -388,15 +387,13 @@ fn snapshots_are_asked_for_before_much_is_moved() {
         let _ = rig.low_water(1, last);
         rig.drain();
         rig.rest(Duration::from_secs(6));
-        let moved = rig.wal().stats().moved_records > 0;
-        if !moved_before {
-            asked = rig.wanted.iter().filter(|p| **p == 0).count();
-        }
-        moved_before = moved;
     }
-    assert!(asked >= 3, "{:?}", rig.wanted);
+    assert!(rig.wanted.iter().filter(|p| **p == 0).count() >= 3, "{:?}", rig.wanted);
     let stats = rig.wal().stats();
-    assert!(stats.moved_records > 0 && stats.reclaimed > 0, "{stats:?}");
+    assert!(
+        stats.reclaimed > 0 && crate::common::segments(&rig)[0].ends_with("0000000000000000.wal"),
+        "{stats:?}"
+    );
     assert!(rig.check_all());
 }
 
@@ -493,7 +490,7 @@ fn full_batches_starve_nothing() {
         rig.mark(partition, 1);
     }
     rig.drain();
-    for _ in 0..400 {
+    for _ in 0..800 {
         while rig.entry(0, &[3; 4000]).is_ok() {}
         let last = rig.part(0).entries.len() as u64;
         rig.mark(0, last);

@@ -1,10 +1,12 @@
 //! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
 
+mod cold;
 mod common;
 mod cycles;
 mod damage;
 mod evidence;
 mod faults;
+mod forget;
 mod golden;
 mod kernel;
 mod longlog;
@@ -14,5 +16,6 @@ mod points;
 mod reads;
 mod reclaim;
 mod scrub;
+mod seek;
 mod suspicions;
 mod worked;

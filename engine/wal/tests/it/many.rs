@@ -42,7 +42,7 @@ fn stream(rig: &mut Rig, entries: u64) {
 #[test]
 fn ten_thousand_partitions() {
     let options = Options {
-        segment_bytes: 4 << 20,
+        segment_bytes: 8 << 20,
         batch_bytes_max: 512 << 10,
         checkpoint_every: 1 << 20,
         log_bytes_target: 32 << 20,
@@ -61,7 +61,7 @@ fn ten_thousand_partitions() {
     let report = rig.open().unwrap();
     assert!(report.records >= 2 * PARTITIONS, "a hard state and an entry each: {report:?}");
 
-    // The busy partition's traffic ages the segments of all others. They are asked for snapshots and make none, so
+    // The busy partition's traffic ages the segments of all others. Less than a quarter of their segment is live, so
     // their entries are moved.
     for _ in 0..6 {
         stream(&mut rig, 300);
@@ -72,7 +72,7 @@ fn ten_thousand_partitions() {
     assert!(stats.reclaimed >= 5, "{stats:?}");
     assert!(stats.moved_records >= PARTITIONS, "{stats:?}");
     assert!(stats.moved_bytes * 3 <= stats.payload_bytes, "{stats:?}");
-    assert!(stats.segments <= 24, "{stats:?}");
+    assert!(stats.segments <= 12, "{stats:?}");
     assert!(rig.check_all());
 
     rig.world.crash(NODE);

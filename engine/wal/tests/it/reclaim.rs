@@ -187,12 +187,15 @@ fn an_opening_without_a_good_checkpoint_reads_everything() {
 /// A full WAL whose last segment is also filled with hard states: `hard_states` of them, or as many as fit.
 fn filled_up(hard_states: u64) -> Rig {
     let mut rig = full_wal(Options { checkpoint_every: 96 << 10, ..tiny() });
+    // Checkpoints would free the segments that hold only hard states.
+    rig.saves = false;
     for generation in 2..2 + hard_states {
         if rig.hard_state(5, generation, 1).is_err() {
             break;
         }
         rig.drain();
     }
+    rig.saves = true;
     // One last batch releases everything, if it fits.
     for partition in [0, 9] {
         let last = rig.part(partition).entries.len() as u64;

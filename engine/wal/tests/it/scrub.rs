@@ -151,9 +151,9 @@ fn a_log_without_damage_has_no_findings() {
 fn a_flipped_byte_anywhere_is_found_and_nothing_stays_lost() {
     let options = scrubbed();
     let all = layout(&options);
-    let sealed: Vec<&Batch> = all.iter().take(all.len() - 3).collect();
+    let proven: Vec<&Batch> = all.iter().take(all.len() - 3).collect();
     let (mut lost, mut moved, mut superseded) = (0, 0, 0);
-    for (at, batch) in sealed.iter().enumerate().step_by(5) {
+    for (at, batch) in proven.iter().enumerate().step_by(5) {
         for place in [9, 70, 128 + 9, 128 + 64 + 5, batch.footer + 10] {
             let short = batch.kinds.is_empty() || (place == 197 && !batch.kinds.contains(&RecordKind::Data));
             if short && place > 128 && place != batch.footer + 10 {
@@ -430,7 +430,7 @@ fn a_bad_summary_of_a_segment_with_a_bad_page() {
 /// repair the rest, and the segment is reclaimed.
 #[test]
 fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
-    let live = |rig: &mut Rig| rig.wal().stats().reclaimed;
+    let is_there = |rig: &Rig| rig.world.files(NODE).iter().any(|file| file.0 == segment(0));
     let mut rig = Rig::new(12, Options { scrub_rate: 0, steady: false, ..tiny() });
     rig.open().unwrap();
     for partition in 10..30 {
@@ -446,13 +446,13 @@ fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
     let (file, offset) = summaries(&mut rig)[&0][0].clone();
     rig.options.log_bytes_target = 400 << 10;
     rig.open().unwrap();
-    assert!(live(&mut rig) == 0 && rig.world.flip(NODE, &file, offset + 80));
+    assert!(is_there(&rig) && rig.world.flip(NODE, &file, offset + 80));
     assert!(rig.world.make_unreadable(NODE, segment(0), 8192 + 5 * 8192, 8192));
     for _ in 0..6 {
         stream(&mut rig, 1, 20, 4);
         rig.rest(Duration::from_secs(6));
     }
-    assert_eq!(live(&mut rig), 0, "what is lost is still wanted");
+    assert!(is_there(&rig), "what is lost is still wanted");
     assert!(rig.wal().stats().moved_records > 15, "{:?}", rig.wal().stats());
     assert_eq!(stats(&mut rig).rewritten, 1, "the summary");
     for partition in 10..30 {
@@ -466,7 +466,7 @@ fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
         stream(&mut rig, 1, 20, 4);
         rig.rest(Duration::from_secs(6));
     }
-    assert!(live(&mut rig) > 0, "{:?}", rig.wal().stats());
+    assert!(!is_there(&rig), "{:?}", rig.wal().stats());
     rig.check_all();
     rig.world.crash(NODE);
     rig.open().unwrap();

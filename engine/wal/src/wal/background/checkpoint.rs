@@ -179,10 +179,9 @@ impl Checkpoints {
             && core.growing.lsn.0 - self.unsaved_from.0 >= self.bytes() * share
     }
 
-    /// Whether the oldest segment would be reclaimed if there were a checkpoint after it.
+    /// Whether a segment would be reclaimed if there were a checkpoint after it.
     fn holds_segment(&self, core: &WalCore) -> bool {
-        let oldest = core.files.oldest().filter(|(base, _)| *base != core.active.base());
-        oldest.is_some_and(|(_, oldest)| oldest.holds == 0 && oldest.end >= self.replay_start())
+        core.unused_segments().next_back().is_some_and(|(_, file)| file.end >= self.replay_start())
     }
 
     /// The class with which a checkpoint may roll to the next segment. It is that of control records only if the
@@ -201,7 +200,15 @@ impl Checkpoints {
         let ids: Vec<_> = core.partitions.ids().collect();
         let size = self.newest.map_or(4096, |k| k.bytes as usize);
         let mut content = Vec::with_capacity(size + size / 8);
-        checkpoint::begin(&mut content, core.link, self.newest, &core.files, at, ids.len());
+        checkpoint::begin(
+            &mut content,
+            core.link,
+            self.newest,
+            core.catalog_mark,
+            &core.files,
+            at,
+            ids.len(),
+        );
         let mut state = Vec::new();
         for (at, &id) in ids.iter().enumerate() {
             if at.is_multiple_of(AHEAD) {

@@ -1,31 +1,25 @@
-//! Compaction: moving live records out of the oldest segment, so that the segment can be reclaimed.
+//! Compaction: moving what is live out of old segments, so that they can be reclaimed.
 //!
-//! The WAL measures the live bytes of its oldest segment at each roll, and a while after entries were released. If they
-//! are a quarter or less of the segment, they are moved: read, verified, and written unchanged to the WAL's end after a
-//! `Moved` marker.
+//! `survey` says when a segment is measured, and `round` which segments are emptied. Their live entries are read,
+//! verified, and written unchanged to the WAL's end after a `Moved` marker. Summaries that lie in them are copied too.
 //!
-//! If they are more, the WAL also measures the following segments, a few at each check. The oldest segment is still
-//! emptied if at most a quarter is live of it and any number of directly following segments together. So one full
-//! segment does not hold up a hundred that are nearly empty.
-//!
-//! A fuller segment is moved only if the WAL is over its budget or space is short. The WAL then asks for snapshots
-//! first. After three requests it moves the segment anyway, provided that other segments are empty and only wait for
-//! this one. Moving segments that are all live would go on for ever and gain nothing.
-//!
-//! So space comes back as the low-water marks rise, not all at once when a budget is used up. Freeing a segment costs
-//! at most a third of the bytes that it frees, and moves take at most a third of the bytes that the traffic writes.
-//! Cheap moves also happen when the WAL is idle.
+//! Moves take at most a third of the bytes that the traffic writes, unless the WAL is idle or the disk is full. A burst
+//! is not paced. It puts several times the traffic's bytes into each batch, so that its segments are dense.
 //!
 //! A move only relocates. An entry may be truncated or trimmed between its read and its write, so it is written only if
 //! the index still has it, with that generation, in that segment. A crash in between leaves two equal copies, and the
 //! later one counts.
 
-use super::summary::{RESIDENT_SEGMENTS, Summaries};
+use super::round::{Round, candidates};
+use super::summary::Summaries;
+use super::survey::{AGAIN, SELDOM, Step, Survey};
+use crate::batch::layout::Class;
 use crate::error::ReadError;
 use crate::event::{ReadId, Run, WalEvent};
-use crate::format::{SummarySpan, visit_summary};
+use crate::format::{PieceStart, SummarySpan, visit_summary};
 use crate::index::span::Place;
-use crate::segment::table::{Piece, Worth};
+use crate::segment::table::Piece;
+use crate::segment::usage::Density;
 use crate::wal::Wal;
 use crate::wal::read::job::{Purpose, ReadJob};
 use crate::wal::read::reader::Reader;
@@ -38,75 +32,74 @@ use tidelog_types::{Index, Lsn, Monotonic, PartitionId};
 
 /// Maximum bytes moved in one step.
 const MOVE_BYTES_MAX: usize = 128 << 10;
+/// Maximum bytes moved in one step of a burst.
+const BURST_BYTES_MAX: usize = 1 << 20;
+/// A step of a burst moves this many times the bytes of the last batch of traffic.
+const BURST_TIMES: usize = 8;
+/// The number of reads that a burst has in flight, and of their results that it keeps.
+const BURST_READS: usize = 8;
 /// Maximum runs that have been read and wait to be written.
 const MOVE_RUNS_MAX: usize = 512;
 /// Maximum compaction reads in flight.
 const MOVES_READING_MAX: usize = 16;
 /// Maximum ranges of entries remembered at once. A later measurement finds the rest.
 const RANGES_MAX: usize = 1 << 16;
-/// A segment is moved without asking for snapshots if at most one part in this many is live.
-const MOVED_PART: u64 = 4;
 /// Moves may add one part in this many to the traffic's bytes.
 const TRAFFIC_PART: u64 = 3;
 /// Maximum allowance that can be saved up, because a burst of moves delays the other batches.
 const ALLOWANCE_MAX: u64 = 1 << 20;
-/// Requests for snapshots before a fuller segment is moved.
-const REQUESTS: u8 = 3;
-/// The number of further segments measured at each check.
-const SURVEYS: u8 = 4;
-const ASK_AGAIN: Duration = Duration::from_secs(5);
-/// The longer retry interval, used after earlier attempts had no effect.
-const ASK_SELDOM: Duration = Duration::from_secs(60);
 /// Maximum partitions asked for a snapshot at once.
 const ASKED_MAX: usize = 64;
 /// The WAL is idle after this time without traffic. A batch whose write takes long counts as traffic, because moves
 /// would only make it slower.
 const IDLE_AFTER: Duration = Duration::from_millis(100);
 
-/// The minimum number of segments for which a check is worthwhile.
-const LOOKED_AT_MIN: usize = RESIDENT_SEGMENTS + 2;
-
 /// The state of compaction.
 #[derive(Debug, Default)]
 pub(crate) struct Compaction {
-    /// The segment that is being measured or emptied.
-    base: Option<Lsn>,
-    /// The number of pieces of its summary measured so far, or `None` once the decision is made.
+    survey: Survey,
+    /// The round under way, without the segment that is being emptied.
+    round: Option<Round>,
+    /// The work on one segment.
+    work: Option<Work>,
+    /// Compaction reads in flight.
+    reading: usize,
+    /// The segment that the burst under way has last written to.
+    filling: Option<Lsn>,
+    /// The newest segment that was reclaimed.
+    cold_before: Lsn,
+    /// Bytes that may be moved beside the traffic.
+    allowance: u64,
+    /// The time and the length of the last batch of traffic.
+    traffic_at: Monotonic,
+    traffic_bytes: usize,
+    /// Whether a failure was logged.
+    failed: bool,
+}
+
+/// A segment that is being measured, or emptied if a round is under way.
+#[derive(Debug, Default)]
+struct Work {
+    base: Lsn,
+    /// The number of pieces of its summary measured so far, or `None` once that is done.
     measured: Option<usize>,
     live_bytes: u64,
     /// The segment table's removal count when the measurement began.
     removals: u64,
-    /// The first partitions with live entries in the segment.
-    holders: Vec<PartitionId>,
-    /// Whether the segment is only measured, to decide about the segments before it.
-    survey: bool,
-    /// The number of such surveys left before the next check, and the segment surveyed last.
-    surveys: u8,
-    surveyed: Lsn,
-    /// Ranges of entries still to be read.
+    /// The first partitions with live entries in the segment, if they are to be asked for snapshots.
+    holders: Option<Vec<PartitionId>>,
+    /// Ranges of entries still to be read, and the bytes of the last range.
     todo: VecDeque<(PartitionId, Index, Index)>,
-    /// Compaction reads in flight.
-    reading: usize,
-    /// Entries that were read and wait to be written, and their bytes.
+    range_bytes: usize,
+    /// Entries that were read and wait to be written, with their bytes and the memory that they hold.
     ready: VecDeque<(PartitionId, Run)>,
     ready_bytes: usize,
-    /// Whether the WAL is over its budget or space is short, so that a fuller segment is moved too.
-    over: bool,
-    /// The oldest segment, the active segment and the count of released holds at the last check. Further releases alone
-    /// cause a new check only from `look_again` on.
-    looked: (Lsn, Lsn, u64),
-    look_again: Monotonic,
-    /// The segment for which snapshots were requested, and how often.
-    asked: (Lsn, u8),
-    ask_again: Monotonic,
-    /// Bytes that may be moved beside the traffic.
-    allowance: u64,
-    /// Whether the move is cheap enough to be made while the WAL is idle.
-    cheap: bool,
-    traffic_at: Monotonic,
-    failed: bool,
+    ready_held: usize,
     /// Whether the segment's remaining entries are missing from its summary.
     unsummed: bool,
+    /// The summaries that lie in the segment and are still to be copied, and the pieces of the last one read so far.
+    hosted: Vec<(Lsn, Vec<Piece>)>,
+    copied: Vec<(PieceStart, Vec<u8>)>,
 }
 
 /// A read that compaction needs next.
@@ -121,25 +114,26 @@ impl Compaction {
     /// Records a submitted batch of traffic, which adds to the allowance.
     pub(crate) fn note_traffic(&mut self, bytes: u64, now: Monotonic) {
         self.allowance = (self.allowance + bytes / TRAFFIC_PART).min(ALLOWANCE_MAX);
-        self.traffic_at = now;
+        (self.traffic_at, self.traffic_bytes) = (now, bytes as usize); // a batch
     }
 
-    fn stop(&mut self) {
-        self.base = None;
-        self.measured = None;
-        self.survey = false;
-        self.unsummed = false;
-        self.live_bytes = 0;
-        self.holders.clear();
-        self.todo.clear();
-        self.ready.clear();
-        self.ready_bytes = 0;
+    /// Records that the segment at `base` was reclaimed, which makes the older ones cold.
+    pub(crate) fn note_reclaimed(&mut self, base: Lsn) {
+        self.cold_before = self.cold_before.max(base);
+    }
+
+    fn is_burst(&self) -> bool {
+        self.round.as_ref().is_some_and(|round| round.burst)
+    }
+
+    fn has_entries(&self) -> bool {
+        self.work.as_ref().is_some_and(|work| !work.ready.is_empty())
     }
 
     /// Whether entries are ready to be written, and allowed to be.
     fn is_ready(&self, core: &WalCore) -> bool {
-        let idle = self.cheap && core.is_idle() && core.clock.now >= self.traffic_at.after(IDLE_AFTER);
-        !self.ready.is_empty() && (self.allowance > 0 || core.is_full() || idle)
+        let idle = || core.is_idle() && core.clock.now >= self.traffic_at.after(IDLE_AFTER);
+        self.has_entries() && (self.allowance > 0 || self.is_burst() || core.is_full() || idle())
     }
 
     /// Whether entries are waiting to be written, and there is room for them.
@@ -150,226 +144,222 @@ impl Compaction {
     /// The time at which an idle WAL starts to move entries. Returns `None` while there is no room for moves; a new
     /// segment then triggers the next turn.
     pub(crate) fn next_at(&self, core: &WalCore) -> Option<Monotonic> {
-        let able = self.cheap && !self.ready.is_empty() && core.has_place(core.class_of_moves());
+        let able = self.has_entries() && core.has_place(core.class_of_moves());
         able.then(|| self.traffic_at.after(IDLE_AFTER))
     }
 
-    /// The segment to check, and whether it should be emptied even if that is not cheap.
-    fn choose(&self, core: &WalCore) -> Option<(Lsn, bool)> {
-        let (files, active, now) = (&core.files, core.active.base(), core.clock.now);
-        let over = core.is_tight() || files.bytes() > core.options.log_bytes_target;
-        let (base, oldest) = files.oldest()?;
-        if base == active || oldest.holds == 0 || oldest.summary.is_none() {
-            return None;
-        }
-        let waits = self.asked.0 == base && now < self.ask_again;
-        if over && !waits {
-            return Some((base, true));
-        }
-        // A read of this segment failed a moment ago.
-        if waits && self.asked.1 == 0 {
-            return None;
-        }
-        let news = (self.looked.0, self.looked.1) != (base, active)
-            || (self.looked.2 != files.times_let_go() && now >= self.look_again);
-        (news && files.len() >= LOOKED_AT_MIN && core.options.steady).then_some((base, false))
+    /// Maximum bytes of one read, or of one step.
+    fn step_bytes(core: &WalCore, wanted: usize) -> usize {
+        wanted.clamp(MOVE_BYTES_MAX, BURST_BYTES_MAX).min(core.message_bytes_max() / 2)
     }
 
     /// The next read, if one is needed and may begin.
-    fn next_read(&mut self, core: &mut WalCore, reader: &mut Reader) -> Option<NextRead> {
-        if self.reading >= MOVES_READING_MAX
-            || self.ready_bytes >= MOVE_BYTES_MAX
-            || self.ready.len() >= MOVE_RUNS_MAX
-            || reader.is_busy()
-        {
-            return None;
+    fn next_read(
+        &mut self,
+        core: &mut WalCore,
+        reader: &mut Reader,
+        summaries: &mut Summaries,
+    ) -> Option<NextRead> {
+        // A burst would take the space that is left.
+        if core.is_tight() && self.is_burst() {
+            (self.round, self.work) = (None, None);
+            self.survey.extend();
         }
-        let Some(base) = self.base else {
-            let Some((base, over)) = self.choose(core) else {
-                let base = self.next_survey(core)?;
-                self.stop();
-                (self.base, self.measured, self.survey) = (Some(base), Some(0), true);
-                self.removals = core.files.removals();
-                return self.measure(core, reader, base);
-            };
-            self.stop();
-            (self.base, self.measured, self.over) = (Some(base), Some(0), over);
-            self.removals = core.files.removals();
-            self.looked = (base, core.active.base(), core.files.times_let_go());
-            self.look_again = core.clock.now.after(ASK_AGAIN);
-            return self.measure(core, reader, base);
-        };
-        if self.measured.is_some() {
-            return if self.reading == 0 { self.measure(core, reader, base) } else { None };
-        }
-        while let Some((partition, first, last)) = self.todo.pop_front() {
-            let live = core.partitions.get(partition).and_then(|log| log.find(first));
-            if !matches!(live, Some(Place::Segment { segment, .. }) if segment == base) {
-                // This entry was truncated, trimmed or moved already. The rest of the range may still be live.
-                if first < last {
-                    self.todo.push_front((partition, first.next(), last));
+        // Entries whose spans are leaving memory would not be counted.
+        while !reader.is_busy() && !summaries.is_releasing() {
+            let Some(work) = &self.work else {
+                if self.reading > 0 {
+                    return None;
                 }
+                self.begin(core)?;
                 continue;
+            };
+            let measuring = work.measured.is_some();
+            let next = match work.measured {
+                Some(_) if self.reading > 0 => return None,
+                Some(_) => self.measure(core, reader),
+                None => self.empty(core, reader, summaries),
+            };
+            if next.is_some() {
+                self.reading += 1;
+                return next;
             }
-            let bytes_max = MOVE_BYTES_MAX.min(core.message_bytes_max() / 2);
-            let mut job = ReadJob::new(ReadId(0), partition, first, last, bytes_max);
-            job.purpose = Purpose::Move;
-            self.reading += 1;
-            return Some(NextRead::Entries(job));
-        }
-        if self.reading == 0 && self.ready.is_empty() {
-            self.stop();
+            if self.work.is_some() && !measuring {
+                break;
+            }
         }
         None
     }
 
-    /// The next segment to measure when the oldest one is too full to be emptied on its own.
-    fn next_survey(&mut self, core: &WalCore) -> Option<Lsn> {
-        let active = core.active.base();
-        self.surveys = self.surveys.checked_sub(1)?;
-        let next = match core.files.worth_emptying(active, MOVED_PART) {
-            Worth::Yes => {
-                // Check the oldest segment again, which then empties it.
-                (self.surveys, self.looked) = (0, Default::default());
-                return None;
+    /// Takes the next step between two segments. Returns `None` if there is nothing to do.
+    fn begin(&mut self, core: &WalCore) -> Option<()> {
+        let (base, asks) = match self.round.as_mut().map(|round| round.segments.pop_front()) {
+            Some(Some(base)) => (base, false),
+            Some(None) => {
+                self.round = None;
+                return Some(());
             }
-            Worth::Unmeasured(base) => base,
-            // Segments that were measured long ago may hold less now.
-            Worth::No => core.files.measurable_behind(self.surveyed, active).or_else(|| {
-                let (oldest, _) = core.files.oldest()?;
-                core.files.measurable_behind(oldest, active)
-            })?,
+            None => match self.survey.next(core)? {
+                Step::Measure(base) => (base, false),
+                Step::Ask(base) => (base, true),
+                // The room that is left goes first to the checkpoints that free the unused segments.
+                Step::Choose if core.is_full() && core.unused_segments().next().is_some() => return Some(()),
+                Step::Choose => {
+                    let (mut found, bytes) =
+                        (candidates(&core.files, core.clock.now), core.options.segment_bytes);
+                    // Larger checkpoints do not fit the reserve, so a further empty segment could not be freed.
+                    if core.is_tight() && core.stats.checkpoint_bytes > bytes / 2 {
+                        found.retain(|candidate| candidate.oldest);
+                    }
+                    self.round = Round::choose(&found, self.cold_before, bytes, core.is_tight());
+                    self.filling = None;
+                    return Some(());
+                }
+            },
         };
-        self.surveyed = next;
-        Some(next)
+        let (removals, holders) = (core.files.removals(), asks.then(Vec::new));
+        self.work = Some(Work { base, measured: Some(0), removals, holders, ..Work::default() });
+        Some(())
     }
 
     /// Measures the segment by the pieces of its summary, and then decides. Returns the next piece if it has to be read
     /// first.
-    fn measure(&mut self, core: &mut WalCore, reader: &mut Reader, base: Lsn) -> Option<NextRead> {
-        while let Some(at) = self.measured {
-            let Some(file) = core.files.peek(base) else {
-                self.stop();
-                return None;
-            };
-            let pieces = file.summary.as_deref().unwrap_or_default();
-            let Some(piece) = pieces.get(at).copied() else {
-                self.decide(core, base);
-                return None;
-            };
-            let Some(bytes) = reader.summary_piece(piece) else {
-                let mut job = ReadJob::new(ReadId(0), piece.first, Index(1), Index(1), 1);
-                job.purpose = Purpose::Measure;
-                self.reading += 1;
-                return Some(NextRead::Piece(job, piece));
-            };
-            self.measure_piece(core, base, &bytes);
-            self.measured = Some(at + 1);
+    fn measure(&mut self, core: &mut WalCore, reader: &mut Reader) -> Option<NextRead> {
+        let range_max = if self.is_burst() { Self::step_bytes(core, BURST_BYTES_MAX) } else { usize::MAX };
+        let work = self.work.as_mut()?;
+        let file = core.files.peek(work.base).filter(|file| file.holds > 0);
+        let pieces = file.and_then(|file| file.summary.as_deref()).unwrap_or_default();
+        while let Some(at) = work.measured
+            && let Some(piece) = pieces.get(at).copied()
+        {
+            let Some(bytes) = reader.summary_piece(piece) else { return Some(NextRead::of(piece)) };
+            work.measure_piece(core, &bytes, range_max);
+            work.measured = Some(at + 1);
         }
+        self.decide(core);
         None
     }
 
-    fn measure_piece(&mut self, core: &WalCore, base: Lsn, bytes: &Bytes) {
-        let mut take = |id: PartitionId, span: SummarySpan| {
-            let Some(log) = core.partitions.get(id) else { return };
-            let end = Index(span.first.0 + u64::from(span.count) - 1);
-            let (mut index, mut live) = (span.first.max(log.low_water), 0);
-            while index <= end {
-                index = match log.find(index) {
-                    Some(Place::Segment { segment, last }) if segment == base => {
-                        let last = last.min(end);
-                        live += last.0 + 1 - index.0;
-                        let ranges = self.todo.len();
-                        match self.todo.back_mut() {
-                            Some(back) if back.0 == id && back.2.next() == index => back.2 = last,
-                            _ if ranges < RANGES_MAX => self.todo.push_back((id, index, last)),
-                            _ => {}
-                        }
-                        last.next()
-                    }
-                    Some(Place::Segment { last, .. }) => last.next(),
-                    Some(Place::Span(at)) => log.span(at).map_or(index, |s| s.last()).next(),
-                    None => break,
-                };
-            }
-            if live > 0 {
-                self.live_bytes += u64::from(span.held) * live / u64::from(span.count);
-                if self.holders.len() < ASKED_MAX && self.holders.last() != Some(&id) {
-                    self.holders.push(id);
-                }
-            }
-        };
-        // The piece was verified when it was read.
-        let _ = visit_summary(bytes, &mut take);
-    }
-
-    fn decide(&mut self, core: &mut WalCore, base: Lsn) {
-        core.files.measured(base, self.live_bytes, self.removals);
+    /// Records the measurement, and ends the work unless the segment is to be emptied.
+    fn decide(&mut self, core: &mut WalCore) {
+        let Some(mut work) = self.work.take() else { return };
+        let Some((base, end)) = core.files.holding(work.base) else { return };
+        let density = |live| Density::of(live, end.0 - base.0);
+        let Some(usage) = core.files.usage(base) else { return };
+        let before = usage.live_most.replace(work.live_bytes).map_or(Density::Dense, density);
+        usage.measured_at = Some(work.removals);
         core.stats.measured += 1;
-        if self.survey {
-            return self.stop();
-        }
-        let (now, active) = (core.clock.now, core.active.base());
-        let waiting = core.files.iter().any(|(b, file)| b != base && b != active && file.holds == 0);
-        self.measured = None;
-        if self.asked.0 != base {
-            (self.asked, self.ask_again) = ((base, 0), now);
-        }
-        self.cheap = core.files.worth_emptying(active, MOVED_PART) == Worth::Yes;
-        if self.todo.is_empty() {
-            // The live entries were unreadable when the summary was written, so find them by their refs.
-            self.unsummed = true;
-            return self.measure_by_refs(core);
-        }
-        if self.cheap || (self.over && waiting && (self.asked.1 >= REQUESTS || core.is_tight())) {
-            tracing::debug!(base = base.0, live = self.live_bytes, "a segment is emptied");
+        let found = density(work.live_bytes);
+        let Some(round) = &self.round else {
+            if found < before {
+                self.survey.extend();
+            }
+            let holders = work.holders.filter(|_| found > Density::Sparse).into_iter().flatten();
+            return core.events.extend(holders.map(|partition| WalEvent::SnapshotWanted { partition }));
+        };
+        if found > round.density {
             return;
         }
-        if !self.over {
-            self.surveys = SURVEYS;
-            return self.stop();
+        if work.todo.is_empty() {
+            // The summary or the live entries were unreadable, so find them by their refs.
+            work.queue_refs(core);
         }
-        self.asked.1 = self.asked.1.saturating_add(1);
-        self.ask_again = now.after(if self.asked.1 > REQUESTS { ASK_SELDOM } else { ASK_AGAIN });
-        let holders = std::mem::take(&mut self.holders);
-        self.stop();
-        core.events.extend(holders.into_iter().map(|partition| WalEvent::SnapshotWanted { partition }));
+        let others = core.files.summarised_in(base, end).filter(|of| !round.segments.contains(of));
+        work.hosted = others.filter_map(|of| Some((of, core.files.peek(of)?.summary.clone()?))).collect();
+        tracing::debug!(base = base.0, live = work.live_bytes, "a segment is emptied");
+        work.measured = None;
+        self.work = Some(work);
     }
 
-    /// Queues all ranges that refs have in the segment, without counting their bytes.
-    fn measure_by_refs(&mut self, core: &WalCore) {
-        if self.survey {
-            return self.stop();
+    /// The next read of the segment's live entries, and then of the summaries in it. Ends the work after the last.
+    fn empty(
+        &mut self,
+        core: &mut WalCore,
+        reader: &mut Reader,
+        summaries: &mut Summaries,
+    ) -> Option<NextRead> {
+        let burst = self.is_burst();
+        let work = self.work.as_mut()?;
+        let enough = match burst {
+            true => self.reading >= BURST_READS || work.ready_held >= BURST_READS * BURST_BYTES_MAX,
+            false => self.reading >= MOVES_READING_MAX || work.ready_bytes >= MOVE_BYTES_MAX,
+        };
+        if enough || work.ready.len() >= MOVE_RUNS_MAX {
+            return None;
         }
-        let Some(base) = self.base else { return };
-        self.todo.clear();
-        self.measured = None;
-        for (id, log) in core.partitions.iter() {
-            for r in log.refs.iter().filter(|r| r.segment == base) {
-                if let Some(Place::Segment { segment, last }) = log.find(r.first.max(log.low_water))
-                    && segment == base
-                    && self.todo.len() < RANGES_MAX
-                {
-                    self.todo.push_back((id, r.first.max(log.low_water), last));
+        while let Some((partition, first, last)) = work.todo.pop_front() {
+            let log = core.partitions.get(partition);
+            let first = log.map_or(first, |log| first.max(log.low_water));
+            match log.and_then(|log| log.find(first)).filter(|_| first <= last) {
+                Some(Place::Segment { segment, .. }) if segment == work.base => {
+                    let bytes_max = Self::step_bytes(core, if burst { BURST_BYTES_MAX } else { 0 });
+                    let mut job = ReadJob::new(ReadId(0), partition, first, last, bytes_max);
+                    job.purpose = Purpose::Move;
+                    return Some(NextRead::Entries(job));
                 }
+                // This entry was moved already. The rest of the range may still be live.
+                Some(_) if first < last => work.todo.push_front((partition, first.next(), last)),
+                _ => {}
             }
         }
+        if self.reading > 0 || !work.ready.is_empty() {
+            return None;
+        }
+        while let Some((owner, pieces)) = work.hosted.last().filter(|_| !core.is_full()) {
+            if let Some(piece) = pieces.get(work.copied.len()).copied() {
+                let Some(bytes) = reader.summary_piece(piece) else { return Some(NextRead::of(piece)) };
+                work.copied.push((piece.first, bytes.to_vec()));
+                continue;
+            }
+            if summaries.is_writing() {
+                return None;
+            }
+            let (active, bytes) = (core.active.base(), pieces.iter().map(|p| u64::from(p.len)).sum::<u64>());
+            summaries.write_copy(core, *owner, std::mem::take(&mut work.copied));
+            core.files.usage(active).into_iter().for_each(|usage| usage.moved_in += bytes);
+            work.hosted.pop();
+        }
+        // A segment that is not empty now waits, so that the same round is not chosen again and again.
+        self.postpone(core, AGAIN);
+        self.survey.extend();
+        None
     }
 
-    /// Handles the read of a piece of the segment's summary. `whole` says that it is valid and in the reader's cache.
-    pub(crate) fn piece_read(&mut self, core: &WalCore, summaries: &mut Summaries, whole: bool) {
-        self.reading -= 1;
-        if !whole {
-            summaries.note_damaged(&core.files, self.base.unwrap_or_default());
-            self.measure_by_refs(core);
+    /// Ends the work on the segment, and leaves the segment alone for a while.
+    fn postpone(&mut self, core: &mut WalCore, delay: Duration) {
+        if let Some(usage) = self.work.take().and_then(|work| core.files.usage(work.base)) {
+            usage.not_before = core.clock.now.after(delay);
         }
     }
 
-    /// Handles a failed read of a piece of the segment's summary.
-    pub(crate) fn piece_failed(&mut self, core: &WalCore, error: &ReadError) {
+    /// Handles the read of a piece of a summary. `whole` says that it is valid and in the reader's cache.
+    pub(crate) fn piece_read(&mut self, core: &mut WalCore, summaries: &mut Summaries, whole: bool) {
         self.reading -= 1;
-        tracing::warn!(%error, "a segment's summary is damaged; its live entries are found by reading the segment");
-        self.measure_by_refs(core);
+        let Some(work) = self.work.as_mut().filter(|_| !whole) else { return };
+        let of = work.hosted.last().map_or(work.base, |(owner, _)| *owner);
+        summaries.note_damaged(&core.files, of);
+        self.do_without_summary(core);
+    }
+
+    /// Handles a failed read of a piece of a summary.
+    pub(crate) fn piece_failed(&mut self, core: &mut WalCore, error: &ReadError) {
+        self.reading -= 1;
+        tracing::warn!(%error, "a segment's summary cannot be read; its live entries are found by reading the segment");
+        self.do_without_summary(core);
+    }
+
+    /// Gives up the copy of an unreadable summary, or the measurement by it. A segment that a round has chosen is emptied
+    /// all the same. Any other may be dense, and waits for its new summary.
+    fn do_without_summary(&mut self, core: &mut WalCore) {
+        let Some(work) = &mut self.work else { return };
+        if work.hosted.pop().is_some() {
+            work.copied.clear();
+        } else if self.round.is_some() {
+            (work.live_bytes, work.todo) = (0, VecDeque::new());
+            self.decide(core);
+        } else {
+            self.postpone(core, AGAIN);
+        }
     }
 
     /// Handles the result of a read of live entries up to `last`.
@@ -383,20 +373,18 @@ impl Compaction {
         self.reading -= 1;
         match result {
             Ok(run) => {
-                if self.base.is_none() {
-                    return; // given up meanwhile
-                }
+                let Some(work) = &mut self.work else { return }; // given up meanwhile
                 if run.last < last {
-                    self.todo.push_front((partition, run.last.next(), last));
+                    work.todo.push_front((partition, run.last.next(), last));
                 }
-                self.ready_bytes += run.bytes;
-                self.ready.push_back((partition, run));
+                work.ready_bytes += run.bytes;
+                work.ready_held += run.bytes.max(run.read_bytes);
+                work.ready.push_back((partition, run));
             }
+            // The entries were released or truncated meanwhile. A later measurement finds any others of the range.
+            Err(ReadError::NotHere { .. } | ReadError::Truncated) => {}
             Err(error) => {
-                // Entries that were released or truncated meanwhile are not a disk failure. The segment is measured
-                // again.
-                let gone = matches!(error, ReadError::NotHere { .. } | ReadError::Truncated);
-                if !self.failed && !gone {
+                if !std::mem::replace(&mut self.failed, true) {
                     tracing::warn!(%partition, %error, "an entry cannot be moved; its segment stays for now");
                 }
                 // The replica fetches the entry from a peer. Once it is rewritten, it no longer holds the segment.
@@ -407,12 +395,8 @@ impl Compaction {
                     core.events.push(WalEvent::Damaged { partition, first, last, generation, error });
                 }
                 // Each attempt may read all of the segment.
-                let again = if self.unsummed { ASK_SELDOM } else { ASK_AGAIN };
-                self.failed |= !gone;
-                let base = self.base.unwrap_or_default();
-                self.stop();
-                self.asked = (base, 0);
-                self.ask_again = core.clock.now.after(again);
+                let unsummed = self.work.as_ref().is_some_and(|work| work.unsummed);
+                self.postpone(core, if unsummed { SELDOM } else { AGAIN });
             }
         }
     }
@@ -422,10 +406,16 @@ impl Compaction {
         if !self.is_ready(core) {
             return false;
         }
-        let bytes_max = MOVE_BYTES_MAX.min(core.message_bytes_max() / 2);
+        let burst = self.is_burst();
+        let Some(work) = &mut self.work else { return false };
+        let is_used = core.growing.lsn > core.active.header.start();
+        if burst && self.filling.is_none() && is_used && core.may_roll(Class::Bulk) {
+            core.roll();
+        }
+        let bytes_max = Self::step_bytes(core, if burst { self.traffic_bytes * BURST_TIMES } else { 0 });
         let (mut taken, mut bytes) = (0, 0);
         let mut live = Vec::new();
-        for (partition, run) in &self.ready {
+        for (partition, run) in &work.ready {
             if taken > 0 && bytes + run.bytes > bytes_max {
                 break;
             }
@@ -435,34 +425,109 @@ impl Compaction {
             let records = run.pieces.iter().flat_map(|piece| records_in(piece));
             let there = records.filter(|(header, _)| {
                 log.generation_at(header.index) == Some(header.generation)
-                    && matches!(log.find(header.index),
-                        Some(Place::Segment { segment, .. }) if Some(segment) == self.base)
+                    && matches!(log.find(header.index), Some(Place::Segment { segment, .. }) if segment == work.base)
             });
             live.extend(there.map(|(header, whole)| (header, Bytes::copy_from_slice(whole))));
         }
         if !live.is_empty() && !core.put_moves(&live, core.class_of_moves()) {
             return false;
         }
-        for (_, run) in self.ready.drain(..taken) {
-            self.ready_bytes -= run.bytes;
+        for (_, run) in work.ready.drain(..taken) {
+            work.ready_bytes -= run.bytes;
+            work.ready_held -= run.bytes.max(run.read_bytes);
         }
-        let moved: usize = live.iter().map(|(_, whole)| whole.len()).sum();
-        self.allowance = self.allowance.saturating_sub(moved as u64);
+        let (active, moved) = (core.active.base(), live.iter().map(|(_, whole)| whole.len() as u64).sum());
+        self.allowance = self.allowance.saturating_sub(moved);
+        core.files.usage(active).into_iter().for_each(|usage| usage.moved_in += moved);
+        if burst
+            && let Some(filled) = self.filling.replace(active).filter(|filled| *filled != active)
+            && let Some(usage) = core.files.usage(filled)
+        {
+            usage.packed = true;
+        }
         moved > 0
+    }
+}
+
+impl NextRead {
+    fn of(piece: Piece) -> NextRead {
+        let mut job = ReadJob::new(ReadId(0), piece.first.partition, Index(1), Index(1), 1);
+        job.purpose = Purpose::Measure;
+        NextRead::Piece(job, piece)
+    }
+}
+
+impl Work {
+    /// Counts and queues the live entries that a piece of the summary names. A range ends after `range_max` bytes, so
+    /// that several reads of one partition can be in flight.
+    fn measure_piece(&mut self, core: &WalCore, bytes: &Bytes, range_max: usize) {
+        let mut take = |id: PartitionId, span: SummarySpan| {
+            let Some(log) = core.partitions.get(id) else { return };
+            let end = Index(span.first.0 + u64::from(span.count) - 1);
+            let (mut index, mut live) = (span.first.max(log.low_water), 0);
+            while index <= end {
+                index = match log.find(index) {
+                    Some(Place::Segment { segment, last }) if segment == self.base => {
+                        let last = last.min(end);
+                        live += last.0 + 1 - index.0;
+                        let (ranges, grows) = (self.todo.len(), self.range_bytes < range_max);
+                        match self.todo.back_mut() {
+                            Some(back) if back.0 == id && back.2.next() == index && grows => back.2 = last,
+                            _ if ranges < RANGES_MAX => {
+                                self.todo.push_back((id, index, last));
+                                self.range_bytes = 0;
+                            }
+                            _ => {}
+                        }
+                        last.next()
+                    }
+                    Some(Place::Segment { last, .. }) => last.next(),
+                    Some(Place::Span(at)) => log.span(at).map_or(index, |s| s.last()).next(),
+                    None => break,
+                };
+            }
+            if live > 0 {
+                self.live_bytes += u64::from(span.held) * live / u64::from(span.count);
+                self.range_bytes += span.held as usize;
+                if let Some(holders) = &mut self.holders
+                    && holders.len() < ASKED_MAX
+                    && holders.last() != Some(&id)
+                {
+                    holders.push(id);
+                }
+            }
+        };
+        // The piece was verified when it was read.
+        let _ = visit_summary(bytes, &mut take);
+    }
+
+    /// Queues all ranges that refs have in the segment, without counting their bytes.
+    fn queue_refs(&mut self, core: &WalCore) {
+        if core.files.peek(self.base).is_none_or(|file| file.holds == 0) {
+            return;
+        }
+        self.unsummed = true;
+        for (id, log) in core.partitions.iter() {
+            for r in log.refs.iter().filter(|r| r.segment == self.base) {
+                if let Some(Place::Segment { last, .. }) = log.find(r.first)
+                    && self.todo.len() < RANGES_MAX
+                {
+                    self.todo.push_back((id, r.first, last));
+                }
+            }
+        }
     }
 }
 
 impl Wal {
     /// Begins the reads that compaction needs, as far as it may.
     pub(crate) fn read_for_compaction(&mut self, io: &mut dyn Io) {
-        while let Some(wanted) = self.compaction.next_read(&mut self.core, &mut self.reader) {
+        while let Some(wanted) =
+            self.compaction.next_read(&mut self.core, &mut self.reader, &mut self.summaries)
+        {
             match wanted {
-                NextRead::Piece(job, piece) => return self.read_piece(io, job, piece),
+                NextRead::Piece(job, piece) => self.read_piece(io, job, piece),
                 NextRead::Entries(job) => self.start_read(io, job),
-            }
-            // A read that failed at once has ended the work on this segment: the next turn looks again.
-            if self.compaction.base.is_none() {
-                return;
             }
         }
     }

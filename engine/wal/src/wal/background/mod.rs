@@ -7,7 +7,9 @@
 pub(crate) mod checkpoint;
 pub(crate) mod compaction;
 pub(crate) mod reclaim;
+pub(crate) mod round;
 pub(crate) mod summary;
+pub(crate) mod survey;
 
 use super::Wal;
 
@@ -41,6 +43,10 @@ impl Wal {
     }
 
     pub(super) fn give_back_segments(&mut self) {
-        self.reclaim.run(&mut self.core, &self.checkpoints, &mut self.summaries, &mut self.reader);
+        if let Some(base) =
+            reclaim::run(&mut self.core, &self.checkpoints, &mut self.summaries, &mut self.reader)
+        {
+            self.compaction.note_reclaimed(base);
+        }
     }
 }

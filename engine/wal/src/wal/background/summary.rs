@@ -15,7 +15,7 @@
 //! for them scans the segment again.
 
 use crate::batch::layout::{Class, Shape};
-use crate::format::{SummaryHead, SummarySpan, encode_summary};
+use crate::format::{PieceStart, SummaryHead, SummarySpan, encode_summary};
 use crate::index::span::LookupSpan;
 use crate::index::summary_cache::SegmentSpans;
 use crate::segment::table::{Piece, SegmentTable};
@@ -47,7 +47,7 @@ struct Collecting {
 struct Writing {
     base: Lsn,
     /// The pieces still to be put, the next one last.
-    left: Vec<(PartitionId, Vec<u8>)>,
+    left: Vec<(PieceStart, Vec<u8>)>,
     put: Vec<Piece>,
     /// The batch that the last piece went into.
     seq: u64,
@@ -182,11 +182,21 @@ impl Summaries {
         again: bool,
     ) {
         let head = SummaryHead { store: core.options.store, segment_seq, base, piece: 0, pieces: 1 };
-        let limit = PIECE_BYTES_MAX.min(core.message_bytes_max().saturating_sub(HEADER_BYTES));
         let given = groups.iter().map(|(id, spans)| (*id, spans.as_slice()));
-        let mut left = encode_summary(&head, given, limit);
+        let mut left = encode_summary(&head, given, piece_bytes_max(core));
         left.reverse();
         self.writing = Some(Writing { base, left, put: Vec::new(), seq: 0, again });
+    }
+
+    /// Begins to write a copy of the summary of the segment at `base`, so that the segment with its pieces can be
+    /// reclaimed. No other summary may be in progress.
+    pub(crate) fn write_copy(&mut self, core: &WalCore, base: Lsn, mut left: Vec<(PieceStart, Vec<u8>)>) {
+        // The batches of an earlier run may have been larger.
+        if left.iter().any(|(_, payload)| payload.len() > piece_bytes_max(core)) {
+            return self.note_damaged(&core.files, base);
+        }
+        left.reverse();
+        self.writing = Some(Writing { base, left, put: Vec::new(), seq: 0, again: false });
     }
 
     /// Begins to release the spans if the written summary is durable. Returns `true` if it replaced a damaged one.
@@ -198,8 +208,8 @@ impl Summaries {
         core.files.release(written.base);
         core.stats.summaries += 1;
         if let Some(file) = core.files.get(written.base) {
-            file.summary = Some(written.put);
             let end = file.end;
+            core.files.set_summary(written.base, Some(written.put));
             while self.releasing.is_some() {
                 self.release_spans(core);
             }
@@ -211,13 +221,9 @@ impl Summaries {
     /// Turns the spans of a segment with a durable summary into refs, a limited number of partitions per call.
     pub(crate) fn release_spans(&mut self, core: &mut WalCore) {
         let Some(Releasing { base, end, next }) = self.releasing.take() else { return };
-        for (visited, (id, log)) in core.partitions.iter_mut_from(next).enumerate() {
-            if visited == VISITS_MAX {
-                self.releasing = Some(Releasing { base, end, next: id });
-                return;
-            }
-            log.demote(base, end, &mut core.files);
-        }
+        let left =
+            core.partitions.change_from(next, VISITS_MAX, |log| log.demote(base, end, &mut core.files));
+        self.releasing = left.map(|next| Releasing { base, end, next });
     }
 
     /// Abandons the work on the reclaimed segment at `base`.
@@ -273,6 +279,10 @@ impl Summaries {
     }
 }
 
+fn piece_bytes_max(core: &WalCore) -> usize {
+    PIECE_BYTES_MAX.min(core.message_bytes_max().saturating_sub(HEADER_BYTES))
+}
+
 fn summed(span: &LookupSpan, base: Lsn) -> SummarySpan {
     SummarySpan {
         first: span.first,
@@ -282,5 +292,6 @@ fn summed(span: &LookupSpan, base: Lsn) -> SummarySpan {
         bytes: span.bytes,
         held: if span.pure { span.bytes } else { span.held / 64 * 64 },
         pure: span.pure,
+        before: span.before,
     }
 }

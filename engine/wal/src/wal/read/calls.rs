@@ -2,6 +2,7 @@
 
 use crate::error::ReadError;
 use crate::event::{ReadId, Run, Sweep};
+use crate::index::seek::Seek;
 use crate::index::span::Place;
 use crate::wal::Wal;
 use crate::wal::read::job::{READS_MAX, ReadJob};
@@ -44,6 +45,36 @@ impl Wal {
         let mut job = ReadJob::new(read, partition, first, last, bytes_max);
         job.sweep = sweep;
         self.accept_read(io, job);
+    }
+
+    /// Like [`Self::read`], from the entry that `seek` names. Beside the entries, this reads at most one piece of a
+    /// summary, unless the disk is damaged. A target below the low-water mark yields the first entry kept, and one beyond
+    /// `last` yields [`ReadError::NotHere`].
+    pub fn read_at(
+        &mut self,
+        io: &mut dyn Io,
+        read: ReadId,
+        partition: PartitionId,
+        seek: Seek,
+        last: Index,
+        bytes_max: usize,
+    ) {
+        let found = self.reader.search(&self.core, partition, seek, Index(1));
+        let (Ok(first) | Err(first)) = found;
+        let mut job = ReadJob::new(read, partition, first, last, bytes_max);
+        job.seek = found.is_err().then_some(seek);
+        self.accept_read(io, job);
+    }
+
+    /// The entry that `seek` names, if the recent batches in memory can tell.
+    pub fn find_cached(&self, partition: PartitionId, seek: Seek) -> Option<Index> {
+        self.reader.search(&self.core, partition, seek, Index(1)).ok()
+    }
+
+    /// An index at or before the entry that `seek` names, but not below the first entry kept. It is found without I/O,
+    /// and so lies up to one span earlier in the newest segments, and up to one segment earlier in old ones.
+    pub fn floor(&self, partition: PartitionId, seek: Seek) -> Index {
+        self.core.partitions.get(partition).map_or(Index(1), |log| log.floor(seek))
     }
 
     /// The closest WAL position at or before an entry that is known without reading the disk.

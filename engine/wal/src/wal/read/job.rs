@@ -6,6 +6,7 @@
 
 use crate::event::{ReadId, Run, Sweep};
 use crate::index::partition::PartitionLog;
+use crate::index::seek::Seek;
 use crate::index::span::{LookupSpan, Place};
 use crate::scan::segment_scan::SegmentScan;
 use crate::segment::table::Piece;
@@ -59,6 +60,8 @@ pub(crate) struct ReadJob {
     pub(crate) read: ReadId,
     pub(crate) partition: PartitionId,
     pub(crate) first: Index,
+    /// The target of a search. `first` is then a lower bound, which rises as the search goes on.
+    pub(crate) seek: Option<Seek>,
     pub(crate) last: Index,
     /// The last index that was requested.
     pub(crate) wanted: Index,
@@ -90,6 +93,7 @@ impl ReadJob {
             read,
             partition,
             first,
+            seek: None,
             last,
             wanted: last,
             bytes_max: bytes_max.min(BATCH_BYTES_MAX),
@@ -193,7 +197,14 @@ impl ReadJob {
         let spans = self.spans.iter().take_while(|span| span.lsn >= extent && span.end() <= end);
         let spans: Vec<LookupSpan> = spans.copied().collect();
         let new = ReadJob::new(self.read, self.partition, self.first, self.last, self.bytes_max);
-        (!spans.is_empty()).then_some(ReadJob { base: self.base, extent, extent_bytes, spans, ..new })
+        (!spans.is_empty()).then_some(ReadJob {
+            base: self.base,
+            extent,
+            extent_bytes,
+            spans,
+            seek: self.seek,
+            ..new
+        })
     }
 
     /// Chooses which of `spans` to read in the segment at `base .. end`. The first span must hold the first entry.
@@ -249,7 +260,7 @@ impl ReadJob {
             let Some(reaches) = reaches.filter(|r| *r >= first) else { break };
             kept += 1;
             if reaches < span.last() {
-                *span = span.clipped(span.first, reaches);
+                *span = span.up_to(reaches);
                 break;
             }
         }
@@ -257,7 +268,8 @@ impl ReadJob {
         self.spans.first().is_some_and(|s| s.last() >= self.first)
     }
 
-    /// Takes the records out of the extent's bytes.
+    /// Takes the records out of the extent's bytes. If a search skips all of them, the run is empty and begins behind
+    /// them.
     pub(crate) fn extract(&self, bytes: &Bytes) -> Result<Run, DamagedEntries> {
         let mut run = Run {
             first: self.first,
@@ -290,7 +302,11 @@ impl ReadJob {
                     && header.index == expected
                     && header.generation == span.generation
                 {
-                    if expected == next {
+                    if expected == next && run.bytes == 0 && self.seek.is_some_and(|seek| seek.skips(&header))
+                    {
+                        next = next.next();
+                        run.first = next;
+                    } else if expected == next {
                         RecordHeader::decode_record(rest)
                             .map_err(|e| DamagedEntries { through: expected, ..damage(e.to_string()) })?;
                         if run.bytes + len > self.bytes_max && run.bytes > 0 {

@@ -5,6 +5,9 @@
 //! 2. If the summary is damaged, all of the segment.
 //! 3. The entries.
 //!
+//! A search by offset or time takes the same steps. Each of them raises its lower bound, and the last one skips the
+//! entries before the target.
+//!
 //! The index is consulted again between two steps, because entries may have been truncated or moved. The WAL's own
 //! reads (for compaction, the scrubber or a damaged summary) take the same steps; [`Purpose`] says who gets the result.
 
@@ -13,6 +16,7 @@ use crate::error::ReadError;
 use crate::event::WalEvent;
 use crate::event::{ReadId, Run};
 use crate::format::{SummarySpan, visit_summary};
+use crate::index::seek::Seek;
 use crate::index::span::{LookupSpan, Place};
 use crate::index::summary_cache::{Block, SummaryCache};
 use crate::scan::segment_scan::SegmentScan;
@@ -100,8 +104,8 @@ impl Reader {
         }
     }
 
-    /// The spans of a partition in the old segment at `base`, at least up to the one with `first`. The error is the
-    /// piece of the summary that must be read first.
+    /// The spans of a partition in the old segment at `base`, including the one with `first`. The error is the piece
+    /// of the summary that must be read first.
     pub(super) fn old_spans(
         &mut self,
         summary: Option<&[Piece]>,
@@ -113,14 +117,34 @@ impl Reader {
             return Ok(all.get(&partition).cloned().unwrap_or_default());
         }
         let mut spans = Vec::new();
-        for piece in pieces_of(summary.unwrap_or_default(), partition) {
-            let Some(Block::Piece(found)) = self.summaries.get(piece.lsn) else { return Err(piece) };
+        let mut pieces = summary.unwrap_or_default().iter();
+        if let Some(piece) = pieces.rfind(|p| (p.first.partition, p.first.index) <= (partition, first)) {
+            let Some(Block::Piece(found)) = self.summaries.get(piece.lsn) else { return Err(*piece) };
             found.visit(partition, |span| spans.push(resident(&span, base)));
-            if spans.iter().any(|span| span.first <= first && first <= span.last()) {
-                break;
-            }
         }
         Ok(spans)
+    }
+
+    /// Searches in memory, from `first` on. The error is a lower bound of the target.
+    pub(super) fn search(
+        &self,
+        core: &WalCore,
+        partition: PartitionId,
+        seek: Seek,
+        first: Index,
+    ) -> Result<Index, Index> {
+        let Some(log) = core.partitions.get(partition) else { return Err(first) };
+        let mut first = first.max(log.floor(seek));
+        while let Some(Place::Span(at)) = log.find(first)
+            && let Some(span) = log.span(at)
+            && let Some(run) = self.cached(core, partition, first, span.last(), usize::MAX)
+        {
+            if let Some(found) = run.pieces.iter().flat_map(|piece| headers(piece)).find(|h| !seek.skips(h)) {
+                return Ok(found.index);
+            }
+            first = run.last.next();
+        }
+        Err(first)
     }
 
     /// See [`Wal::cached`].
@@ -205,8 +229,16 @@ impl Wal {
             return self.answer(&job, Err(ReadError::NotHere { first: job.first, last: Position::ZERO }));
         };
         job.last = job.last.min(log.sequenced);
+        if let Some(seek) = job.seek {
+            let (Ok(first) | Err(first)) = self.reader.search(&self.core, job.partition, seek, job.first);
+            job.first = first;
+            if let Some(run) = self.cached(job.partition, first, job.last, job.bytes_max) {
+                return self.answer(&job, Ok(run));
+            }
+        }
         let not_here = Err(ReadError::NotHere { first: job.first, last: log.last });
         match log.find(job.first) {
+            Some(_) if job.seek.is_some() && job.first > job.last => self.answer(&job, not_here),
             None => self.answer(&job, not_here),
             Some(Place::Span(at)) if log.span(at).is_some_and(LookupSpan::is_damaged) => {
                 let (lsn, last) = log.span(at).map_or((Lsn(0), job.first), |span| (span.lsn, span.last()));
@@ -243,17 +275,24 @@ impl Wal {
             return self.answer(&job, Err(ReadError::Closed));
         };
         let end = file.end;
+        // A summary may name later entries that were truncated since, and whose offsets were given again.
+        let live = last.min(job.last);
+        if let Some(seek) = job.seek {
+            let starts = file.summary.iter().flatten().map(|piece| piece.first);
+            let own: Vec<_> = starts.filter(|s| s.partition == job.partition && s.index <= live).collect();
+            job.first = job.first.max(seek.floor(own.len(), |at| own.get(at).map(|s| (s.index, s.before))));
+        }
         let spans = match self.reader.old_spans(file.summary.as_deref(), base, job.partition, job.first) {
             Ok(spans) => spans,
             Err(piece) => return self.read_piece(io, job, piece),
         };
+        if let Some(seek) = job.seek {
+            let count = spans.partition_point(|s| s.first <= live);
+            job.first = job.first.max(seek.floor(count, |at| spans.get(at).map(|s| (s.first, s.before))));
+        }
         let wanted = spans.partition_point(|s| s.last() < job.first);
-        let clipped: Vec<_> = spans
-            .iter()
-            .skip(wanted)
-            .take_while(|s| s.first <= last)
-            .map(|s| s.clipped(s.first, last))
-            .collect();
+        let clipped: Vec<_> =
+            spans.iter().skip(wanted).take_while(|s| s.first <= last).map(|s| s.up_to(last)).collect();
         if let Some(span) = clipped.first().filter(|s| s.first <= job.first && s.is_damaged()) {
             return self.answer_damaged(&job, span.lsn, span.last());
         }
@@ -291,11 +330,16 @@ impl Wal {
 
     pub(crate) fn read_piece(&mut self, io: &mut dyn Io, mut job: ReadJob, piece: Piece) {
         let Some((base, _)) = self.core.files.holding(piece.lsn) else {
+            // The segment with the piece was reclaimed on a full disk, or a crash has lost the summary's copy.
+            if job.purpose == Purpose::Measure {
+                return self.compaction.piece_read(&mut self.core, &mut self.summaries, false);
+            }
             let Some(Place::Segment { segment, .. }) =
                 self.core.partitions.get(job.partition).and_then(|log| log.find(job.first))
             else {
                 return self.answer(&job, Err(ReadError::Closed));
             };
+            self.summaries.note_damaged(&self.core.files, segment);
             return self.scan_segment(io, job, segment);
         };
         job.base = base;
@@ -355,7 +399,7 @@ impl Wal {
                 Some((part, bytes)) => {
                     // If the cached bytes are damaged, read them from the disk again.
                     if let Ok(run) = part.extract(&bytes) {
-                        return self.answer(&job, Ok(Run { read_bytes: 0, ..run }));
+                        return self.extracted(io, job, Run { read_bytes: 0, ..run });
                     }
                 }
                 None if shared && extents.is_coming(&job) => return self.reader.waiting.push(job),
@@ -364,6 +408,15 @@ impl Wal {
             job.shared = shared;
         }
         self.begin_read(io, job);
+    }
+
+    /// Delivers the entries of a read, or continues a search that has skipped them all.
+    fn extracted(&mut self, io: &mut dyn Io, mut job: ReadJob, run: Run) {
+        if run.first > job.first && run.bytes == 0 {
+            job.first = run.first;
+            return self.plan_read(io, job);
+        }
+        self.answer(&job, Ok(run));
     }
 
     /// Resumes the waiting reads, after a read has ended or a batch was submitted.
@@ -404,6 +457,7 @@ impl Wal {
         };
         let op =
             Op::Read { file, offset: job.extent.0 - job.base.0, buffer: io.buffers().take(job.extent_bytes) };
+        self.core.stats.disk_reads += 1;
         self.core.submit(io, Pending::Read(job), op);
     }
 
@@ -510,7 +564,9 @@ impl Wal {
                 let last = self.last(job.partition);
                 return self.answer(&job, Err(ReadError::NotHere { first, last }));
             }
-            if let Some(run) = self.cached(job.partition, first, job.last, job.bytes_max) {
+            if job.seek.is_none()
+                && let Some(run) = self.cached(job.partition, first, job.last, job.bytes_max)
+            {
                 return self.answer(&job, Ok(run));
             }
             return self.start_read(io, job);
@@ -526,7 +582,11 @@ impl Wal {
             through: damage.through.min(job.last).max(damage.index),
             why: damage.why,
         });
-        self.end_read(job, result);
+        self.release(&job);
+        match result {
+            Ok(run) => self.extracted(io, job, run),
+            Err(error) => self.answer(&job, Err(error)),
+        }
     }
 
     /// Continues a read with the summary piece or the segment bytes that locate its entries.
@@ -543,7 +603,7 @@ impl Wal {
                         if let Some(payload) = payload {
                             self.reader.summaries.insert(piece.lsn, Block::piece(payload));
                         }
-                        self.compaction.piece_read(&self.core, &mut self.summaries, whole);
+                        self.compaction.piece_read(&mut self.core, &mut self.summaries, whole);
                     }
                     Some(payload) => {
                         self.reader.summaries.insert(piece.lsn, Block::piece(payload));
@@ -582,10 +642,13 @@ impl Wal {
     }
 }
 
-/// The pieces that may have spans of a partition.
-pub(crate) fn pieces_of(summary: &[Piece], partition: PartitionId) -> Vec<Piece> {
-    let from = summary.partition_point(|p| p.first < partition).saturating_sub(1);
-    summary.iter().skip(from).take_while(|p| p.first <= partition).copied().collect()
+/// The headers of records that were verified already.
+fn headers(mut records: &[u8]) -> impl Iterator<Item = RecordHeader> {
+    std::iter::from_fn(move || {
+        let header = RecordHeader::decode(records).ok()?;
+        records = records.get(header.record_bytes()..)?;
+        Some(header)
+    })
 }
 
 /// Converts a summary's span to its in-memory form.
@@ -598,6 +661,7 @@ pub(crate) fn resident(span: &SummarySpan, base: Lsn) -> LookupSpan {
         bytes: span.bytes,
         held: span.held,
         pure: span.pure,
+        before: span.before,
     }
 }
 

@@ -387,16 +387,20 @@ impl Scrubber {
 
     /// Derives the end of this segment's batches from the start of the next segment.
     fn next_read(&mut self, core: &WalCore, next: Lsn, result: Result<&[u8], &IoError>) {
-        let epoch = core.files.peek(self.at).map(|file| file.epoch);
+        let own = core.files.peek(self.at).map(|file| (file.epoch, file.end, file.written));
         let known = known_segment(core, next);
-        let (Some(epoch), Some(known)) = (epoch, known) else { return self.next_segment(core) };
+        let (Some((epoch, end, written)), Some(known)) = (own, known) else { return self.next_segment(core) };
         let bytes = result.unwrap_or_default();
         let head = SegmentHeader::decode_either(bytes).ok().filter(|header| is_same(header, &known));
         let first = bytes.get(2 * PAGE_BYTES..).and_then(|page| BatchHeader::decode(page).ok());
         let first = first.filter(|batch| belongs(batch, &known, known.start()).is_ok());
+        // If the segments between the two were reclaimed, the next one says nothing about this one.
         let ends = match (head, first) {
-            (Some(head), _) if head.epoch > epoch => Ends::At(head.prev_epoch_end),
-            (_, Some(batch)) if known.epoch == epoch => Ends::Behind(batch.prev),
+            (Some(head), _) if head.epoch > epoch && head.prev_epoch_end <= end => {
+                Ends::At(head.prev_epoch_end)
+            }
+            (_, Some(batch)) if known.epoch == epoch && next == end => Ends::Behind(batch.prev),
+            _ if next > end => Ends::At(written),
             _ => Ends::Unknown,
         };
         if let Some(verifier) = &mut self.verifier {
@@ -407,7 +411,7 @@ impl Scrubber {
 
     fn read_batches(
         &mut self,
-        core: &WalCore,
+        core: &mut WalCore,
         checkpoints: &mut Checkpoints,
         summaries: &mut Summaries,
     ) -> Option<ReadJob> {
@@ -425,6 +429,10 @@ impl Scrubber {
         verifier.reach(durable);
         let damage = verifier.found();
         let (extent, over) = (verifier.extent(most), verifier.is_over());
+        // Compaction does not spare a damaged segment for having been moved before.
+        if damage.iter().any(|damage| !damage.maybe) {
+            core.files.usage(base).into_iter().for_each(|usage| usage.moved_in = 0);
+        }
         self.take_damage(core, checkpoints, summaries, base, damage);
         match extent {
             Some((from, bytes)) => return Some(self.read(core, base, from, bytes)),

@@ -20,8 +20,8 @@ use std::time::Duration;
 use tidelog_io::{Completion, Io, Wait};
 use tidelog_sim::{SimIo, World};
 use tidelog_types::{
-    EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, RecordHeader,
-    RecordKind, ReplicatedMs, ShardId, Ticket,
+    BatchHead, EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, Offset, PartitionId, Position,
+    RecordHeader, RecordKind, ReplicatedMs, ShardId, Ticket,
 };
 use tidelog_wal::inspect::{self, InspectOptions};
 use tidelog_wal::{Busy, OpenError, Options, RecoveryReport, Run, Wal, WalError, WalEvent};
@@ -49,6 +49,12 @@ pub fn tiny() -> Options {
 /// Like `tiny`, but without checkpoints, so that an opening reads everything.
 pub fn whole() -> Options {
     Options { checkpoint_every: 1 << 50, ..tiny() }
+}
+
+/// The first offset and the timestamp of an entry. It has three records, and shares its time with a neighbour.
+pub fn keys(position: Position) -> (Offset, ReplicatedMs) {
+    let (index, base) = (position.index.0, position.generation.0 * 1000);
+    (Offset(base + index * 3), ReplicatedMs(base + index / 2))
 }
 
 /// Seeds from 1, as many as a test has time for; `TIDELOG_TEST_ROUNDS` times as many if that is set.
@@ -121,12 +127,7 @@ fn foretold(
                 let part = told.state.get(&partition.0).cloned().unwrap_or_default();
                 assert_eq!(end.last, part.last(), "invariant 23: the end of partition {partition}");
                 let hard_state = (end.generation.0, end.vote.map_or(0, |v| v.0));
-                // A single voter adopts suspect hard state from beyond the end.
-                assert!(hard_state <= part.hard_state, "invariant 23: hard state of partition {partition}");
-                assert!(
-                    hard_state == part.hard_state || said.suspect_tail(),
-                    "invariant 23: hard state of partition {partition}"
-                );
+                assert_eq!(hard_state, part.hard_state, "invariant 23: hard state of partition {partition}");
             }
             let unsaid = told
                 .state
@@ -156,6 +157,10 @@ pub struct Rig {
     pub marked: BTreeMap<u64, u64>,
     tickets: BTreeMap<u64, Vec<(u64, usize)>>,
     next_ticket: u64,
+    /// The steps without a ticket that are not durable yet, as (batch, number of acts).
+    unticketed: Vec<(u64, usize)>,
+    /// The catalog mark at the last completed opening.
+    base_mark: Position,
     pub failed: Option<WalError>,
     pub full: bool,
     pub reads: BTreeMap<u64, Result<Run, tidelog_wal::ReadError>>,
@@ -168,6 +173,8 @@ pub struct Rig {
     /// Whether each opening is compared with the tools' report (invariant 23). This must be off if the disk may answer
     /// two reads differently.
     pub foretold: bool,
+    /// Whether the WAL may begin checkpoints.
+    pub saves: bool,
 }
 
 impl Rig {
@@ -186,6 +193,8 @@ impl Rig {
             marked: BTreeMap::new(),
             tickets: BTreeMap::new(),
             next_ticket: 0,
+            unticketed: Vec::new(),
+            base_mark: Position::ZERO,
             failed: None,
             full: false,
             reads: BTreeMap::new(),
@@ -194,6 +203,7 @@ impl Rig {
             lost: BTreeMap::new(),
             wanted: Vec::new(),
             foretold: true,
+            saves: true,
         }
     }
 
@@ -206,8 +216,8 @@ impl Rig {
         }
         let io = self.io.as_mut().unwrap();
         let mut told = Told::default();
-        let Options { single_voter, epoch_min, cluster_tag, .. } = self.options;
-        let eyes = InspectOptions { single_voter, epoch_min, cluster_tag: Some(cluster_tag) };
+        let Options { epoch_min, cluster_tag, .. } = self.options;
+        let eyes = InspectOptions { epoch_min, cluster_tag: Some(cluster_tag) };
         let said = self.foretold.then(|| inspect::verify(io, &self.options.dir, eyes));
         let opened = Wal::open(io, self.options.clone(), &mut told);
         if let Some(said) = said {
@@ -225,12 +235,17 @@ impl Rig {
     fn settle(&mut self, told: Told) {
         let mut state = self.base.clone();
         let (mut at, mut matched) = (0, false);
+        let found_mark = self.wal().catalog_mark();
+        let mut mark = std::mem::replace(&mut self.base_mark, found_mark);
         for &end in &self.batches {
             for act in &self.acts[at..end] {
                 apply(&mut state, act);
+                if let Act::CatalogMark(newer) = act {
+                    mark = *newer;
+                }
             }
             at = end;
-            if at >= self.acked && self.matches(&state, at, &told) {
+            if at >= self.acked && mark == found_mark && self.matches(&state, at, &told) {
                 matched = true;
                 break;
             }
@@ -264,6 +279,7 @@ impl Rig {
         self.batches = vec![0];
         self.acked = 0;
         self.tickets.clear();
+        self.unticketed.clear();
         self.failed = None;
         self.full = false;
         self.reads.clear();
@@ -293,11 +309,6 @@ impl Rig {
                         if partition == p && (*generation, *vote) == told.hard_state)
                 })
             };
-            // A single voter that truncates suspect entries begins a new era.
-            let is_truncation = |a: &Act| matches!(a, Act::Entry { partition, .. } if partition == p);
-            let new_era = self.options.single_voter
-                && self.acts[at..].iter().any(is_truncation)
-                && told.hard_state == (model.hard_state.0 + Generation::ERA, 0);
             let (kept, given) = (model.kept(), told.kept());
             let entries = kept.entries.len() == given.entries.len()
                 && kept.entries.iter().zip(&given.entries).zip(1..).all(|((model, told), at)| {
@@ -308,7 +319,7 @@ impl Rig {
                 && based
                 && model.added == told.added
                 && model.low == told.low
-                && (model.hard_state == told.hard_state || later() || new_era)
+                && (model.hard_state == told.hard_state || later())
         })
     }
 
@@ -336,11 +347,18 @@ impl Rig {
 
     fn header(&mut self, partition: u64, generation: u64, payload: &[u8]) -> RecordHeader {
         let last = self.part(partition).last();
+        Self::header_behind(last, partition, generation, payload)
+    }
+
+    fn header_behind(last: Position, partition: u64, generation: u64, payload: &[u8]) -> RecordHeader {
+        let (offset, timestamp) = keys(Position::new(last.index.next(), Generation(generation)));
         RecordHeader {
             index: last.index.next(),
             generation: Generation(generation),
             prev_generation: last.generation,
-            timestamp: ReplicatedMs(5),
+            offset,
+            batch: BatchHead { format: 1, count: 3 },
+            timestamp,
             cluster: 77,
             payload_len: payload.len() as u32,
             payload_crc: crc32c::crc32c(payload),
@@ -383,11 +401,7 @@ impl Rig {
         let (mut bytes, mut metas) = (Vec::new(), Vec::new());
         let mut prev = self.part(partition).last();
         for (generation, payload) in entries {
-            let header = RecordHeader {
-                index: prev.index.next(),
-                prev_generation: prev.generation,
-                ..self.header(partition, *generation, payload)
-            };
+            let header = Self::header_behind(prev, partition, *generation, payload);
             let start = bytes.len();
             bytes.resize(start + header.record_bytes(), 0);
             header.encode(&mut bytes[start..]);
@@ -420,11 +434,7 @@ impl Rig {
         for (partition, index) in std::mem::take(&mut self.lost).into_keys() {
             let part = self.part(partition).clone();
             let (generation, payload) = part.entries[index as usize - 1].clone();
-            let header = RecordHeader {
-                index: Index(index),
-                prev_generation: part.position(index - 1).generation,
-                ..self.header(partition, generation, &payload)
-            };
+            let header = Self::header_behind(part.position(index - 1), partition, generation, &payload);
             let mut bytes = vec![0; header.record_bytes()];
             header.encode(&mut bytes);
             bytes[header.head_bytes()..][..payload.len()].copy_from_slice(&payload);
@@ -459,6 +469,28 @@ impl Rig {
         let at = Position::new(Index(added.0), Generation(added.1));
         let result = self.wal().append_left(PartitionId(partition), at);
         self.emptied(partition, added, result)
+    }
+
+    pub fn forget(&mut self, partition: u64) -> Result<(), Busy> {
+        if !self.wal().partitions().any(|known| known.0 == partition) {
+            return Ok(());
+        }
+        self.wal().append_forget(PartitionId(partition))?;
+        self.marks.remove(&partition);
+        self.lost.retain(|at, _| at.0 != partition);
+        self.told_without_ticket(Act::Forget { partition })
+    }
+
+    pub fn catalog_mark(&mut self, mark: u64) -> Result<(), Busy> {
+        let mark = Position::new(Index(mark), Generation(!mark));
+        self.wal().append_catalog_mark(mark)?;
+        self.told_without_ticket(Act::CatalogMark(mark))
+    }
+
+    fn told_without_ticket(&mut self, act: Act) -> Result<(), Busy> {
+        let batch = self.wal().growing_batch();
+        self.unticketed.push((batch, self.acts.len() + 1));
+        self.told(act, Ok(()))
     }
 
     fn emptied(
@@ -499,7 +531,7 @@ impl Rig {
     pub fn flush(&mut self) {
         let (wal, io) = (self.wal.as_mut().unwrap(), self.io.as_mut().unwrap());
         let before = wal.stats().batches;
-        if !self.lost.is_empty() {
+        if !self.lost.is_empty() || !self.saves {
             // Write no checkpoint, because the next opening finds lost entries only by reading the WAL.
             wal.flush(io);
             if wal.stats().batches > before {
@@ -539,6 +571,10 @@ impl Rig {
     }
 
     pub fn take(&mut self, events: Vec<WalEvent>) {
+        let durable = self.wal.as_ref().map_or(0, Wal::durable_batch);
+        for (_, acts) in self.unticketed.extract_if(.., |(batch, _)| *batch <= durable) {
+            self.acked = self.acked.max(acts);
+        }
         for event in events {
             match event {
                 WalEvent::Durable { partition, ticket } => {

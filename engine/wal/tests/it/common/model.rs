@@ -117,6 +117,10 @@ pub enum Act {
     },
     /// Lost entries were written again.
     Moved,
+    Forget {
+        partition: u64,
+    },
+    CatalogMark(Position),
 }
 
 pub fn apply(state: &mut State, act: &Act) {
@@ -130,7 +134,8 @@ pub fn apply(state: &mut State, act: &Act) {
         Act::Truncate { partition, keep } => {
             state.entry(*partition).or_default().entries.truncate(*keep as usize);
         }
-        Act::Moved => {}
+        Act::Moved | Act::CatalogMark(_) => {}
+        Act::Forget { partition } => _ = state.remove(partition),
         Act::Joined { partition, added } => state.entry(*partition).or_default().join(*added),
         Act::Base { partition, index, generation, keeps, base } => {
             state.entry(*partition).or_default().begin(*index, *generation, *keeps, base);

@@ -1,11 +1,11 @@
 //! Reading the log, and comparing with the model.
 
-use super::{DIR, NODE, Rig};
+use super::{DIR, NODE, Rig, keys};
 use std::path::Path;
 use tidelog_io::Wait;
-use tidelog_types::{Index, PartitionId, record};
+use tidelog_types::{Index, Offset, PartitionId, record};
 use tidelog_wal::format::BatchHeader;
-use tidelog_wal::{ReadError, ReadId, Run, inspect};
+use tidelog_wal::{ReadError, ReadId, Run, Seek, inspect};
 
 /// The batches of a closed WAL, as (file, offset, header).
 pub fn batches(rig: &mut Rig) -> Vec<(String, u64, BatchHeader)> {
@@ -51,6 +51,45 @@ impl Rig {
         bytes_max: usize,
     ) -> Result<Run, tidelog_wal::ReadError> {
         let read = self.start_read(partition, first, last, bytes_max);
+        self.wait_for(read)
+    }
+
+    /// Reads from an offset or a time on, and waits.
+    pub fn read_at(&mut self, partition: u64, seek: Seek, bytes_max: usize) -> Result<Run, ReadError> {
+        self.next_read += 1;
+        let (wal, io) = (self.wal.as_mut().unwrap(), self.io.as_mut().unwrap());
+        wal.read_at(io, ReadId(self.next_read), PartitionId(partition), seek, Index(u64::MAX), bytes_max);
+        self.wait_for(self.next_read)
+    }
+
+    /// The searches for an entry's last record and for its time, each with the entry that it must find.
+    pub fn seeks(&self, partition: u64, index: u64) -> [(Seek, u64); 2] {
+        let part = &self.now[&partition];
+        let (offset, time) = keys(part.position(index));
+        let shares_time = index > part.low.max(1) && keys(part.position(index - 1)).1 == time;
+        [(Seek::Offset(Offset(offset.0 + 2)), index), (Seek::Time(time), index - u64::from(shares_time))]
+    }
+
+    /// Finds an entry by offset and by time. Returns `false` if the node went down meanwhile.
+    pub fn check_seeks(&mut self, partition: u64, index: u64) -> bool {
+        for (seek, wanted) in self.seeks(partition, index) {
+            assert!(self.wal().floor(PartitionId(partition), seek).0 <= wanted, "{seek:?}");
+            let found = self.wal().find_cached(PartitionId(partition), seek);
+            assert!(found.is_none_or(|found| found.0 == wanted), "{seek:?}: {found:?}");
+            match self.read_at(partition, seek, 1) {
+                Ok(run) => assert_eq!(run.first.0, wanted, "partition {partition}: {seek:?}"),
+                Err(_) if !self.alive() => return false,
+                // The time of a lost entry is unknown, so it may be the target.
+                Err(ReadError::Damaged { index, through, .. })
+                    if self.lost.contains_key(&(partition, index.0))
+                        && (index.0..=through.0 + 1).contains(&wanted) => {}
+                Err(e) => panic!("partition {partition}: {seek:?}, index {wanted}: {e}"),
+            }
+        }
+        true
+    }
+
+    fn wait_for(&mut self, read: u64) -> Result<Run, ReadError> {
         loop {
             self.tick();
             if let Some(result) = self.reads.remove(&read) {
@@ -106,6 +145,11 @@ impl Rig {
                 assert!(run.last.0 <= sequenced);
                 self.check_run(partition, &run);
                 next = run.last.0 + 1;
+            }
+            let first = part.low.max(1);
+            let whole = !self.lost.keys().any(|at| at.0 == partition);
+            if whole && first <= sequenced && !self.check_seeks(partition, first.midpoint(sequenced)) {
+                return false;
             }
         }
         true

@@ -16,6 +16,8 @@ pub struct Told {
     pub checkpoints: u64,
     /// Bases whose bytes are lost.
     pub lost_bases: u64,
+    /// The origins of created partitions, or `None` if their bytes are lost.
+    pub origins: BTreeMap<u64, Option<Vec<u8>>>,
 }
 
 impl Replay for Told {
@@ -63,6 +65,15 @@ impl Replay for Told {
     }
     fn joined(&mut self, partition: PartitionId, added: Position) {
         self.state.entry(partition.0).or_default().join((added.index.0, added.generation.0));
+        self.lost.retain(|at, _| at.0 != partition.0);
+    }
+    fn created(&mut self, partition: PartitionId, origin: Option<&[u8]>) {
+        self.origins.insert(partition.0, origin.map(<[u8]>::to_vec));
+    }
+    fn forgotten(&mut self, partition: PartitionId) {
+        self.state.remove(&partition.0);
+        self.marks.remove(&partition.0);
+        self.origins.remove(&partition.0);
         self.lost.retain(|at, _| at.0 != partition.0);
     }
     fn base(&mut self, partition: PartitionId, start: Position, keeps: bool, base: Option<&[u8]>) {

@@ -1,0 +1,51 @@
+//! The offset and the time at a boundary between two entries, as summaries and checkpoints store them.
+
+use super::{Fields, FormatError, varint};
+use tidelog_types::{Offset, RecordHeader, ReplicatedMs};
+
+/// A bound on the entries of a partition before some index: their records lie below `offset`, and their timestamps are
+/// at most `time`. A search may skip these entries if its target lies beyond the bound.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Boundary {
+    /// The next offset after these entries.
+    pub offset: Offset,
+    /// The timestamp of the last of them, or a later time.
+    pub time: ReplicatedMs,
+}
+
+impl Boundary {
+    /// The bound beside damaged entries. It is true of any log, and lets no search skip anything.
+    pub const UNKNOWN: Boundary = Boundary { offset: Offset(u64::MAX), time: ReplicatedMs(u64::MAX) };
+
+    /// The boundary before an entry.
+    pub(crate) const fn before(entry: &RecordHeader) -> Boundary {
+        Boundary { offset: entry.offset, time: entry.timestamp }
+    }
+
+    /// The boundary after an entry.
+    pub(crate) fn after(entry: &RecordHeader) -> Boundary {
+        let offset = Offset(entry.offset.0.saturating_add(u64::from(entry.batch.count)));
+        Boundary { offset, time: entry.timestamp }
+    }
+
+    /// The tighter of two bounds on the same entries.
+    pub(crate) fn tighter(self, other: Boundary) -> Boundary {
+        Boundary { offset: self.offset.min(other.offset), time: self.time.min(other.time) }
+    }
+
+    /// Appends the differences from `previous`, which then becomes this boundary.
+    pub(crate) fn put(self, out: &mut Vec<u8>, previous: &mut Boundary) {
+        varint::put_delta(out, self.offset.0, previous.offset.0);
+        varint::put_delta(out, self.time.0, previous.time.0);
+        *previous = self;
+    }
+}
+
+impl Fields<'_> {
+    /// Decodes the boundary that follows `previous`, and stores it there too.
+    pub(crate) fn boundary(&mut self, previous: &mut Boundary) -> Result<Boundary, FormatError> {
+        previous.offset.0 = previous.offset.0.wrapping_add_signed(self.signed()?);
+        previous.time.0 = previous.time.0.wrapping_add_signed(self.signed()?);
+        Ok(*previous)
+    }
+}
