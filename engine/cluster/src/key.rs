@@ -3,12 +3,14 @@
 //! The hash is XXH64 with seed 0. Clients, nodes and tools of all versions must agree on it, so the tests pin it
 //! with the published vectors of the algorithm. It does not defend against keys that are chosen to collide,
 //! because partitions divide load and do not isolate users.
+//!
+//! The hash is mapped to a partition of the key's log by jump consistent hashing (Lamping and Veach, 2014). When a log
+//! grows from n to m partitions, the share (m − n) / m of its keys moves, and only to the new partitions.
 
-use tidelog_types::PartitionId;
 use twox_hash::XxHash64;
 
 /// Version of the map from keys to partitions. Nodes with another version refuse each other.
-pub const KEY_HASH_VERSION: u32 = 1;
+pub const KEY_HASH_VERSION: u32 = 2;
 
 /// The pinned hash of a key: XXH64, seed 0.
 ///
@@ -19,28 +21,34 @@ pub fn key_hash(key: &[u8]) -> u64 {
     XxHash64::oneshot(0, key)
 }
 
-/// The partition that a key belongs to: the hash's share of the whole range,
-/// `floor(hash × partitions / 2^64)`.
+/// The number of the partition that a key belongs to, in a log with so many partitions.
 ///
 /// ```
-/// let orders = tidelog_cluster::partition_of(b"orders", 8);
-/// assert!(orders.get() < 8);
+/// assert!(tidelog_cluster::partition_of(b"orders", 8) < 8);
 /// ```
 ///
 /// # Panics
-/// If `partitions` is 0: a cluster has at least one.
-pub fn partition_of(key: &[u8], partitions: u64) -> PartitionId {
+/// If `partitions` is 0: a log has at least one.
+pub fn partition_of(key: &[u8], partitions: u32) -> u32 {
     share_of(key_hash(key), partitions)
 }
 
-/// Returns the partition of a key, given only the key's hash.
+/// Returns the number of a key's partition, given only the key's hash.
 ///
 /// # Panics
 /// If `partitions` is 0.
-pub fn share_of(hash: u64, partitions: u64) -> PartitionId {
-    assert!(partitions > 0, "a cluster has at least one partition");
-    let share = (u128::from(hash) * u128::from(partitions)) >> 64;
-    PartitionId(u64::try_from(share).expect("a share of the partitions is below their count"))
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the algorithm rounds down")]
+pub fn share_of(mut hash: u64, partitions: u32) -> u32 {
+    assert!(partitions > 0, "a log has at least one partition");
+    let (mut number, mut next) = (0, 0);
+    while next < partitions {
+        number = next;
+        hash = hash.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
+        // Floating point as in the paper, so that implementations in other languages agree. The last cast saturates.
+        let stride = f64::from(1u32 << 31) / f64::from((hash >> 33) as u32 + 1);
+        next = (f64::from(number + 1) * stride) as u32;
+    }
+    number
 }
 
 #[cfg(test)]
@@ -64,18 +72,25 @@ mod tests {
         }
     }
 
-    /// Keys never change their partition: these were written down when version 1 was made.
+    /// The vectors of the Go implementation `lithammer/go-jump-consistent-hash`.
+    #[test]
+    fn published_jumps() {
+        let inputs = [(1, 1), (42, 57), (0xDEAD_10CC, 1), (0xDEAD_10CC, 666), (256, 1024)];
+        assert_eq!(inputs.map(|(hash, partitions)| share_of(hash, partitions)), [0, 43, 0, 361, 520]);
+    }
+
+    /// Keys never change their partition: these were written down when version 2 was made.
     #[test]
     fn pinned_partitions() {
         for (key, partitions, partition) in [
             ("orders", 1, 0),
             ("", 8, 7),
             ("a", 8, 6),
-            ("asdf", 8, 2),
-            ("abc", 1 << 16, 0x44BC),
+            ("asdf", 8, 6),
+            ("abc", 65_536, 24_853),
             ("asd", 3, 1),
         ] {
-            assert_eq!(partition_of(key.as_bytes(), partitions), PartitionId(partition), "{key:?}");
+            assert_eq!(partition_of(key.as_bytes(), partitions), partition, "{key:?}");
         }
     }
 
@@ -85,7 +100,7 @@ mod tests {
         let mut loads = [0u32; 64];
         for key in 0..100_000u32 {
             let partition = partition_of(format!("customer/{key}").as_bytes(), 64);
-            loads[usize::try_from(partition.get()).unwrap()] += 1;
+            loads[partition as usize] += 1;
         }
         let (mean, deviation) = (100_000.0 / 64.0, (100_000.0f64 / 64.0).sqrt());
         for load in loads {
@@ -95,8 +110,14 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn always_within_range(key: Vec<u8>, partitions in 1u64..) {
-            proptest::prop_assert!(partition_of(&key, partitions).get() < partitions);
+        fn always_within_range(key: Vec<u8>, partitions in 1u32..) {
+            proptest::prop_assert!(partition_of(&key, partitions) < partitions);
+        }
+
+        #[test]
+        fn keys_move_only_to_new_partitions(hash: u64, before in 1u32..100, added in 1u32..100) {
+            let after = share_of(hash, before + added);
+            proptest::prop_assert!(after == share_of(hash, before) || after >= before);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Placement: the partition of a key, and the nodes that hold a partition.
 //!
-//! A key is hashed to one of a fixed number of partitions ([`partition_of`]). A partition is assigned to
+//! A key is hashed to one of the partitions of its log ([`partition_of`]). A partition is assigned to
 //! nodes through the virtual nodes of a [`Ring`]. The result is a [`Placement`]. It is computed once, from the initial
 //! members. Later changes are lists of the few moves that a new or a leaving node needs.
 //!

@@ -36,6 +36,9 @@ pub enum Scope {
     Identity,
     /// The value is the same on every node, and fixed when the cluster is created.
     Cluster,
+    /// The value shapes the log `default`. It is the same on all initial members at the bootstrap, and is ignored
+    /// afterwards.
+    Seed,
     /// The value may differ from node to node and change at a restart. Profiles set only such keys.
     Node,
 }

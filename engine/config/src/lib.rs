@@ -219,8 +219,8 @@ pub struct WalSection {
     pub checkpoint_every: u64,
     /// Target size of the WAL's segments, in bytes.
     pub budget: u64,
-    /// Idle time after which the WAL is sealed.
-    pub seal_after: Duration,
+    /// Idle time after which the WAL writes a sync marker.
+    pub marker_after: Duration,
     /// Bytes of recent entries kept in memory.
     pub cache: usize,
 }
@@ -282,7 +282,7 @@ pub struct LimitsSection {
     pub peer_bytes: usize,
     /// Maximum connections that have not identified themselves yet.
     pub unspoken_connections: usize,
-    /// Maximum sessions that one connection may open within [`LimitsSection::session_expiry`].
+    /// Maximum sessions that one connection may open in one partition within [`LimitsSection::session_expiry`].
     pub sessions_per_connection: usize,
     /// Time without use after which a session expires.
     pub session_expiry: Duration,
@@ -304,17 +304,18 @@ pub struct SnapshotSection {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct RetentionSection {
-    /// Age at which entries may be removed. Zero disables retention by age.
+    /// Age at which records of the log `default` are removed. Only the bootstrap reads it. Zero disables retention by age.
     pub age: Duration,
-    /// Log size at which the oldest entries may be removed. Zero disables retention by size.
+    /// Size above which a partition of the log `default` loses its oldest records. Only the bootstrap reads it.
+    /// Zero disables retention by size.
     pub bytes: u64,
     /// Maximum bytes kept for a lagging replica.
     pub follower_bytes: u64,
     /// Maximum time for which entries are kept for a lagging replica.
     pub follower_age: Duration,
-    /// Maximum bytes that a pin keeps.
+    /// Maximum bytes that are kept for a detached state machine, or for a peer that fetches a snapshot.
     pub pin_bytes: u64,
-    /// Maximum time for which a pin that does not advance keeps entries.
+    /// Maximum time for which entries are kept for a detached state machine.
     pub pin_age: Duration,
     /// Time for which the log of a removed replica stays.
     pub removed_age: Duration,
@@ -553,7 +554,7 @@ impl Config {
                 spare_segments: 0,
                 checkpoint_every: 0,
                 budget: 0,
-                seal_after: Duration::ZERO,
+                marker_after: Duration::ZERO,
                 cache: 0,
             },
             replication: ReplicationSection {

@@ -33,6 +33,7 @@ impl Scope {
         match self {
             Scope::Identity => "this node's own",
             Scope::Cluster => "the same on every node, fixed when the cluster is created",
+            Scope::Seed => "the same on all initial members at the bootstrap, and ignored afterwards",
             Scope::Node => "may differ from node to node",
         }
     }

@@ -72,10 +72,10 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "hdd",
         kind: ProfileKind::Device,
-        summary: "A rotating disk. A sync takes ten milliseconds or more, so seals are rare and elections very patient.",
+        summary: "A rotating disk. A sync takes ten milliseconds or more, so sync markers are rare and elections very patient.",
         sets: &[
             ("wal.segment_size", "128MiB"),
-            ("wal.seal_after", "100ms"),
+            ("wal.marker_after", "100ms"),
             ("replication.heartbeat", "200ms"),
             ("replication.election_timeout", "3s"),
         ],

@@ -24,7 +24,7 @@ fn complaints(text: &str) -> Vec<Complaint> {
 fn complaint(key: &Key, value: &str) -> Complaint {
     let base = text("");
     let line = format!("{} = ", key.short());
-    let changed = if key.scope == Scope::Node || key.name == "cluster.replication" {
+    let changed = if matches!(key.scope, Scope::Node | Scope::Seed) && key.name != "cluster.partitions" {
         if key.section() == "cluster" {
             format!("{base}{line}{value}\n")
         } else if key.section() == "node" {
@@ -313,7 +313,7 @@ fn profiles_come_first_and_keys_override_them() {
     assert_eq!(config.wal.spare_segments, 7, "the key over both");
     assert_eq!(config.origin("wal.segment_size").to_string(), "profile tiny");
     assert_eq!(config.origin("wal.spare_segments").to_string(), "node.toml:14:18");
-    assert_eq!(config.origin("wal.seal_after").to_string(), "default");
+    assert_eq!(config.origin("wal.marker_after").to_string(), "default");
     assert_eq!(
         config.origin("replication.channel_timeout").to_string(),
         "default, 10 x replication.heartbeat"

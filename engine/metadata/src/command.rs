@@ -2,12 +2,15 @@
 //!
 //! The order of the variants is part of the format: new ones come last.
 
+use crate::catalog::{Goal, LogRefusal, LogSpec};
 use crate::groups::Assignment;
 use crate::map::Members;
-use crate::plan::Planned;
+use crate::plan::{Planned, Site};
+use crate::query::LogView;
 use crate::register::Stated;
 use serde::{Deserialize, Serialize};
-use tidelog_types::{Incarnation, Index, NodeId, PartitionId, ResourceId};
+use std::collections::BTreeMap;
+use tidelog_types::{Incarnation, Index, LogId, NodeId, PartitionId, ResourceId};
 
 /// The most items of a command's list that are applied. A longer [`Command::Keep`] is refused. The nodes' own commands
 /// are cut short instead: their senders check the state and resend what is missing.
@@ -130,9 +133,60 @@ pub enum Command {
     Confirm(Vec<(PartitionId, u64)>),
     /// Skips the entry at which the state machine failed, and all entries from there up to this one.
     Skip(Index),
+    /// Creates a log. See [`Command::create_log`].
+    CreateLog {
+        /// The log's id.
+        log: LogId,
+        /// Its name.
+        name: String,
+        /// Its shape.
+        spec: LogSpec,
+        /// The nodes of the cluster. The core's leader fills them in.
+        sites: BTreeMap<NodeId, Site>,
+    },
+    /// Alters a log. See [`Command::alter_log`].
+    AlterLog {
+        /// The log.
+        log: LogId,
+        /// The version that the log must have, unless it has the new shape already.
+        expected: Option<u64>,
+        /// Its new shape.
+        spec: LogSpec,
+        /// The nodes of the cluster. The core's leader fills them in.
+        sites: BTreeMap<NodeId, Site>,
+    },
+    /// Deletes a log. It is gone when each of its partitions has committed a `Delete` entry.
+    DeleteLog {
+        /// The log.
+        log: LogId,
+        /// Whether to forget the partitions at once, for a log that has lost its quorum. Replicas that are cut off from
+        /// the core may then still acknowledge appends.
+        force: bool,
+    },
+    /// Reports the settings or the deletion that partitions have committed. Only nodes send it.
+    Attained(Vec<(PartitionId, Goal)>),
 }
 
 impl Command {
+    /// Returns the command that creates a log. The caller draws the id at random, and keeps it when it repeats the
+    /// command: the id tells a repetition from another caller's creation of the same name.
+    pub fn create_log(log: LogId, name: &str, spec: LogSpec) -> Command {
+        Command::CreateLog { log, name: name.into(), spec, sites: BTreeMap::new() }
+    }
+
+    /// Returns the command that gives a log other settings, more partitions or another number of replicas.
+    pub fn alter_log(log: LogId, expected: Option<u64>, spec: LogSpec) -> Command {
+        Command::AlterLog { log, expected, spec, sites: BTreeMap::new() }
+    }
+
+    /// The nodes of the cluster, if this command may place partitions.
+    pub fn sites_mut(&mut self) -> Option<&mut BTreeMap<NodeId, Site>> {
+        match self {
+            Command::CreateLog { sites, .. } | Command::AlterLog { sites, .. } => Some(sites),
+            _ => None,
+        }
+    }
+
     /// Whether clients may send it. The others are the nodes' own.
     pub fn is_for_clients(&self) -> bool {
         !self.is_report()
@@ -151,7 +205,10 @@ impl Command {
 
     /// Whether any node may send it to the core's leader.
     pub fn is_report(&self) -> bool {
-        matches!(self, Command::Report(_) | Command::ReportDisk { .. } | Command::Confirm(_))
+        matches!(
+            self,
+            Command::Report(_) | Command::ReportDisk { .. } | Command::Confirm(_) | Command::Attained(_)
+        )
     }
 
     /// Returns the entry that a payload skips, if it is a [`Command::Skip`].
@@ -171,6 +228,10 @@ impl Command {
             Command::Expire(items) => items.truncate(ITEMS_MAX),
             Command::Assign(items) => items.truncate(ITEMS_MAX),
             Command::Confirm(items) => items.truncate(ITEMS_MAX),
+            Command::Attained(items) => items.truncate(ITEMS_MAX),
+            Command::CreateLog { sites, .. } | Command::AlterLog { sites, .. } => {
+                *sites = std::mem::take(sites).into_iter().take(ITEMS_MAX).collect();
+            }
             _ => {}
         }
         self
@@ -222,6 +283,10 @@ pub enum Outcome {
     Lost(Vec<u64>),
     /// Nothing has changed, but the same command may succeed a moment later. The text gives the reason for people.
     NotYet(String),
+    /// A log was created or altered, or its deletion has begun. It is gone if none of its partitions is pending then.
+    Log(LogView),
+    /// Nothing has changed: the command for a log was refused.
+    LogRefused(LogRefusal),
 }
 
 impl Outcome {

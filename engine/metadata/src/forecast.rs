@@ -19,8 +19,6 @@ pub struct Forecast {
     pub nodes: Vec<NodeView>,
     /// Nodes whose disks are full.
     pub full: Vec<NodeId>,
-    /// The replication factor.
-    pub replication: usize,
     /// Partitions move only off drained nodes.
     pub frozen: bool,
     /// The nodes of the cluster.
@@ -84,10 +82,11 @@ mod tests {
             partition: PartitionId(id),
             members: members.clone(),
             reported: true,
-            order: None,
+            replicas: 3,
+            ..PartitionView::default()
         };
         let sites = (1..=nodes).map(|node| (NodeId(node), Site { is_up: true })).collect();
-        Forecast { partitions: (0..8).map(view).collect(), replication: 3, sites, ..Forecast::default() }
+        Forecast { partitions: (0..8).map(view).collect(), sites, ..Forecast::default() }
     }
 
     #[test]

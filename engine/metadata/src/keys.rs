@@ -44,6 +44,10 @@ fn size(key: &[u8], value: &[u8]) -> u64 {
 }
 
 impl Keys {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Sets a key. `expected` is the version that it must have, where 0 means that it must not exist. `lease` is the
     /// lease to attach it to, or 0 for none.
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>, expected: Option<u64>, lease: u64) -> Outcome {

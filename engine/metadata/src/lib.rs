@@ -5,7 +5,9 @@
 //!
 //! | Module | Content |
 //! |---|---|
-//! | `map` | the partition map: the current and the desired members of each partition |
+//! | `catalog` | the logs: names, settings and partitions |
+//! | `ids` | the ids of partitions, and the meaning of an absent one |
+//! | `map`, `table` | the partition map: the current and the desired members of each partition |
 //! | `register` | the admitted data directory of each node, and the address that it has stated |
 //! | `order` | the steps by which a partition's leader carries out a change of the map |
 //! | `plan` | the next changes: nodes that leave, missing replicas, zones, loads |
@@ -23,11 +25,17 @@
 //! - **Not known here.** Which nodes are up, clocks, and how orders are carried out.
 //!
 //! `docs/formats/core.md` describes the bytes.
+#![expect(
+    clippy::result_large_err,
+    reason = "a refusal is an `Outcome`, and each command returns one anyway"
+)]
 
+mod catalog;
 mod command;
 mod forecast;
 mod groups;
 mod history;
+mod ids;
 mod keys;
 mod leases;
 mod map;
@@ -38,36 +46,41 @@ mod query;
 mod register;
 mod stalls;
 mod strays;
+mod table;
 mod voters;
 
+pub use catalog::{DEFAULT_LOG, DEFAULT_LOG_ID, Goal, Log, LogRefusal, LogSpec, LogState, check_log_name};
 pub use command::{Command, ITEMS_MAX, Outcome};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
 pub use history::Change;
+pub use ids::{Fate, PartitionIds};
 pub use keys::{KEY_BYTES_MAX, SPACE_BYTES_MAX, VALUE_BYTES_MAX};
 pub use leases::{
     ATTACHED_BYTES_MAX, ATTACHED_MAX, Claim, Granted, LEASE_TIME_MS, LEASES_MAX, NAME_BYTES_MAX,
     RESOURCES_MAX, check_name, resource_id, task_id,
 };
-pub use map::{Held, Map, Members, NodeMarks, directory_tag};
+pub use map::{Map, Members, NodeMarks, directory_tag};
 pub use order::{Order, Reason};
 pub use plan::{MOVES_PER_NODE, Planned, Site, plan};
 pub use query::{
-    ANSWER_BYTES_MAX, Answer, GroupView, KeyView, LeaseView, NodeProgress, NodeView, PartitionView, Query,
+    ANSWER_BYTES_MAX, Answer, GroupView, KeyView, LeaseView, LogView, NodeProgress, NodeView, PartitionView,
+    Query,
 };
 pub use register::{Register, Registered, Stated, Statement};
 pub use stalls::{Stall, stalls};
 pub use strays::Strays;
+pub use table::Held;
 pub use voters::{CoreMembers, Presence, first_voters, next_core_members, voters_of};
 
 use keys::Keys;
 use leases::Leases;
-use pages::Pages;
+use pages::{Key, Pages};
 use std::io::{self, Cursor, Read};
-use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
+use tidelog_types::{Generation, Index, LogSettings, NodeId, Position};
 
 /// The version of a snapshot's format.
-const SNAPSHOT_VERSION: u8 = 1;
+const SNAPSHOT_VERSION: u8 = 2;
 
 /// The state of the core.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -80,7 +93,8 @@ pub struct Core {
 }
 
 impl Core {
-    /// Returns the state before the first command. `placement` gives the initial members of each partition.
+    /// Returns the state before the first command. `placement` gives the initial members of each partition of the log
+    /// `default`, the preferred leader first.
     pub fn bootstrap(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Core {
         Core {
             map: Map::bootstrap(placement, replication),
@@ -90,9 +104,23 @@ impl Core {
         }
     }
 
+    /// Gives the log `default` of a state before the first command its settings.
+    #[must_use]
+    pub fn with_default_settings(mut self, settings: LogSettings) -> Core {
+        self.map.seed(settings);
+        self
+    }
+
     /// The partition map.
     pub fn map(&self) -> &Map {
         &self.map
+    }
+
+    /// The approximate size of a snapshot in bytes.
+    pub fn approximate_bytes(&self) -> u64 {
+        const ITEM_BYTES: u64 = 128;
+        self.keys.bytes()
+            + ITEM_BYTES * (self.map.partitions() as u64 + self.leases.count + self.leases.numbers)
     }
 
     /// The tokens that were granted.
@@ -160,7 +188,10 @@ impl Core {
                 self.expire(at, &over);
                 Outcome::Done { version: self.keys.version }
             }
-            Some(Command::Skip(_)) => Outcome::Done { version: self.keys.version },
+            Some(Command::Skip(_)) => {
+                self.map.pass_skipped();
+                Outcome::Done { version: self.keys.version }
+            }
             Some(Command::Tick) => {
                 self.leases.seconds.tick(at);
                 Outcome::Done { version: self.keys.version }
@@ -228,7 +259,7 @@ impl Core {
         add_piece(&mut head, &self.map);
         add_piece(&mut head, &(self.skipped, self.keys.version));
         let history = self.keys.history.clone();
-        let leases = &self.leases;
+        let (leases, (partitions, logs)) = (&self.leases, self.map.pages());
         let numbers = (leases.granted.last(), leases.granted.since(), leases.seconds);
         let rest = std::iter::once_with(move || piece(&history))
             .chain(pages(&self.keys.values))
@@ -236,7 +267,9 @@ impl Core {
             .chain(pages(&leases.leases))
             .chain(pages(&leases.resources))
             .chain(pages(&leases.groups))
-            .chain(pages(leases.granted.pages()));
+            .chain(pages(leases.granted.pages()))
+            .chain(pages(partitions))
+            .chain(pages(logs));
         Pieces { piece: Cursor::new(head), rest }
     }
 
@@ -252,14 +285,7 @@ impl Core {
             return Err(wrong(format!("the state has version {version}, which this program does not know")));
         }
         let none = || wrong("not a state of the core: a part is missing".into());
-        let map: Map = take_piece(saved)?.ok_or_else(none)?;
-        if map.partitions() != self.map.partitions() {
-            return Err(wrong(format!(
-                "the state is of a cluster with {} partitions, and this one has {}",
-                map.partitions(),
-                self.map.partitions()
-            )));
-        }
+        let mut map: Map = take_piece(saved)?.ok_or_else(none)?;
         let (skipped, version) = take_piece(saved)?.ok_or_else(none)?;
         let mut keys = Keys::at(version, take_piece(saved)?.ok_or_else(none)?);
         while let Some(page) = take_piece(saved)? {
@@ -273,6 +299,7 @@ impl Core {
         leases.groups = take_pages(saved)?;
         leases.granted = Granted::from_pages(take_pages(saved)?, last, since);
         leases.derive();
+        map.restore(take_pages(saved)?, take_pages(saved)?);
         *self = Core { map, keys, leases, skipped };
         Ok(())
     }
@@ -296,14 +323,20 @@ fn piece(part: &impl serde::Serialize) -> Vec<u8> {
 }
 
 /// Returns the encoded pages of a map, followed by an end marker.
-fn pages<V: Clone + serde::Serialize + Send + Sync + 'static>(
-    map: &Pages<V>,
-) -> impl Iterator<Item = Vec<u8>> + Send + use<V> {
+fn pages<V, K>(map: &Pages<V, K>) -> impl Iterator<Item = Vec<u8>> + Send + use<V, K>
+where
+    V: Clone + serde::Serialize + Send + Sync + 'static,
+    K: Key + serde::Serialize + Send + Sync + 'static,
+{
     map.shared().into_iter().map(|page| piece(&*page)).chain([0u32.to_le_bytes().to_vec()])
 }
 
 /// Reads a map from its pages.
-fn take_pages<V: Clone + serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Result<Pages<V>> {
+fn take_pages<V, K>(saved: &mut dyn Read) -> io::Result<Pages<V, K>>
+where
+    V: Clone + serde::de::DeserializeOwned,
+    K: Key + serde::de::DeserializeOwned,
+{
     let mut map = Pages::default();
     while let Some(page) = take_piece(saved)? {
         if !map.append(page) {
@@ -348,11 +381,6 @@ impl<I: Iterator<Item = Vec<u8>>> Read for Pieces<I> {
             }
         }
     }
-}
-
-/// Returns the ids of `partitions` partitions, in order.
-fn all(partitions: usize) -> impl Iterator<Item = PartitionId> {
-    (0..partitions as u64).map(PartitionId)
 }
 
 #[cfg(test)]

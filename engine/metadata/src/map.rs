@@ -1,4 +1,4 @@
-//! The partition map.
+//! The partition map, with the catalog of logs.
 //!
 //! A partition's log determines its *current* members. The map has a copy of them, as reported by the partition's
 //! leader, and its [`Order`]s give the *desired* members. An order ends when a report shows that it was carried out, or
@@ -6,18 +6,25 @@
 //!
 //! Reports are ordered by the position of their configuration entry, so a late one changes nothing.
 
+mod logs;
+
+use crate::catalog::{Catalog, DEFAULT_LOG, DEFAULT_LOG_ID, Goal, Log, LogState};
 use crate::command::{Command, Outcome};
 use crate::forecast::Forecast;
+use crate::ids::{Fate, IdSource, PartitionIds};
 use crate::order::{Order, Reason};
+use crate::pages::Pages;
 use crate::plan::Planned;
-use crate::query::{NodeView, PartitionView};
+use crate::query::NodeView;
 use crate::register::{Register, Registered, Stated, Statement};
+use crate::table::{Held, Table};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
-use tidelog_types::{Incarnation, NodeId, PartitionId, Position};
+use tidelog_types::{Incarnation, LogId, LogSettings, NodeId, PartitionId, Position};
 
+/// The number of versions and of ids that are left out behind skipped entries.
+const SKIPPED_GAP: u64 = 1 << 32;
 /// The most nodes that have marks. Real clusters have fewer. The limit keeps made-up node ids from filling the state.
 const MARKED_MAX: usize = 1024;
 
@@ -91,15 +98,6 @@ impl Members {
     }
 }
 
-/// The map's entry for a partition.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Held {
-    /// Its members.
-    pub members: Members,
-    /// Whether a leader has reported the members. Until then they are the initial members, and may be outdated.
-    pub reported: bool,
-}
-
 /// A node's zone, and the marks that operators have set on it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeMarks {
@@ -113,14 +111,19 @@ pub struct NodeMarks {
     pub forced: bool,
 }
 
-/// The partition map, with the marks and the register of the nodes.
+/// The partition map, with the catalog of logs, and the marks and the register of the nodes. A copy is cheap: it shares
+/// the logs and the partitions with the original.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Map {
     /// Rises with every change.
     version: u64,
+    /// The number of replicas with which the log `default` began.
     replication: u32,
-    /// Copies of the map share what has not changed.
-    partitions: Vec<Arc<Held>>,
+    /// A snapshot has the partitions in parts of their own.
+    #[serde(skip)]
+    table: Table,
+    catalog: Catalog,
+    ids: IdSource,
     orders: BTreeMap<PartitionId, Order>,
     /// The nodes that have marks.
     nodes: BTreeMap<NodeId, NodeMarks>,
@@ -137,14 +140,38 @@ pub struct Map {
 
 impl Map {
     pub(crate) fn bootstrap(placement: impl IntoIterator<Item = Vec<NodeId>>, replication: usize) -> Map {
-        let initial = |mut voters: Vec<NodeId>| {
-            voters.sort_unstable();
-            Held { members: Members { voters, ..Members::default() }, reported: false }
-        };
+        let (mut table, mut catalog) = (Table::default(), Catalog::default());
+        let mut count = 0;
+        for voters in placement {
+            let initial = voters.into_iter().map(|node| (node, Incarnation(0))).collect();
+            let (replicas, reported) = (u32::try_from(replication).unwrap_or(u32::MAX), replication == 1);
+            // A single voter reports only changes, so a node that is alone has nothing to write into the core's log.
+            let held =
+                Held { replicas, reported, pending: false, ..Held::new(DEFAULT_LOG_ID, count, 0, initial) };
+            table.insert(PartitionId(count.into()), held);
+            count += 1;
+        }
+        let replication = u32::try_from(replication).unwrap_or(u32::MAX);
+        if count > 0 {
+            let mut partitions = PartitionIds::default();
+            partitions.push(PartitionId(0), count);
+            catalog.put(Log {
+                id: DEFAULT_LOG_ID,
+                name: DEFAULT_LOG.into(),
+                state: LogState::Live,
+                version: 0,
+                settings: LogSettings::default(),
+                replicas: replication,
+                partitions,
+                pending: 0,
+            });
+        }
         Map {
             version: 0,
-            replication: u32::try_from(replication).unwrap_or(u32::MAX),
-            partitions: placement.into_iter().map(initial).map(Arc::new).collect(),
+            replication,
+            table,
+            catalog,
+            ids: IdSource::new(count.into()),
             orders: BTreeMap::new(),
             nodes: BTreeMap::new(),
             register: Register::default(),
@@ -155,10 +182,32 @@ impl Map {
         }
     }
 
+    /// Gives the log `default` the settings of the bootstrap.
+    pub(crate) fn seed(&mut self, settings: LogSettings) {
+        if let Some(log) = self.log(DEFAULT_LOG_ID).filter(|log| log.settings != settings) {
+            self.renew_goal(&mut Log { version: 1, settings, ..log.clone() });
+        }
+    }
+
+    /// The partitions and the logs, for a snapshot.
+    pub(crate) fn pages(&self) -> (&Pages<Held, PartitionId>, &Pages<Log, LogId>) {
+        (self.table.pages(), self.catalog.pages())
+    }
+
+    /// Takes the partitions and the logs of a snapshot.
+    pub(crate) fn restore(&mut self, partitions: Pages<Held, PartitionId>, logs: Pages<Log, LogId>) {
+        self.table = Table::of(partitions);
+        self.catalog.restore(logs);
+    }
+
     /// Rebuilds a map from the answers in `told`. In it, every node is on its first data directory.
     pub(crate) fn of(told: &Forecast) -> Map {
         let plain = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
-        let held = |view: &PartitionView| Held { members: plain(&view.members), reported: view.reported };
+        let mut table = Table::default();
+        for view in &told.partitions {
+            let (members, reported, replicas) = (plain(&view.members), view.reported, view.replicas);
+            table.insert(view.partition, Held { members, reported, replicas, ..Held::default() });
+        }
         let order = |order: &Order| Order { from: plain(&order.from), to: plain(&order.to), ..*order };
         let marks = |view: &NodeView| {
             let (zone, drained, leaves) = (view.zone.clone(), view.drained, view.leaves);
@@ -166,12 +215,12 @@ impl Map {
         };
         let views = || told.partitions.iter();
         Map {
-            partitions: views().map(held).map(Arc::new).collect(),
+            table,
             orders: views().filter_map(|view| Some((view.partition, order(view.order.as_ref()?)))).collect(),
             nodes: told.nodes.iter().map(marks).collect(),
             frozen: told.frozen,
             full: told.full.iter().copied().collect(),
-            ..Map::bootstrap([], told.replication)
+            ..Map::bootstrap([], 1)
         }
     }
 
@@ -180,29 +229,80 @@ impl Map {
         self.version
     }
 
-    /// Raises the version to `floor`, because lower versions may have been given to maps that are lost.
+    /// Raises the version and the next id to `floor`, because lower ones may have been given out in maps that are lost.
     pub(crate) fn rise_above(&mut self, floor: u64) {
         self.version = self.version.max(floor);
+        self.ids.rise_above(floor);
     }
 
-    /// Number of partitions. The core itself is not among them.
+    /// Leaves out the versions and the ids that a node may have given out by applying entries that were skipped.
+    pub(crate) fn pass_skipped(&mut self) {
+        self.version = self.version.saturating_add(SKIPPED_GAP);
+        self.ids.skip(SKIPPED_GAP);
+    }
+
+    /// The number of live partitions of all logs. The core itself is not among them.
     pub fn partitions(&self) -> usize {
-        self.partitions.len()
+        self.table.len()
     }
 
-    /// The replication factor.
+    /// The number of replicas with which the log `default` began. Each partition has [its own](Held::replicas).
     pub fn replication(&self) -> usize {
         self.replication as usize
     }
 
     /// Returns a partition's entry, or `None` if there is no such partition.
     pub fn held(&self, partition: PartitionId) -> Option<&Held> {
-        self.partitions.get(usize::try_from(partition.get()).ok()?).map(Arc::as_ref)
+        self.table.pages().get(&partition)
     }
 
     /// All partitions, in order.
     pub fn all(&self) -> impl Iterator<Item = (PartitionId, &Held)> {
-        crate::all(self.partitions.len()).zip(self.partitions.iter().map(Arc::as_ref))
+        self.from(PartitionId(0))
+    }
+
+    /// The partitions from this id on, in order.
+    pub fn from(&self, first: PartitionId) -> impl Iterator<Item = (PartitionId, &Held)> {
+        self.table.pages().starting_at(&first).map(|(partition, held)| (*partition, held))
+    }
+
+    /// Returns the partitions that were created or forgotten since an earlier copy of the map, or whose members or goal
+    /// may have changed, in order. Without an earlier copy, these are all live partitions.
+    pub fn changes_since(&self, before: Option<&Map>) -> Vec<PartitionId> {
+        self.table.pages().differences(before.map_or(&Pages::default(), |before| before.table.pages()))
+    }
+
+    /// Judges a partition's id.
+    pub fn fate(&self, partition: PartitionId) -> Fate {
+        match partition == PartitionId::CORE || self.held(partition).is_some() {
+            true => Fate::Live,
+            false => self.ids.fate_of_absent(partition),
+        }
+    }
+
+    /// Returns a log by its id.
+    pub fn log(&self, id: LogId) -> Option<&Log> {
+        self.catalog.get(id)
+    }
+
+    /// Returns a log by its name.
+    pub fn log_named(&self, name: &str) -> Option<&Log> {
+        self.catalog.named(name)
+    }
+
+    /// All logs, in the order of their names.
+    pub fn logs(&self) -> impl Iterator<Item = &Log> {
+        self.logs_from("")
+    }
+
+    /// The logs from this name on, in the order of their names.
+    pub(crate) fn logs_from<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Log> {
+        self.catalog.from(name)
+    }
+
+    /// Returns the state that a partition's leader is to write into its log.
+    pub fn goal(&self, partition: PartitionId) -> Option<Goal> {
+        self.log(self.held(partition)?.log).map(Log::goal)
     }
 
     /// The change of a partition's members that is under way.
@@ -316,8 +416,7 @@ impl Map {
 
     /// Whether the node is a current or desired member of any partition.
     pub fn holds(&self, node: NodeId) -> bool {
-        self.partitions.iter().any(|held| held.members.has(node))
-            || self.orders.values().any(|order| order.names(node))
+        self.table.load(node).replicas > 0 || self.orders.values().any(|order| order.names(node))
     }
 
     /// Carries out a command.
@@ -334,6 +433,25 @@ impl Map {
                 let mut changed = false;
                 for planned in plans {
                     changed |= self.give(planned);
+                }
+                changed
+            }
+            Command::CreateLog { log, name, spec, sites } => {
+                let created = self.create_log(log, name, spec, &sites);
+                return self.outcome(created);
+            }
+            Command::AlterLog { log, expected, spec, sites } => {
+                let altered = self.alter_log(log, expected, spec, &sites);
+                return self.outcome(altered);
+            }
+            Command::DeleteLog { log, force } => {
+                let deleted = self.delete_log(log, force);
+                return self.outcome(deleted);
+            }
+            Command::Attained(reports) => {
+                let mut changed = false;
+                for (partition, attained) in reports {
+                    changed |= self.attain(partition, attained);
                 }
                 changed
             }
@@ -400,18 +518,19 @@ impl Map {
 
     /// Applies a leader's report of its partition's members. Returns whether the map changed.
     fn report(&mut self, partition: PartitionId, members: Members) -> bool {
-        let Some(held) = usize::try_from(partition.get()).ok().and_then(|at| self.partitions.get_mut(at))
-        else {
-            return false;
-        };
+        let Some(held) = self.held(partition) else { return false };
         let newer = members.at > held.members.at || members.at == held.members.at && !held.reported;
         if !newer || !members.are_possible() {
             return false;
         }
-        let before = std::mem::replace(held, Arc::new(Held { members, reported: true }));
-        if self.orders.get(&partition).is_some_and(|order| order.ends(&before.members, &held.members)) {
+        if self.orders.get(&partition).is_some_and(|order| order.ends(&held.members, &members)) {
             self.orders.remove(&partition);
         }
+        let moves = self.orders.contains_key(&partition);
+        self.table.change(partition, |held| {
+            (held.members, held.reported) = (members, true);
+            held.shrinks &= moves || held.has_spare_voters();
+        });
         true
     }
 

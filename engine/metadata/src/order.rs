@@ -33,7 +33,7 @@ pub struct Order {
 pub enum Reason {
     /// This node is drained, or leaves the cluster.
     Drained(NodeId),
-    /// The partition has fewer replicas than the replication factor.
+    /// The partition has fewer replicas than its log should have.
     Missing,
     /// Two of its replicas are in one zone.
     Zones,
@@ -45,6 +45,8 @@ pub enum Reason {
     Operator,
     /// This node has a new data directory, which takes the place of the lost one.
     Replaced(NodeId),
+    /// The log's number of replicas was lowered.
+    Surplus,
 }
 
 impl core::fmt::Display for Reason {
@@ -57,6 +59,7 @@ impl core::fmt::Display for Reason {
             Reason::Cancelled => f.write_str("the move is taken back"),
             Reason::Operator => f.write_str("an operator wants it"),
             Reason::Replaced(node) => write!(f, "node {node} has a new data directory"),
+            Reason::Surplus => f.write_str("the partition has too many replicas"),
         }
     }
 }

@@ -4,48 +4,87 @@
 //! that change are copied. The copy of a page shares the entries, so its cost does not depend on their size.
 
 use std::sync::Arc;
+use tidelog_types::{LogId, PartitionId};
 
 /// A page with more entries than this is split.
 const ENTRIES_MAX: usize = 128;
 
-pub(crate) type Page<V> = Vec<Arc<(Vec<u8>, V)>>;
+pub(crate) type Page<V, K = Vec<u8>> = Vec<Arc<(K, V)>>;
 
-/// Values by keys, in the order of the keys' bytes.
-#[derive(Clone, Debug)]
-pub(crate) struct Pages<V> {
-    /// No page is empty.
-    pages: Vec<Arc<Page<V>>>,
+/// A key of [`Pages`]. Its order is that of its borrowed form.
+pub(crate) trait Key: Ord + Clone {
+    type Borrowed: Ord + ?Sized;
+
+    fn borrowed(&self) -> &Self::Borrowed;
 }
 
-impl<V> Default for Pages<V> {
+impl Key for Vec<u8> {
+    type Borrowed = [u8];
+
+    fn borrowed(&self) -> &[u8] {
+        self
+    }
+}
+
+impl Key for PartitionId {
+    type Borrowed = Self;
+
+    fn borrowed(&self) -> &Self {
+        self
+    }
+}
+
+impl Key for LogId {
+    type Borrowed = Self;
+
+    fn borrowed(&self) -> &Self {
+        self
+    }
+}
+
+/// Values by keys, in the order of the keys.
+#[derive(Clone, Debug)]
+pub(crate) struct Pages<V, K = Vec<u8>> {
+    /// No page is empty.
+    pages: Vec<Arc<Page<V, K>>>,
+}
+
+impl<V, K> Default for Pages<V, K> {
     fn default() -> Self {
         Pages { pages: Vec::new() }
     }
 }
 
 /// Maps with the same entries are equal, wherever their pages end.
-impl<V: Clone + PartialEq> PartialEq for Pages<V> {
+impl<V: Clone + PartialEq, K: Key> PartialEq for Pages<V, K> {
     fn eq(&self, other: &Self) -> bool {
-        self.from(b"").eq(other.from(b""))
+        self.iter().eq(other.iter())
     }
 }
 
-impl<V: Clone + Eq> Eq for Pages<V> {}
+impl<V: Clone + Eq, K: Key> Eq for Pages<V, K> {}
 
 impl<V: Clone> Pages<V> {
+    /// The entries from these bytes on, in order.
+    pub(crate) fn from<'a>(&'a self, key: impl AsRef<[u8]> + 'a) -> impl Iterator<Item = (&'a [u8], &'a V)> {
+        self.starting_at(key.as_ref()).map(|(key, value)| (key.as_slice(), value))
+    }
+}
+
+impl<V: Clone, K: Key> Pages<V, K> {
     /// The page that has the key, or would have it.
-    fn page_of(&self, key: &[u8]) -> usize {
-        self.pages.partition_point(|page| page[0].0.as_slice() <= key).saturating_sub(1)
+    fn page_of(&self, key: &K::Borrowed) -> usize {
+        self.pages.partition_point(|page| page[0].0.borrowed() <= key).saturating_sub(1)
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
+    pub(crate) fn get(&self, key: &K::Borrowed) -> Option<&V> {
         let page = self.pages.get(self.page_of(key))?;
-        let at = page.binary_search_by(|entry| entry.0.as_slice().cmp(key)).ok()?;
+        let at = page.binary_search_by(|entry| entry.0.borrowed().cmp(key)).ok()?;
         Some(&page[at].1)
     }
 
-    pub(crate) fn insert(&mut self, key: Vec<u8>, value: V) {
-        let page = self.page_of(&key);
+    pub(crate) fn insert(&mut self, key: K, value: V) {
+        let page = self.page_of(key.borrowed());
         let Some(entries) = self.pages.get_mut(page).map(Arc::make_mut) else {
             self.pages.push(Arc::new(vec![Arc::new((key, value))]));
             return;
@@ -63,17 +102,17 @@ impl<V: Clone> Pages<V> {
     }
 
     /// Changes a value in place. Returns `None` if the key is absent.
-    pub(crate) fn change<R>(&mut self, key: &[u8], change: impl FnOnce(&mut V) -> R) -> Option<R> {
+    pub(crate) fn change<R>(&mut self, key: &K::Borrowed, change: impl FnOnce(&mut V) -> R) -> Option<R> {
         let page = self.page_of(key);
-        let at = self.pages.get(page)?.binary_search_by(|entry| entry.0.as_slice().cmp(key)).ok()?;
+        let at = self.pages.get(page)?.binary_search_by(|entry| entry.0.borrowed().cmp(key)).ok()?;
         let entries = Arc::make_mut(&mut self.pages[page]);
         Some(change(&mut Arc::make_mut(&mut entries[at]).1))
     }
 
     /// Removes a key, and returns its entry.
-    pub(crate) fn remove(&mut self, key: &[u8]) -> Option<Arc<(Vec<u8>, V)>> {
+    pub(crate) fn remove(&mut self, key: &K::Borrowed) -> Option<Arc<(K, V)>> {
         let page = self.page_of(key);
-        let at = self.pages.get(page)?.binary_search_by(|entry| entry.0.as_slice().cmp(key)).ok()?;
+        let at = self.pages.get(page)?.binary_search_by(|entry| entry.0.borrowed().cmp(key)).ok()?;
         let entries = Arc::make_mut(&mut self.pages[page]);
         let entry = entries.remove(at);
         if entries.is_empty() {
@@ -96,22 +135,49 @@ impl<V: Clone> Pages<V> {
         }
     }
 
+    /// All entries, in order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.pages.iter().flat_map(|page| page.iter()).map(|entry| (&entry.0, &entry.1))
+    }
+
     /// The entries from this key on, in order.
-    pub(crate) fn from<'a>(&'a self, key: impl AsRef<[u8]> + 'a) -> impl Iterator<Item = (&'a [u8], &'a V)> {
-        let pages = self.pages.iter().skip(self.page_of(key.as_ref()));
-        let entries = pages.flat_map(|page| page.iter());
-        entries
-            .skip_while(move |entry| entry.0.as_slice() < key.as_ref())
-            .map(|entry| (entry.0.as_slice(), &entry.1))
+    pub(crate) fn starting_at<'a>(
+        &'a self,
+        key: &K::Borrowed,
+    ) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, V, K> {
+        let pages = &self.pages[self.page_of(key)..];
+        let before = pages.first().map_or(0, |page| page.partition_point(|entry| entry.0.borrowed() < key));
+        pages.iter().flat_map(|page| page.iter()).skip(before).map(|entry| (&entry.0, &entry.1))
+    }
+
+    /// Returns the keys of the entries that the two maps do not share, in order. Shared pages are not looked into.
+    pub(crate) fn differences(&self, other: &Self) -> Vec<K> {
+        let (mut own, mut others) = (self.pages.iter().peekable(), other.pages.iter().peekable());
+        let (mut unshared, mut unshared_others) = (Vec::new(), Vec::new());
+        loop {
+            match (own.peek(), others.peek()) {
+                (None, None) => break,
+                (Some(a), Some(b)) if Arc::ptr_eq(a, b) => _ = (own.next(), others.next()),
+                (Some(a), b) if b.is_none_or(|b| a[0].0 <= b[0].0) => {
+                    unshared.extend(own.next().into_iter().flat_map(|page| page.iter()));
+                }
+                _ => unshared_others.extend(others.next().into_iter().flat_map(|page| page.iter())),
+            }
+        }
+        // Both lists are in order, so the sort only merges them.
+        unshared.append(&mut unshared_others);
+        unshared.sort_by(|a, b| a.0.cmp(&b.0));
+        let differs = |same: &&[&Arc<(K, V)>]| !matches!(same, [a, b] if Arc::ptr_eq(a, b));
+        unshared.chunk_by(|a, b| a.0 == b.0).filter(differs).map(|same| same[0].0.clone()).collect()
     }
 
     /// The pages, for a snapshot.
-    pub(crate) fn shared(&self) -> Vec<Arc<Page<V>>> {
+    pub(crate) fn shared(&self) -> Vec<Arc<Page<V, K>>> {
         self.pages.clone()
     }
 
     /// Appends a page of a snapshot. Returns false if its keys are out of order, or not above the existing ones.
-    pub(crate) fn append(&mut self, page: Page<V>) -> bool {
+    pub(crate) fn append(&mut self, page: Page<V, K>) -> bool {
         let last = self.pages.last().and_then(|page| page.last()).map(|entry| &entry.0);
         let follows = page.first().is_some_and(|entry| last.is_none_or(|last| *last < entry.0));
         let good = follows && page.is_sorted_by(|a, b| a.0 < b.0);
@@ -130,7 +196,7 @@ mod tests {
 
     #[test]
     fn small_pages_are_merged() {
-        let mut pages = Pages::default();
+        let mut pages = Pages::<u16>::default();
         (0..6400u16).for_each(|number| pages.insert(number.to_be_bytes().to_vec(), number));
         for number in (0..6400u16).filter(|number| number % 64 != 0) {
             pages.remove(&number.to_be_bytes());
@@ -143,7 +209,7 @@ mod tests {
         /// `Pages` behaves like a `BTreeMap`, and its copies do not change.
         #[test]
         fn it_is_an_ordered_map(steps in proptest::collection::vec((any::<bool>(), 0u16..600), 0..900), from in 0u16..600) {
-            let (mut pages, mut map) = (Pages::default(), BTreeMap::new());
+            let (mut pages, mut map) = (Pages::<usize>::default(), BTreeMap::new());
             let key = |number: u16| number.to_be_bytes().to_vec();
             let mut copies = Vec::new();
             for (at, (inserts, number)) in steps.into_iter().enumerate() {
@@ -161,13 +227,18 @@ mod tests {
                 }
                 prop_assert_eq!(pages.get(&key(number)), map.get(&key(number)));
             }
+            for (earlier, then) in &copies {
+                let keys: std::collections::BTreeSet<_> = map.keys().chain(then.keys()).cloned().collect();
+                let changed: Vec<_> = keys.into_iter().filter(|key| map.get(key) != then.get(key)).collect();
+                prop_assert_eq!(pages.differences(earlier), changed);
+            }
             copies.push((pages, map));
             for (pages, map) in copies {
                 let from = key(from);
                 let behind: Vec<_> = map.range(from.clone()..).map(|(key, value)| (key.as_slice(), value)).collect();
                 prop_assert_eq!(pages.from(&from).collect::<Vec<_>>(), behind);
                 prop_assert_eq!(pages.from(b"").count(), map.len());
-                let mut again = Pages::default();
+                let mut again = Pages::<usize>::default();
                 for page in pages.shared() {
                     prop_assert!(again.append(page.to_vec()));
                 }

@@ -4,13 +4,14 @@
 //! have when the changes under way are carried out. In this order it looks for:
 //!
 //! 1. a change that cannot be finished, because a new replica's node is down. The change is cancelled;
-//! 2. replicas on lost data directories, missing replicas, and replicas on drained or leaving nodes. Partitions with
-//!    the fewest good copies come first;
+//! 2. replicas on lost data directories, missing replicas, replicas on drained or leaving nodes, and those beyond a
+//!    lowered number of replicas. Partitions with the fewest good copies come first;
 //! 3. partitions whose replicas can be spread more evenly over the zones;
 //! 4. nodes whose loads differ by more than one replica. This waits for drains and for learners that are about to vote,
 //!    which change the loads anyway.
 //!
-//! A partition that lacks a replica does not move for zones or loads: a member may be being replaced.
+//! A partition that lacks a replica does not move for zones or loads: a member may be being replaced. Neither does
+//! one that is pending: it may not have begun, or is about to be deleted.
 //!
 //! Each step lowers one of these counts and raises no earlier one, so planning terminates. The order of preference on
 //! the ring of virtual nodes breaks ties ([`tidelog_cluster::Ring`]).
@@ -21,8 +22,9 @@
 //! A node whose disk is full keeps its replicas and gets no new ones. A move to it that has begun waits for space,
 //! unless it holds up a drain that another node could help with.
 
-use crate::map::{Held, Map, Members};
+use crate::map::{Map, Members};
 use crate::order::{Order, Reason};
+use crate::table::Held;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_cluster::Ring;
@@ -54,7 +56,7 @@ pub struct Planned {
 }
 
 /// A node of the cluster, as the core's leader sees it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Site {
     /// The node is connected, or was a moment ago, and its disk has not been hanging for long.
     pub is_up: bool,
@@ -81,8 +83,8 @@ struct Planner<'a> {
     /// Nodes that may get replicas.
     open: BTreeSet<NodeId>,
     ring: Ring,
-    /// The voters that each partition has, or will have.
-    voters: Vec<Vec<NodeId>>,
+    /// The voters that this plan gives to partitions.
+    voters: BTreeMap<PartitionId, Vec<NodeId>>,
     loads: BTreeMap<NodeId, usize>,
     /// The number of changes in which each node takes part.
     busy: BTreeMap<NodeId, usize>,
@@ -91,21 +93,17 @@ struct Planner<'a> {
     planned: Vec<Planned>,
 }
 
-impl Planner<'_> {
-    fn new<'a>(map: &'a Map, sites: &'a BTreeMap<NodeId, Site>) -> Planner<'a> {
+impl<'a> Planner<'a> {
+    fn new(map: &'a Map, sites: &'a BTreeMap<NodeId, Site>) -> Planner<'a> {
         let open: BTreeSet<NodeId> = sites
             .iter()
             .filter(|(node, site)| site.is_up && !map.is_drained(**node))
             .map(|(node, _)| *node)
             .collect();
-        let voters: Vec<Vec<NodeId>> = map
-            .all()
-            .map(|(partition, held)| {
-                map.order(partition).map_or(&held.members, |order| &order.to).voters.clone()
-            })
-            .collect();
+        let wanted =
+            map.all().map(|(id, held)| &map.order(id).map_or(&held.members, |order| &order.to).voters);
         let mut loads: BTreeMap<NodeId, usize> = open.iter().map(|node| (*node, 0)).collect();
-        for node in voters.iter().flatten() {
+        for node in wanted.flatten() {
             *loads.entry(*node).or_default() += 1;
         }
         let mut busy = BTreeMap::new();
@@ -114,7 +112,8 @@ impl Planner<'_> {
             come.into_iter().chain(go).for_each(|node| *busy.entry(node).or_default() += 1);
         }
         let ring = Ring::new(open.iter().copied());
-        Planner { map, sites, open, ring, voters, loads, busy, loads_change: false, planned: Vec::new() }
+        let (voters, planned) = (BTreeMap::new(), Vec::new());
+        Planner { map, sites, open, ring, voters, loads, busy, loads_change: false, planned }
     }
 
     fn is_full(&self) -> bool {
@@ -142,15 +141,16 @@ impl Planner<'_> {
     }
 
     /// Returns the partitions whose members are reported and not changing.
-    fn settled(&self) -> Vec<PartitionId> {
-        let settled = |(partition, held): (PartitionId, &Held)| {
-            (held.reported && self.map.order(partition).is_none()).then_some(partition)
-        };
-        self.map.all().filter_map(settled).collect()
+    fn settled(&self) -> impl Iterator<Item = (PartitionId, &'a Held)> + use<'a> {
+        let map = self.map;
+        map.all().filter(move |(partition, held)| held.reported && map.order(*partition).is_none())
     }
 
+    /// The voters that a partition has, or will have.
     fn voters(&self, partition: PartitionId) -> &[NodeId] {
-        usize::try_from(partition.get()).ok().and_then(|at| self.voters.get(at)).map_or(&[], Vec::as_slice)
+        let ordered = || self.map.order(partition).map(|order| &order.to.voters);
+        let present = || self.map.held(partition).map(|held| &held.members.voters);
+        self.voters.get(&partition).or_else(ordered).or_else(present).map_or(&[], Vec::as_slice)
     }
 
     /// Plans to remove the voter `from` and to add the voter `to`. Either may be `None`.
@@ -178,9 +178,7 @@ impl Planner<'_> {
         reason: Reason,
     ) {
         let Some(held) = self.map.held(partition) else { return };
-        if let Some(known) = usize::try_from(partition.get()).ok().and_then(|at| self.voters.get_mut(at)) {
-            known.clone_from(&voters);
-        }
+        self.voters.insert(partition, voters.clone());
         // Learners that an operator added stay, unless their node is drained.
         let came_with_it = |node: &NodeId| replaces.is_some_and(|order| !order.from.has(*node));
         let learners = held.members.learners.iter().copied();
@@ -257,9 +255,8 @@ impl Planner<'_> {
 
     /// Removes learners on drained nodes.
     fn end_learners(&mut self) {
-        for partition in self.free() {
-            let learners = self.map.held(partition).map_or(&[][..], |held| &held.members.learners);
-            let leaver = learners.iter().copied().find(|node| self.map.is_drained(*node));
+        for (partition, held) in self.free() {
+            let leaver = held.members.learners.iter().copied().find(|node| self.map.is_drained(*node));
             if let Some(node) = leaver.filter(|node| self.has_time(*node) && !self.is_full()) {
                 *self.busy.entry(node).or_default() += 1;
                 self.give(partition, None, self.voters(partition).to_vec(), Reason::Drained(node));
@@ -271,45 +268,68 @@ impl Planner<'_> {
     fn repair(&mut self) {
         let map = self.map;
         let mut needy = Vec::new();
-        for partition in self.settled() {
-            let Some(Held { members: now, .. }) = map.held(partition) else { continue };
+        for (partition, held) in self.settled() {
+            let now = &held.members;
             let must_go = |node| map.is_lost(now, node) || map.is_drained(node);
-            if now.voters.len() < map.replication() || now.all().any(must_go) {
+            if held.lacks_voters() || held.shrinks || now.all().any(must_go) {
                 let copies = now.voters.iter().filter(|node| self.is_up(**node) && !map.is_lost(now, **node));
-                needy.push((copies.count(), partition, now));
+                needy.push((copies.count(), partition, held));
             }
         }
         needy.sort_by_key(|(copies, ..)| *copies);
-        for (_, partition, now) in needy {
+        for (_, partition, held) in needy {
             if self.is_full() {
                 return;
             }
-            if !self.renew(partition, now) && !self.add_missing(partition, now) {
-                self.drain(partition, now);
+            if !self.shrink(partition, held)
+                && !self.renew(partition, held)
+                && !self.add_missing(partition, held)
+            {
+                self.drain(partition, held);
             }
         }
     }
 
+    /// Removes a voter beyond a lowered number of replicas: the least fit one, then the one whose zone the partition needs
+    /// least, then the one on the most loaded node. Returns false if there is none to remove.
+    fn shrink(&mut self, partition: PartitionId, held: &Held) -> bool {
+        let (map, now) = (self.map, &held.members);
+        if !held.shrinks || !held.has_spare_voters() || map.is_frozen() {
+            return false;
+        }
+        self.loads_change = true;
+        let worth = |node: &NodeId| {
+            let fitness = (!map.is_lost(now, *node), self.is_up(*node), !map.is_drained(*node));
+            let load = self.loads.get(node).copied().unwrap_or(0);
+            (fitness, self.zone_pairs(partition, Some(*node), None), std::cmp::Reverse(load))
+        };
+        if let Some(from) = now.voters.iter().copied().min_by_key(worth).filter(|node| self.has_time(*node)) {
+            self.replace(partition, Some(from), None, Reason::Surplus);
+        }
+        true
+    }
+
     /// Whether a drained node gives up its replica of a partition even if no other node takes it.
-    fn may_drop(&self, node: NodeId, now: &Members) -> bool {
+    fn may_drop(&self, node: NodeId, held: &Held) -> bool {
         let forced = self.map.marks(node).is_some_and(|marks| marks.forced);
-        now.voters.len() > if forced { 1 } else { self.map.replication() }
+        held.has_spare_voters() || forced && held.members.voters.len() > 1
     }
 
     /// Plans to replace a lost data directory by its node's new one. Returns false if there is none to replace.
-    fn renew(&mut self, partition: PartitionId, now: &Members) -> bool {
+    fn renew(&mut self, partition: PartitionId, held: &Held) -> bool {
+        let now = &held.members;
         let stays = |node: NodeId| {
             !self.map.is_drained(node)
                 || now.voters.contains(&node)
                     && !self.map.is_full(node)
-                    && !self.may_drop(node, now)
+                    && !self.may_drop(node, held)
                     && self.fewest_pairs(partition, Some(node)).is_none()
         };
         let lost = now.all().find(|node| self.map.is_lost(now, *node) && self.is_up(*node) && stays(*node));
         let Some(node) = lost else { return false };
         self.loads_change = true;
         if self.has_time(node) {
-            let gets_vote = !now.voters.contains(&node) && now.voters.len() < self.map.replication();
+            let gets_vote = !now.voters.contains(&node) && held.lacks_voters();
             *self.busy.entry(node).or_default() += usize::from(!gets_vote);
             self.replace(partition, None, Some(node).filter(|_| gets_vote), Reason::Replaced(node));
         }
@@ -317,8 +337,9 @@ impl Planner<'_> {
     }
 
     /// Adds a replica that a partition lacks. False if it lacks none, or no node can take it now.
-    fn add_missing(&mut self, partition: PartitionId, now: &Members) -> bool {
-        if now.voters.len() >= self.map.replication() || self.map.is_frozen() {
+    fn add_missing(&mut self, partition: PartitionId, held: &Held) -> bool {
+        let now = &held.members;
+        if !held.lacks_voters() || self.map.is_frozen() {
             return false;
         }
         let to = self.place_of_missing(partition, now);
@@ -330,10 +351,11 @@ impl Planner<'_> {
     }
 
     /// Moves a replica off a drained node.
-    fn drain(&mut self, partition: PartitionId, now: &Members) {
+    fn drain(&mut self, partition: PartitionId, held: &Held) {
+        let now = &held.members;
         let leavers = now.voters.iter().copied().filter(|node| self.map.is_drained(*node));
         // Prefer a voter that can go without a replacement, then the one whose zone the partition needs least.
-        let cost = |node: NodeId| (!self.may_drop(node, now), self.fewest_pairs(partition, Some(node)));
+        let cost = |node: NodeId| (!self.may_drop(node, held), self.fewest_pairs(partition, Some(node)));
         let Some(from) = leavers.reduce(|one, other| if cost(other) < cost(one) { other } else { one })
         else {
             return;
@@ -342,10 +364,9 @@ impl Planner<'_> {
             self.loads_change = true;
             return;
         }
-        // An operator may have given the partition more replicas than the replication factor.
-        let has_place =
-            now.voters.len() <= self.map.replication() && self.fewest_pairs(partition, Some(from)).is_some();
-        if !has_place && self.may_drop(from, now) {
+        // An operator may have given the partition more replicas than its log asks for.
+        let has_place = !held.has_spare_voters() && self.fewest_pairs(partition, Some(from)).is_some();
+        if !has_place && self.may_drop(from, held) {
             self.replace(partition, Some(from), None, Reason::Drained(from));
         } else if let Some(to) = self.place_for(partition, Some(from)) {
             self.replace(partition, Some(from), Some(to), Reason::Drained(from));
@@ -353,15 +374,14 @@ impl Planner<'_> {
     }
 
     /// Returns the settled partitions that are not in this plan yet.
-    fn free(&self) -> Vec<PartitionId> {
-        let taken: BTreeSet<PartitionId> = self.planned.iter().map(|planned| planned.partition).collect();
-        self.settled().into_iter().filter(|partition| !taken.contains(partition)).collect()
+    fn free(&self) -> Vec<(PartitionId, &'a Held)> {
+        self.settled().filter(|(partition, _)| !self.voters.contains_key(partition)).collect()
     }
 
-    /// Returns the free partitions that have all their replicas.
-    fn complete(&self) -> Vec<PartitionId> {
+    /// Returns the free partitions that have all their replicas and are not pending.
+    fn complete(&self) -> Vec<(PartitionId, &'a Held)> {
         let mut free = self.free();
-        free.retain(|partition| self.voters(*partition).len() >= self.map.replication());
+        free.retain(|(_, held)| !held.lacks_voters() && !held.pending);
         free
     }
 
@@ -370,8 +390,8 @@ impl Planner<'_> {
         if self.map.marked().all(|(_, marks)| marks.zone.is_empty()) {
             return;
         }
-        for partition in self.complete() {
-            let before = self.zone_pairs(partition, None, None);
+        for (partition, held) in self.complete() {
+            let before = self.map.zone_pairs(&held.members.voters);
             if before == 0 {
                 continue;
             }
@@ -395,28 +415,28 @@ impl Planner<'_> {
             && let Some((partition, from, to)) = self.unlevel(&free)
         {
             self.replace(partition, Some(from), Some(to), Reason::Load);
-            free.retain(|other| *other != partition);
+            free.retain(|(other, _)| *other != partition);
         }
     }
 
     /// Returns the next move that balances the loads: the partition, its source and its destination.
-    fn unlevel(&self, free: &[PartitionId]) -> Option<(PartitionId, NodeId, NodeId)> {
+    fn unlevel(&self, free: &[(PartitionId, &Held)]) -> Option<(PartitionId, NodeId, NodeId)> {
         let load = |node: &NodeId| self.loads.get(node).copied().unwrap_or(0);
         let mut nodes: Vec<NodeId> = self.open.iter().copied().filter(|node| self.has_time(*node)).collect();
         nodes.sort_by_key(|node| (load(node), *node));
         for from in nodes.iter().rev() {
             for to in nodes.iter().take_while(|to| load(to) + 1 < load(from)) {
-                let moves = |partition: &&PartitionId| {
-                    let voters = self.voters(**partition);
+                let moves = |(partition, held): &&(PartitionId, &Held)| {
+                    let voters = &held.members.voters;
                     voters.contains(from)
                         && !voters.contains(to)
-                        && self.has_room(**partition, *to)
-                        && self.zone_pairs(**partition, Some(*from), Some(*to)) <= self.map.zone_pairs(voters)
+                        && self.has_room(*partition, *to)
+                        && self.zone_pairs(*partition, Some(*from), Some(*to)) <= self.map.zone_pairs(voters)
                 };
-                let rank = |partition: &&PartitionId| {
-                    self.ring.preference(**partition).position(|node| node == *to).unwrap_or(usize::MAX)
+                let rank = |(partition, _): &&(PartitionId, &Held)| {
+                    self.ring.preference(*partition).position(|node| node == *to).unwrap_or(usize::MAX)
                 };
-                if let Some(partition) = free.iter().filter(moves).take(CHOICE).min_by_key(rank) {
+                if let Some((partition, _)) = free.iter().filter(moves).take(CHOICE).min_by_key(rank) {
                     return Some((*partition, *from, *to));
                 }
             }

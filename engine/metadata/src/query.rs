@@ -1,17 +1,22 @@
 //! Queries of the core's state. Every node answers them from its own copy.
 
+use crate::catalog::{Log, LogSpec, LogState};
+use crate::command::ITEMS_MAX;
 use crate::groups::Task;
 use crate::history::{self, Change};
+use crate::ids::{Fate, PartitionIds};
 use crate::keys::{Keys, Value};
 use crate::leases::{Claim, Lease, Leases};
 use crate::map::{Map, Members};
 use crate::order::{Order, Reason};
 use serde::{Deserialize, Serialize};
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::{NodeId, PartitionId, ResourceId};
+use tidelog_types::{LogId, LogSettings, NodeId, PartitionId, ResourceId};
 
 /// Most bytes of an answer.
 pub const ANSWER_BYTES_MAX: usize = RESULT_BYTES_MAX;
+/// The most pending partitions that the description of a log names.
+const PENDING_NAMED_MAX: usize = 64;
 
 /// A query. The order of the variants is part of the format: new ones come last.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -53,6 +58,19 @@ pub enum Query {
     FullNodes,
     /// The progress of the orders that concern a node.
     Progress(NodeId),
+    /// A log by its name.
+    Log(String),
+    /// A log by its id.
+    LogById(LogId),
+    /// A log by its id. The answer waits until none of its partitions is pending, or until it is gone.
+    Settled(LogId),
+    /// Logs in the order of their names.
+    Logs {
+        /// If set, only logs after this name are listed.
+        behind: Option<String>,
+    },
+    /// The fates of these partitions, of at most [`ITEMS_MAX`].
+    Fates(Vec<PartitionId>),
 }
 
 /// The answer to a [`Query`].
@@ -119,6 +137,68 @@ pub enum Answer {
     FullNodes(Vec<NodeId>),
     /// The progress of the orders that concern a node.
     Progress(NodeProgress),
+    /// A log, or `None` if there is no such log.
+    Log(Option<LogView>),
+    /// Some logs.
+    Logs {
+        /// The logs, in the order of their names.
+        logs: Vec<LogView>,
+        /// Whether more logs follow the last one.
+        more: bool,
+    },
+    /// The fates of partitions, in the order of the query.
+    Fates(Vec<Fate>),
+}
+
+/// A log in an answer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LogView {
+    /// Its id.
+    pub log: LogId,
+    /// Its name.
+    pub name: String,
+    /// The stage of its life.
+    pub state: LogState,
+    /// A number that rises with each alteration.
+    pub version: u64,
+    /// Its settings.
+    pub settings: LogSettings,
+    /// The wanted number of replicas of each partition.
+    pub replicas: u32,
+    /// Its partitions.
+    pub partitions: PartitionIds,
+    /// The number of partitions that have not reported these settings, or their deletion.
+    pub pending: u32,
+    /// The numbers of the first 64 of them. A list of logs leaves them out.
+    pub pending_numbers: Vec<u32>,
+}
+
+impl LogView {
+    fn of(log: &Log) -> LogView {
+        let Log { id, name, state, version, settings, replicas, partitions, pending } = log.clone();
+        LogView {
+            log: id,
+            name,
+            state,
+            version,
+            settings,
+            replicas,
+            partitions,
+            pending,
+            pending_numbers: Vec::new(),
+        }
+    }
+
+    pub(crate) fn with_pending(map: &Map, log: &Log) -> LogView {
+        let pending = log.partitions.iter().filter_map(|id| map.held(id)).filter(|held| held.pending);
+        let named = pending.take(PENDING_NAMED_MAX.min(log.pending as usize)).map(|held| held.number);
+        LogView { pending_numbers: named.collect(), ..LogView::of(log) }
+    }
+
+    /// The log's shape, as the start of an alteration.
+    pub fn spec(&self) -> LogSpec {
+        LogSpec { partitions: self.partitions.len(), replicas: Some(self.replicas), settings: self.settings }
+    }
 }
 
 /// Counts of a node's replicas, for a caller that waits until the node is drained, removed or replaced.
@@ -183,10 +263,16 @@ pub struct KeyView {
 }
 
 /// A partition in an answer.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PartitionView {
     /// The partition.
     pub partition: PartitionId,
+    /// Its log.
+    pub log: LogId,
+    /// Its number in that log.
+    pub number: u32,
+    /// The wanted number of voters.
+    pub replicas: u32,
     /// Its members.
     pub members: Members,
     /// Whether its leader has reported them.
@@ -278,6 +364,7 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
         let (number, lease) = leases.resource(name).unzip();
         Answer::Resource { number, lease: lease.unwrap_or(0) }
     };
+    let described = |log: Option<&Log>| Answer::Log(log.map(|log| LogView::with_pending(map, log)));
     Some(match query {
         Query::Changes { prefix, from } => return changes(space, prefix, *from),
         &Query::Leases(behind) => {
@@ -313,14 +400,30 @@ pub(crate) fn answer(map: &Map, space: &Keys, leases: &Leases, query: &Query) ->
             Answer::Keys { version: space.version, keys, more: next.is_some() }
         }
         &Query::Progress(node) => Answer::Progress(NodeProgress::of(map, node)),
+        Query::Log(name) => described(map.log_named(name)),
+        &Query::LogById(id) => described(map.log(id)),
+        &Query::Settled(id) => match map.log(id) {
+            Some(log) if log.pending > 0 => return None,
+            settled => described(settled),
+        },
+        Query::Logs { behind } => {
+            let behind = behind.as_deref().unwrap_or_default();
+            let (logs, rest) =
+                fitting(map.logs_from(behind).filter(|log| log.name != behind).map(LogView::of));
+            Answer::Logs { logs, more: rest.is_some() }
+        }
+        Query::Fates(ids) => Answer::Fates(ids.iter().take(ITEMS_MAX).map(|id| map.fate(*id)).collect()),
         Query::FullNodes => Answer::FullNodes(map.full().collect()),
         &Query::Partitions(first) => {
-            let views = map.all().skip(usize::try_from(first.get()).unwrap_or(usize::MAX)).map(
-                |(partition, held)| {
-                    let (members, reported) = (held.members.clone(), held.reported);
-                    PartitionView { partition, members, reported, order: map.order(partition).cloned() }
-                },
-            );
+            let views = map.from(first).map(|(partition, held)| PartitionView {
+                partition,
+                log: held.log,
+                number: held.number,
+                replicas: held.replicas,
+                members: held.members.clone(),
+                reported: held.reported,
+                order: map.order(partition).cloned(),
+            });
             let (partitions, next) = fitting(views);
             let next = next.map(|view| view.partition);
             Answer::Partitions { version, partitions, next, frozen: map.is_frozen() }

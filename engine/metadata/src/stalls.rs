@@ -3,6 +3,7 @@
 use crate::map::Map;
 use crate::order::Reason;
 use crate::plan::Site;
+use crate::table::Held;
 use std::collections::BTreeMap;
 use tidelog_types::{NodeId, PartitionId};
 
@@ -28,8 +29,7 @@ pub fn stalls(map: &Map, sites: &BTreeMap<NodeId, Site>) -> BTreeMap<Stall, (Par
     let is_up = |node: NodeId| sites.get(&node).is_some_and(|site| site.is_up);
     let open: Vec<NodeId> =
         sites.keys().copied().filter(|node| is_up(*node) && !map.is_drained(*node)).collect();
-    let stall_of = |partition| {
-        let held = map.held(partition)?;
+    let stall_of = |partition, held: &Held| {
         let now = &held.members;
         if let Some(order) = map.order(partition) {
             return match order.reason {
@@ -46,14 +46,14 @@ pub fn stalls(map: &Map, sites: &BTreeMap<NodeId, Site>) -> BTreeMap<Stall, (Par
             _ if !held.reported => lost.or(leaver).map(|_| Stall::Unreported),
             (Some(node), _) if !is_up(node) => Some(Stall::Away(node)),
             (_, Some(node)) if !has_place() => Some(Stall::NoPlace(node)),
-            _ if now.voters.len() >= map.replication() => None,
+            _ if !held.lacks_voters() => None,
             _ if map.is_frozen() => Some(Stall::Frozen),
             _ if learners().any(is_up) => None,
             _ => learners().next().map(Stall::Away).or_else(|| (!has_place()).then_some(Stall::TooFewNodes)),
         }
     };
     let mut stalls = BTreeMap::new();
-    for (partition, stall) in map.all().filter_map(|(partition, _)| Some((partition, stall_of(partition)?))) {
+    for (partition, stall) in map.all().filter_map(|(id, held)| Some((id, stall_of(id, held)?))) {
         stalls.entry(stall).or_insert((partition, 0)).1 += 1;
     }
     stalls

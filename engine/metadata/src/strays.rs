@@ -37,11 +37,12 @@ impl Strays {
         let partitions: BTreeSet<PartitionId> =
             self.brought.iter().map(|(partition, _)| *partition).collect();
         let ended = |partition: PartitionId| {
-            let now = &map.held(partition).filter(|_| map.order(partition).is_none())?.members;
+            let held = map.held(partition).filter(|_| map.order(partition).is_none())?;
+            let now = &held.members;
             let mut learners = now.learners.clone();
             learners.retain(|node| !self.brought.contains(&(partition, *node)));
             let (after, voters, reason) = (now.at, now.voters.clone(), Reason::Cancelled);
-            (learners != now.learners && voters.len() >= map.replication()).then_some(Planned {
+            (learners != now.learners && !held.lacks_voters()).then_some(Planned {
                 partition,
                 after,
                 replaces: None,

@@ -1,7 +1,7 @@
 use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tidelog_types::{Generation, Index, ResourceId};
+use tidelog_types::{Generation, Index, LogId, PartitionId, ResourceId};
 
 fn core() -> Core {
     Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 4], 3)
@@ -50,6 +50,9 @@ fn a_saved_state_comes_back() {
     }
     changed.apply(&Command::Join { group: "jobs".into(), tasks: 4, holder: "a".into(), time_ms: 5000 });
     changed.apply(&Command::Assign(changed.0.assignments()));
+    let mut create = Command::create_log(LogId(1), "a", LogSpec { partitions: 300, ..LogSpec::default() });
+    create.sites_mut().unwrap().insert(NodeId(1), Site { is_up: true });
+    assert!(matches!(changed.apply(&create), Outcome::Log(_)));
     let mut saved = changed.0.save();
     let then = changed.0.clone();
     changed.apply(&Command::Delete { key: vec![0; 8], expected: Some(1) });
@@ -58,9 +61,6 @@ fn a_saved_state_comes_back() {
     assert_eq!(restored, then, "commands after the snapshot began are not in it");
     restored.restore(&mut changed.0.save()).unwrap();
     assert_eq!(restored, changed.0);
-    let mut other = Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 5], 3);
-    let error = other.restore(&mut changed.0.save()).unwrap_err().to_string();
-    assert!(error.contains("4 partitions"), "{error}");
 }
 
 #[test]
@@ -493,9 +493,41 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
     ]
 }
 
+/// Commands for a few logs, which often meet each other.
+fn log_commands() -> impl Strategy<Value = Command> {
+    let log = || (0..3u128).prop_map(LogId);
+    let sites = || (1..=3).map(|node| (NodeId(node), Site { is_up: node > 1 })).collect();
+    let spec = || {
+        (prop_oneof![4 => 0..7u32, 1 => Just(u32::MAX)], prop::option::of(0..5u32))
+            .prop_map(|(partitions, replicas)| LogSpec { partitions, replicas, ..LogSpec::default() })
+    };
+    let partition = prop_oneof![0..4u64, 65_536..65_542u64].prop_map(PartitionId);
+    prop_oneof![
+        (log(), "[ab]", spec()).prop_map(move |(log, name, spec)| Command::CreateLog {
+            log,
+            name,
+            spec,
+            sites: sites()
+        }),
+        (log(), spec()).prop_map(move |(log, spec)| Command::AlterLog {
+            log,
+            expected: None,
+            spec,
+            sites: sites()
+        }),
+        (log(), any::<bool>()).prop_map(|(log, force)| Command::DeleteLog { log, force }),
+        (partition, prop_oneof![0..6u64, extreme()], prop::bool::weighted(0.3)).prop_map(
+            |(id, version, deleted)| {
+                Command::Attained(vec![(id, Goal { version, deleted, ..Goal::default() })])
+            }
+        ),
+    ]
+}
+
 /// Payloads of entries. A short list of small bytes is often a command, also of a kind that the lists above lack.
 fn payloads() -> impl Strategy<Value = Vec<u8>> {
-    let sound = || prop_oneof![commands(), extreme_commands()].prop_map(|command| command.encode());
+    let sound =
+        || prop_oneof![commands(), extreme_commands(), log_commands()].prop_map(|command| command.encode());
     let changed = (sound(), any::<prop::sample::Index>(), any::<u8>()).prop_map(|(mut bytes, at, byte)| {
         *at.get_mut(&mut bytes) = byte;
         bytes
@@ -512,7 +544,7 @@ fn extreme_queries() -> impl Strategy<Value = Query> {
         extreme().prop_map(|from| Query::Changes { prefix: vec![], from }),
         extreme().prop_map(|from| Query::Changes { prefix: vec![1], from }),
         extreme().prop_map(Query::Leases),
-        Just(Query::FullNodes),
+        prop_oneof![Just(Query::FullNodes), Just(Query::Logs { behind: None }), "[ab]".prop_map(Query::Log)],
         extreme().prop_map(|task| Query::Resource(format!("a#{task}"))),
         extreme().prop_map(|seen| Query::Group { name: "a".into(), seen }),
     ]
@@ -561,6 +593,26 @@ proptest! {
         }
     }
 
+    /// The catalog and the partitions agree after any commands.
+    #[test]
+    fn a_log_counts_its_pending_partitions(commands in proptest::collection::vec(log_commands(), 1..40)) {
+        let mut log = Log::new();
+        for command in commands {
+            log.apply(&command);
+            let map = log.0.map();
+            for log in map.logs() {
+                let held = || log.partitions.iter().filter_map(|id| map.held(id));
+                prop_assert_eq!(held().filter(|held| held.pending).count(), log.pending as usize);
+                let is_whole = held().count() == log.partitions.len() as usize;
+                let is_sound = if log.state == LogState::Deleting { log.pending > 0 } else { is_whole };
+                prop_assert!(is_sound);
+            }
+            for (id, held) in map.all() {
+                prop_assert_eq!(map.log(held.log).and_then(|log| log.partitions.get(held.number)), Some(id));
+            }
+        }
+    }
+
     /// Arbitrary bytes in the core's log cannot crash a node, or change anything without a command.
     #[test]
     fn any_bytes_are_answered(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
@@ -570,8 +622,8 @@ proptest! {
         if matches!(outcome, Outcome::Refused(_)) {
             prop_assert_eq!(&core, &before);
         }
-        let _ = core.restore(&mut &bytes[..]);
-        prop_assert_eq!(core.map().partitions(), 4);
+        let before = core.clone();
+        prop_assert!(core.restore(&mut &bytes[..]).is_ok() || core == before);
     }
 
     /// After any commands, each resource has one holder at a time, the next holder has a higher token, and an ended

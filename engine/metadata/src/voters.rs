@@ -75,9 +75,6 @@ pub fn next_core_members(
         next.learners.sort_unstable();
         return Some(next); // they start as learners
     }
-    if map.replication() == 1 {
-        return None; // its logs are kept for single voters
-    }
     let members: Vec<NodeId> =
         now.voters.iter().chain(&now.learners).filter(|node| !is_free(node)).copied().collect();
     let choose = |count: usize| choose(map, now, &members, presence, count);

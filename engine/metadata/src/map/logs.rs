@@ -1,0 +1,228 @@
+//! The commands that create, alter and delete logs, and the placement of new partitions.
+//!
+//! The core's leader adds to a command which nodes there are and which of them are up. The replicas are chosen here,
+//! because only here the loads include all creations before. The choice is part of the format: every version must make
+//! the same one.
+
+use super::Map;
+use crate::catalog::{Goal, Log, LogRefusal, LogSpec, LogState, check_log_name};
+use crate::command::Outcome;
+use crate::ids::PartitionIds;
+use crate::plan::Site;
+use crate::query::LogView;
+use crate::table::Held;
+use std::collections::BTreeMap;
+use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
+use tidelog_types::{Incarnation, LogId, NodeId, PartitionId};
+
+/// The number of replicas of a log whose creator names none, unless the cluster began with more.
+const REPLICAS_USUAL: u32 = 3;
+
+/// The nodes of the cluster, as the core's leader saw them.
+type Sites = BTreeMap<NodeId, Site>;
+
+impl Map {
+    /// Returns the outcome of a command for a log. A log that is gone by now is described as it was.
+    pub(super) fn outcome(&self, result: Result<Log, LogRefusal>) -> Outcome {
+        result.map_or_else(Outcome::LogRefused, |log| Outcome::Log(LogView::with_pending(self, &log)))
+    }
+
+    /// Creates a log. A repetition finds its own id, and changes nothing.
+    pub(super) fn create_log(
+        &mut self,
+        id: LogId,
+        name: String,
+        spec: LogSpec,
+        sites: &Sites,
+    ) -> Result<Log, LogRefusal> {
+        check_log_name(&name)?;
+        match self.catalog.named(&name) {
+            Some(log) if log.state == LogState::Deleting => return Err(LogRefusal::Deleting { name }),
+            Some(log) if log.id == id => return Ok(log.clone()),
+            Some(log) => return Err(LogRefusal::Exists { name, log: log.id }),
+            None if self.catalog.was_deleted(id) => return Err(LogRefusal::NotFound),
+            None if self.catalog.get(id).is_some() => {
+                return Err(LogRefusal::Invalid("another log has this id: draw a new one".into()));
+            }
+            None => {}
+        }
+        let nodes = u32::try_from(self.hosts(sites).count()).unwrap_or(u32::MAX);
+        let replicas = self.replication.max(REPLICAS_USUAL).min(nodes.max(1));
+        let (state, settings, partitions) = (LogState::Creating, spec.settings, PartitionIds::default());
+        self.shape(
+            Log { id, name, state, version: 0, settings, replicas, partitions, pending: 0 },
+            spec,
+            sites,
+        )
+    }
+
+    /// Gives a log another shape. A repetition finds that shape, and changes nothing.
+    pub(super) fn alter_log(
+        &mut self,
+        id: LogId,
+        expected: Option<u64>,
+        spec: LogSpec,
+        sites: &Sites,
+    ) -> Result<Log, LogRefusal> {
+        let log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
+        if log.state == LogState::Deleting {
+            return Err(LogRefusal::Deleting { name: log.name });
+        }
+        let wanted = (spec.partitions, spec.replicas.unwrap_or(log.replicas), spec.settings);
+        if wanted == (log.partitions.len(), log.replicas, log.settings) {
+            return Ok(log);
+        }
+        if expected.is_some_and(|expected| expected != log.version) {
+            return Err(LogRefusal::Changed { version: log.version });
+        }
+        self.shape(log, spec, sites)
+    }
+
+    /// Stores a log with the shape `spec` under a new version, and places the partitions that it lacks.
+    fn shape(&mut self, mut log: Log, spec: LogSpec, sites: &Sites) -> Result<Log, LogRefusal> {
+        let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
+        let hosts: Vec<_> = self.hosts(sites).collect();
+        let added = self.check_shape(&log, spec, hosts.len())?;
+        let exhausted = || LogRefusal::TooManyPartitions { wanted: added.into(), free: 0 };
+        let first = (added > 0).then(|| self.ids.take(added).ok_or_else(exhausted)).transpose()?;
+
+        self.version += 1;
+        for partition in log.partitions.iter() {
+            let moves = self.orders.contains_key(&partition);
+            self.table.change(partition, |held| {
+                let is_lowered = held.shrinks || replicas < held.replicas;
+                (held.replicas, held.pending) = (replicas, true);
+                held.shrinks = is_lowered && (moves || held.has_spare_voters());
+            });
+        }
+        if let Some(first) = first {
+            log.partitions.push(first, added);
+            for (partition, number) in (first.get()..).map(PartitionId).zip(before..spec.partitions) {
+                let held = Held::new(log.id, number, self.version, self.place(&hosts, replicas));
+                self.table.insert(partition, held);
+            }
+        }
+        log.version = self.version.max(log.version.saturating_add(1));
+        (log.settings, log.replicas, log.pending) = (spec.settings, replicas, spec.partitions);
+        self.catalog.put(log.clone());
+        Ok(log)
+    }
+
+    /// Checks that a log can get the shape `spec` on so many nodes. Returns the number of partitions to add.
+    fn check_shape(&self, log: &Log, spec: LogSpec, nodes: usize) -> Result<u32, LogRefusal> {
+        let invalid = |why: String| Err(LogRefusal::Invalid(why));
+        let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
+        if spec.partitions == 0 {
+            return invalid("a log has at least one partition".into());
+        }
+        let Some(added) = spec.partitions.checked_sub(before) else {
+            return invalid(format!("the log {} has {before} partitions, and none can be removed", log.name));
+        };
+        if added > 0 && !log.partitions.can_grow() {
+            return invalid(format!("partitions were added to the log {} too often", log.name));
+        }
+        if !(1..=VOTERS_MAX).contains(&(replicas as usize)) {
+            return invalid(format!("a log has 1 to {VOTERS_MAX} replicas, not {replicas}"));
+        }
+        let largest = spec.settings.record_bytes_max;
+        if !(1..=PAYLOAD_BYTES_MAX).contains(&(largest as usize)) {
+            return invalid(format!(
+                "the largest record of a log has 1 to {PAYLOAD_BYTES_MAX} bytes, not {largest}"
+            ));
+        }
+        if replicas as usize > nodes && (added > 0 || replicas > log.replicas) {
+            return Err(LogRefusal::TooFewNodes {
+                replicas,
+                nodes: u32::try_from(nodes).unwrap_or(u32::MAX),
+            });
+        }
+        let free = PARTITIONS_MAX.saturating_sub(self.table.len() as u64);
+        if u64::from(added) > free {
+            return Err(LogRefusal::TooManyPartitions { wanted: added.into(), free });
+        }
+        Ok(added)
+    }
+
+    /// The nodes that may get new partitions, each with its unfitness: lower is better.
+    fn hosts(&self, sites: &Sites) -> impl Iterator<Item = (NodeId, (bool, bool, bool))> {
+        let staying = sites.iter().filter(|(node, _)| **node != NodeId(0) && !self.leaves(**node));
+        staying.map(|(&node, site)| (node, (!site.is_up, self.is_full(node), self.is_drained(node))))
+    }
+
+    /// Chooses the initial replicas of a partition, the preferred leader first. Each is on the fittest node that is left;
+    /// then in the zone that has the fewest; then on the node with the lowest load.
+    fn place<U: Ord + Copy>(&self, hosts: &[(NodeId, U)], replicas: u32) -> Vec<(NodeId, Incarnation)> {
+        let zone = |node| self.marks(node).map(|marks| &*marks.zone).filter(|zone| !zone.is_empty());
+        let mut chosen: Vec<(NodeId, U)> = Vec::new();
+        for _ in 0..replicas {
+            let cost = |&(node, unfit): &(NodeId, U)| {
+                let mates =
+                    chosen.iter().filter(|(other, _)| zone(node).is_some() && zone(*other) == zone(node));
+                (unfit, mates.count(), self.table.load(node).replicas, node)
+            };
+            let best = hosts.iter().copied().filter(|host| !chosen.contains(host)).min_by_key(cost);
+            chosen.extend(best);
+        }
+        chosen.sort_by_key(|&(node, unfit)| (unfit, self.table.load(node).preferred, node));
+        chosen.into_iter().map(|(node, _)| (node, self.directory(node).unwrap_or_default())).collect()
+    }
+
+    /// Begins the deletion of a log. With `force`, its partitions are forgotten at once.
+    pub(super) fn delete_log(&mut self, id: LogId, force: bool) -> Result<Log, LogRefusal> {
+        let mut log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
+        if log.state != LogState::Deleting {
+            log.state = LogState::Deleting;
+            self.renew_goal(&mut log);
+            self.version += 1;
+        }
+        if force {
+            log.partitions.iter().for_each(|partition| self.forget(partition));
+            self.catalog.settle(id, std::mem::take(&mut log.pending));
+            self.version += 1;
+        }
+        Ok(log)
+    }
+
+    /// Applies a leader's report of what its partition has committed. Returns whether the map changed.
+    ///
+    /// A partition is ahead of the catalog only if the core has lost the end of its log. The catalog then follows the
+    /// partition: older settings could remove records that the newer ones keep.
+    pub(super) fn attain(&mut self, partition: PartitionId, attained: Goal) -> bool {
+        let Some(log) = self.held(partition).and_then(|held| self.log(held.log)) else { return false };
+        let (id, mut goal) = (log.id, log.goal());
+        let is_newer = goal.version < attained.version && attained.version <= self.version;
+        if !goal.deleted && (attained.deleted || is_newer) {
+            let mut log = log.clone();
+            match attained.deleted {
+                true => log.state = LogState::Deleting,
+                false => (log.version, log.settings) = (attained.version, attained.settings),
+            }
+            self.renew_goal(&mut log);
+            goal = log.goal();
+        }
+        if !attained.meets(&goal) || self.held(partition).is_none_or(|held| !held.pending) {
+            return false;
+        }
+        match attained.deleted {
+            true => self.forget(partition),
+            false => self.table.change(partition, |held| held.pending = false),
+        }
+        self.catalog.settle(id, 1);
+        true
+    }
+
+    /// Stores a log whose goal has changed. All its partitions are pending.
+    pub(super) fn renew_goal(&mut self, log: &mut Log) {
+        log.partitions.iter().for_each(|partition| self.table.change(partition, |held| held.pending = true));
+        log.pending = log.partitions.len();
+        self.catalog.put(log.clone());
+    }
+
+    fn forget(&mut self, partition: PartitionId) {
+        self.table.remove(partition);
+        self.orders.remove(&partition);
+    }
+}
+
+#[cfg(test)]
+mod tests;

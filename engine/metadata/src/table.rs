@@ -1,0 +1,149 @@
+//! The table of live partitions, and the load that they put on each node.
+
+use crate::map::{Members, directory_tag};
+use crate::pages::Pages;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tidelog_types::{Incarnation, LogId, NodeId, PartitionId};
+
+/// The map's entry for a partition.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Held {
+    /// Its log.
+    pub log: LogId,
+    /// Its number in that log.
+    pub number: u32,
+    /// The version of the map that created it, or 0 if the cluster began with it.
+    pub since: u64,
+    /// The data directories of its initial replicas, the preferred leader first. The incarnation 0 stands for the
+    /// directory with which a node took part in the bootstrap.
+    pub initial: Vec<(NodeId, Incarnation)>,
+    /// The wanted number of voters.
+    pub replicas: u32,
+    /// Whether that number was lowered, and voters have yet to go. Voters that an operator adds afterwards stay.
+    pub shrinks: bool,
+    /// Its members.
+    pub members: Members,
+    /// Whether orders can begin from these members. Otherwise they are those of the bootstrap, and may be outdated.
+    pub reported: bool,
+    /// Whether it has yet to report the log's settings, or its deletion.
+    pub pending: bool,
+}
+
+impl Held {
+    /// Returns the entry of a new partition.
+    pub(crate) fn new(log: LogId, number: u32, since: u64, initial: Vec<(NodeId, Incarnation)>) -> Held {
+        let tag = |node| initial.iter().find(|(of, _)| *of == node).map_or(0, |(_, it)| tag_of(*it));
+        let members = Members::new(initial.iter().map(|(node, _)| *node).collect(), Vec::new(), tag);
+        let replicas = u32::try_from(initial.len()).unwrap_or(u32::MAX);
+        Held { log, number, since, initial, replicas, shrinks: false, members, reported: true, pending: true }
+    }
+
+    /// Whether this data directory is to begin an initial replica. `directory` is 0 unless the node has joined after the
+    /// bootstrap. A replica that was removed before it began is not begun.
+    pub fn begins_on(&self, node: NodeId, directory: Incarnation) -> bool {
+        self.initial.contains(&(node, directory)) && self.members.has(node)
+    }
+
+    /// The nodes of the initial replicas, in ascending order.
+    pub fn initial_voters(&self) -> Vec<NodeId> {
+        let mut voters: Vec<NodeId> = self.initial.iter().map(|(node, _)| *node).collect();
+        voters.sort_unstable();
+        voters
+    }
+
+    /// The node that was chosen as its first leader.
+    pub fn preferred(&self) -> Option<NodeId> {
+        self.initial.first().map(|(node, _)| *node)
+    }
+
+    /// Whether it has fewer voters than it should.
+    pub(crate) fn lacks_voters(&self) -> bool {
+        self.members.voters.len() < self.replicas as usize
+    }
+
+    /// Whether it has more voters than it needs.
+    pub(crate) fn has_spare_voters(&self) -> bool {
+        self.members.voters.len() > self.replicas as usize
+    }
+}
+
+fn tag_of(directory: Incarnation) -> u32 {
+    directory_tag(Some(directory).filter(|it| *it != Incarnation(0)))
+}
+
+/// A node's share of the partitions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Load {
+    /// Partitions of which it is a member.
+    pub(crate) replicas: u32,
+    /// Those of them that prefer it as their leader.
+    pub(crate) preferred: u32,
+}
+
+/// The live partitions. Copies share what has not changed.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Table {
+    held: Pages<Held, PartitionId>,
+    len: usize,
+    /// No load is zero.
+    loads: BTreeMap<NodeId, Load>,
+}
+
+impl Table {
+    /// Returns the table of a snapshot.
+    pub(crate) fn of(held: Pages<Held, PartitionId>) -> Table {
+        let mut loads = BTreeMap::new();
+        let len = held.iter().map(|(_, held)| count(&mut loads, held, 1)).count();
+        Table { held, len, loads }
+    }
+
+    pub(crate) fn pages(&self) -> &Pages<Held, PartitionId> {
+        &self.held
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) fn load(&self, node: NodeId) -> Load {
+        self.loads.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Adds a partition, or replaces it.
+    pub(crate) fn insert(&mut self, partition: PartitionId, held: Held) {
+        self.remove(partition);
+        count(&mut self.loads, &held, 1);
+        self.held.insert(partition, held);
+        self.len += 1;
+    }
+
+    pub(crate) fn change(&mut self, partition: PartitionId, change: impl FnOnce(&mut Held)) {
+        self.held.change(&partition, |held| {
+            count(&mut self.loads, held, -1);
+            change(held);
+            count(&mut self.loads, held, 1);
+        });
+    }
+
+    pub(crate) fn remove(&mut self, partition: PartitionId) {
+        if let Some(entry) = self.held.remove(&partition) {
+            count(&mut self.loads, &entry.1, -1);
+            self.len -= 1;
+        }
+    }
+}
+
+/// Adds a partition to the loads of its members, or takes it out.
+fn count(loads: &mut BTreeMap<NodeId, Load>, held: &Held, step: i32) {
+    for node in held.members.all() {
+        let load = loads.entry(node).or_default();
+        load.replicas = load.replicas.saturating_add_signed(step);
+        if held.preferred() == Some(node) {
+            load.preferred = load.preferred.saturating_add_signed(step);
+        }
+        if load.replicas == 0 {
+            loads.remove(&node);
+        }
+    }
+}
