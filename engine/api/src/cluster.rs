@@ -1,0 +1,312 @@
+//! [`Cluster`]: the logs of a cluster, by their names.
+
+use crate::backend::{Backend, Via, send};
+use crate::partition::{answered, appended};
+use crate::{Error, Log, LogChange, LogOptions, Partition, Pending, RequestQueue};
+use core::time::Duration;
+use std::sync::Arc;
+use tidelog_metadata::{Answer, Command, LogRefusal, LogState, LogView, Outcome, Query};
+use tidelog_protocol::{
+    InvalidReason, Level, Reply, Request, RequestError, UnavailableReason, Until, WaitPolicy,
+};
+use tidelog_types::{LogId, LogName, Monotonic, PartitionId};
+
+/// The first and the longest pause before a request to the consistent core is repeated.
+const BACK_OFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
+/// The longest wait of one query at a node, which may be cut off from its peers.
+const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(1);
+
+/// A cluster, from `Engine::cluster` or `tidelog_client::connect`: a handle, cheap to clone, usable from any thread.
+/// It does not keep an engine open.
+///
+/// Its calls go to the consistent core, and are repeated until their time is up. Appends and reads do not need the
+/// core.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    backend: Arc<dyn Backend>,
+    /// The time for a call to the consistent core.
+    time: Duration,
+    /// The time-out that partitions inherit.
+    timeout: Option<Duration>,
+}
+
+impl Cluster {
+    #[doc(hidden)]
+    pub fn new(backend: Arc<dyn Backend>, time: Duration) -> Cluster {
+        Cluster { backend, time, timeout: None }
+    }
+
+    #[doc(hidden)]
+    pub fn backend(&self) -> &Arc<dyn Backend> {
+        &self.backend
+    }
+
+    /// Sets the time for each call, including retries. The logs and partitions from this handle inherit it.
+    #[must_use]
+    pub fn within(self, time: Duration) -> Cluster {
+        Cluster { time, timeout: Some(time), ..self }
+    }
+
+    /// Creates a log. It can be written at once. If a log of this name exists with the same options, the call returns
+    /// that one, so a program can make it at every start.
+    ///
+    /// Fails with [`Error::InvalidName`], or with [`Error::Log`]: for example, the log exists with other options.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let cluster = engine.cluster();
+    /// use tidelog::{Error, LogChange, LogOptions};
+    /// let orders = cluster.create_log("orders", LogOptions::until_trimmed().partitions(4)).wait()?;
+    /// orders.partition_for("customer 7").append("two apples").wait()?;
+    ///
+    /// cluster.alter_log("orders", LogChange::new().quota(Some(1 << 30))).wait()?;
+    /// assert!(cluster.list_logs().wait()?.iter().any(|log| log.name == "orders"));
+    ///
+    /// cluster.delete_log("orders").wait()?;
+    /// assert!(matches!(cluster.open_log("orders").wait(), Err(Error::NoSuchLog { .. })));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn create_log(&self, name: &str, options: LogOptions) -> Pending<Log> {
+        let (call, name) = (self.call(), name.parse::<LogName>());
+        Pending::started(async move {
+            let (name, spec) = (name?, options.spec()?);
+            let id = LogId(call.cluster.backend.clock().unique());
+            let view = match call.command(Command::create_log(id, name.as_str(), options.spec()?)).await {
+                Err(exists @ Error::Log(LogRefusal::Exists { .. })) => {
+                    let is_equal = |view: &LogView| {
+                        (view.partitions.len(), view.settings) == (spec.partitions, spec.settings)
+                            && spec.replicas.is_none_or(|replicas| replicas == view.replicas)
+                    };
+                    call.find(&name).await.ok().filter(is_equal).ok_or(exists)?
+                }
+                created => created?,
+            };
+            Ok(Log::new(call.cluster, view))
+        })
+    }
+
+    /// Opens the log of this name. Fails with [`Error::NoSuchLog`].
+    pub fn open_log(&self, name: &str) -> Pending<Log> {
+        self.open(name, Level::Linearizable)
+    }
+
+    /// Opens a log from one node's copy of the catalog. This works while the consistent core has no majority. The copy
+    /// may be old: it may lack the log, or have a deleted one of this name.
+    pub fn open_log_known(&self, name: &str) -> Pending<Log> {
+        self.open(name, Level::Local)
+    }
+
+    fn open(&self, name: &str, level: Level) -> Pending<Log> {
+        let (call, name) = (Call { level, ..self.call() }, name.parse::<LogName>());
+        Pending::started(async move {
+            let name = name?;
+            let view = call.find(&name).await?;
+            if view.state == LogState::Deleting {
+                return Err(no_such_log(&name));
+            }
+            Ok(Log::new(call.cluster, view))
+        })
+        .without_effect()
+    }
+
+    /// Changes a log, and waits until every partition enforces the new settings. [`Error::Incomplete`] names the
+    /// partitions that do not yet when the time is up.
+    pub fn alter_log(&self, name: &str, change: LogChange) -> Pending<Log> {
+        let (call, name) = (self.call(), name.parse::<LogName>());
+        Pending::started(async move {
+            let name = name?;
+            let altered = loop {
+                let view = call.find(&name).await?;
+                let spec = change.applied_to(view.spec())?;
+                match call.command(Command::alter_log(view.log, Some(view.version), spec)).await {
+                    // Another change came first, and this one must not undo it.
+                    Err(Error::Log(LogRefusal::Changed { .. })) if !call.left().is_zero() => {}
+                    altered => break altered?,
+                }
+            };
+            let view = call.settle(altered).await?.ok_or_else(|| no_such_log(&name))?;
+            Ok(Log::new(call.cluster, view))
+        })
+    }
+
+    /// Deletes a log with all its records, and waits until no partition serves it. [`Error::Incomplete`] names the
+    /// partitions that still may when the time is up. The handles of the log never reach a later log of this name.
+    pub fn delete_log(&self, name: &str) -> Pending<()> {
+        self.delete(name, false)
+    }
+
+    /// Deletes a log without waiting for its partitions, because some have lost their quorum for good. A node that is
+    /// cut off may serve its replicas until it hears of the deletion.
+    pub fn delete_log_by_force(&self, name: &str) -> Pending<()> {
+        self.delete(name, true)
+    }
+
+    fn delete(&self, name: &str, force: bool) -> Pending<()> {
+        let (call, name) = (self.call(), name.parse::<LogName>());
+        Pending::started(async move {
+            let log = call.find(&name?).await?.log;
+            match call.command(Command::DeleteLog { log, force }).await {
+                Ok(view) => call.settle(view).await.map(drop),
+                // An earlier try, or another caller, has deleted it.
+                Err(Error::Log(LogRefusal::NotFound)) => Ok(()),
+                Err(error) => Err(error),
+            }
+        })
+    }
+
+    /// Returns all logs, ordered by name.
+    pub fn list_logs(&self) -> Pending<Vec<LogView>> {
+        let cluster = self.clone();
+        Pending::started(async move {
+            let mut all: Vec<LogView> = Vec::new();
+            loop {
+                let query = Query::Logs { behind: all.last().map(|log| log.name.clone()) };
+                let Answer::Logs { logs, more } = cluster.call().ask(query).await? else {
+                    return Err(Error::mismatched());
+                };
+                let is_last = !more || logs.is_empty();
+                all.extend(logs);
+                if is_last {
+                    return Ok(all);
+                }
+            }
+        })
+        .without_effect()
+    }
+
+    /// Returns the partition with this internal id, without a request. The partitions with which the log `default`
+    /// began have the ids from 0 on.
+    pub fn partition_by_id(&self, id: PartitionId) -> Partition {
+        self.partition(LogId::default(), id)
+    }
+
+    pub(crate) fn partition(&self, log: LogId, id: PartitionId) -> Partition {
+        let via = Via { timeout: self.timeout, ..Via::default() };
+        Partition::new(Arc::clone(&self.backend).for_partition(id), log, id, via)
+    }
+
+    /// A queue for many appends of one thread or task, at most `in_flight_max` (and 65,536) at a time, answered in
+    /// bulk.
+    pub fn request_queue(&self, in_flight_max: usize) -> RequestQueue {
+        RequestQueue::new(Arc::clone(&self.backend), in_flight_max, appended)
+    }
+
+    fn call(&self) -> Call {
+        let core = Arc::clone(&self.backend).for_partition(PartitionId::CORE);
+        Call {
+            cluster: self.clone(),
+            core,
+            level: Level::Linearizable,
+            until: self.backend.clock().now().after(self.time),
+        }
+    }
+}
+
+/// The requests of one call to the consistent core. They share a deadline, and each is safe to repeat.
+struct Call {
+    cluster: Cluster,
+    core: Arc<dyn Backend>,
+    level: Level,
+    until: Monotonic,
+}
+
+impl Call {
+    fn left(&self) -> Duration {
+        self.until.since(self.core.clock().now())
+    }
+
+    /// Sends a request until `map` accepts its reply, it is refused for good, or the time is up.
+    async fn repeat<T>(&self, request: Request, map: fn(Reply) -> Result<T, Error>) -> Result<T, Error> {
+        let (mut pause, mut unknown) = (BACK_OFF.0, None);
+        loop {
+            let via = Via { timeout: Some(self.left().max(BACK_OFF.1)), ..Via::default() };
+            let error = match send(&*self.core, request.clone(), &via, map).await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            if !error.is_worth_a_retry() || self.left() <= pause {
+                // This try does not undo what an earlier one may have done.
+                return Err(unknown.unwrap_or(error));
+            }
+            if matches!(error, Error::Unknown { .. }) {
+                unknown = Some(error);
+            }
+            self.core.clock().sleep(pause).await;
+            pause = (pause * 2).min(BACK_OFF.1);
+        }
+    }
+
+    async fn command(&self, command: Command) -> Result<LogView, Error> {
+        let request = Request::Command { command: command.encode().into() };
+        let outcome =
+            self.repeat(request, |reply| match appended(reply)?.result.as_deref().map(Outcome::decode) {
+                Some(Some(Outcome::Log(view))) => Ok(Ok(view)),
+                Some(Some(Outcome::LogRefused(refusal))) => Ok(Err(refusal)),
+                Some(Some(Outcome::NotYet(why))) => {
+                    Err(RequestError::unavailable(UnavailableReason::Other, why).into())
+                }
+                Some(Some(Outcome::Refused(why))) => Err(Error::invalid(InvalidReason::NotPermitted, why)),
+                Some(_) => Err(Error::mismatched()),
+                None => {
+                    let why =
+                        "the consistent core has the command, but its outcome is not known. Give it again";
+                    Err(Error::Unknown { why: why.into() })
+                }
+            });
+        Ok(outcome.await??)
+    }
+
+    async fn ask(&self, query: Query) -> Result<Answer, Error> {
+        let answer = self.query(query, WaitPolicy { time: Duration::ZERO, until: Until::Applied }).await?;
+        answer.ok_or_else(Error::mismatched)
+    }
+
+    /// Returns `None` if the core has no answer yet.
+    async fn query(&self, query: Query, wait_policy: WaitPolicy) -> Result<Option<Answer>, Error> {
+        let (partition, level, query) = (PartitionId::CORE, self.level, query.encode().into());
+        let answer = self.repeat(Request::Query { partition, level, wait_policy, query }, answered).await?;
+        (!answer.is_empty()).then(|| Answer::decode(&answer).ok_or_else(Error::mismatched)).transpose()
+    }
+
+    async fn find(&self, name: &LogName) -> Result<LogView, Error> {
+        match self.ask(Query::Log(name.as_str().into())).await? {
+            Answer::Log(view) => view.ok_or_else(|| no_such_log(name)),
+            _ => Err(Error::mismatched()),
+        }
+    }
+
+    /// Waits until every partition has committed the last change of a log. Returns `None` if the log is gone.
+    async fn settle(&self, mut view: LogView) -> Result<Option<LogView>, Error> {
+        while view.pending > 0 {
+            let time = self.left().min(ASKED_AGAIN_AFTER);
+            if time.is_zero() {
+                break;
+            }
+            match self.query(Query::Settled(view.log), WaitPolicy { time, until: Until::Answered }).await {
+                Ok(Some(Answer::Log(Some(now)))) => view = now,
+                Ok(Some(Answer::Log(None))) => return Ok(None),
+                Ok(None) => {}
+                _ => break,
+            }
+        }
+        if view.pending > 0 {
+            // The error is to name the partitions that are pending now, not those of the command's answer.
+            match self.cluster.clone().within(ASKED_AGAIN_AFTER).call().ask(Query::LogById(view.log)).await {
+                Ok(Answer::Log(Some(now))) => view = now,
+                Ok(Answer::Log(None)) => return Ok(None),
+                _ => {}
+            }
+        }
+        if view.pending > 0 {
+            let LogView { name, pending, pending_numbers: partitions, .. } = view;
+            return Err(Error::Incomplete { name, pending, partitions });
+        }
+        Ok(Some(view).filter(|view| view.state != LogState::Deleting))
+    }
+}
+
+fn no_such_log(name: &LogName) -> Error {
+    Error::NoSuchLog { name: name.as_str().into() }
+}

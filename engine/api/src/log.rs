@@ -1,0 +1,119 @@
+//! [`Log`]: a named log, and its partitions.
+
+use crate::{Cluster, Partition, Pending};
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
+use tidelog_metadata::LogView;
+use tidelog_protocol::{Bounds, Description};
+use tidelog_types::LogId;
+
+/// The most partitions that one call asks at a time.
+const ASKED_AT_ONCE: usize = 64;
+
+/// A log: a handle, cheap to clone, usable from any thread. It knows the partitions that the log had when it was
+/// opened. It never reaches a later log of the same name.
+///
+/// # Examples
+/// ```
+/// # let dir = tempfile::tempdir()?;
+/// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+/// let log = engine.cluster().open_log("default").wait()?;
+/// log.partition_for("customer 7").append("two apples").wait()?;
+/// for (number, partition) in log.describe().wait()?.iter().enumerate() {
+///     println!("partition {number} has the offsets {}..{}", partition.bounds.start, partition.bounds.end);
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct Log {
+    cluster: Cluster,
+    view: Arc<LogView>,
+    /// The handles that were asked for. Making one takes a lock, and a program may ask for every record.
+    partitions: Arc<[OnceLock<Box<Partition>>]>,
+}
+
+impl Log {
+    pub(crate) fn new(cluster: Cluster, view: LogView) -> Log {
+        let partitions = (0..view.partitions.len()).map(|_| OnceLock::new()).collect();
+        Log { cluster, view: Arc::new(view), partitions }
+    }
+
+    /// The name of the log.
+    pub fn name(&self) -> &str {
+        &self.view.name
+    }
+
+    /// The id of the log.
+    pub fn id(&self) -> LogId {
+        self.view.log
+    }
+
+    /// The log's settings and state, as of its opening.
+    pub fn info(&self) -> &LogView {
+        &self.view
+    }
+
+    /// The number of partitions.
+    pub fn partition_count(&self) -> u32 {
+        self.view.partitions.len()
+    }
+
+    /// Returns the partition with this number. Every log has a partition 0.
+    ///
+    /// # Panics
+    /// If the log has no such partition. [`Self::get_partition`] does not panic.
+    pub fn partition(&self, number: u32) -> Partition {
+        self.get_partition(number).unwrap_or_else(|| {
+            panic!(
+                "the log {} has {} partitions, and none is number {number}",
+                self.name(),
+                self.partition_count()
+            )
+        })
+    }
+
+    /// Returns the partition with this number, if the log has it.
+    pub fn get_partition(&self, number: u32) -> Option<Partition> {
+        let (id, known) = (self.view.partitions.get(number)?, self.partitions.get(number as usize)?);
+        Some(Partition::clone(known.get_or_init(|| Box::new(self.cluster.partition(self.id(), id)))))
+    }
+
+    /// Returns all partitions, in the order of their numbers.
+    pub fn partitions(&self) -> impl Iterator<Item = Partition> {
+        (0..self.partition_count()).map(|number| self.partition(number))
+    }
+
+    /// The number of the partition that a key belongs to: the same in every program. Adding partitions to the log
+    /// moves some keys to the new ones.
+    pub fn number_for(&self, key: impl AsRef<[u8]>) -> u32 {
+        tidelog_cluster::partition_of(key.as_ref(), self.partition_count())
+    }
+
+    /// Returns the partition that a key belongs to: see [`Self::number_for`].
+    pub fn partition_for(&self, key: impl AsRef<[u8]>) -> Partition {
+        self.partition(self.number_for(key))
+    }
+
+    /// Describes every partition, in the order of their numbers: see [`Partition::describe`].
+    pub fn describe(&self) -> Pending<Vec<Description>> {
+        self.each(Partition::describe).without_effect()
+    }
+
+    /// Seals every partition: see [`Partition::seal`]. After an error some of them may be sealed; call it again.
+    pub fn seal(&self) -> Pending<Vec<Bounds>> {
+        self.each(Partition::seal)
+    }
+
+    fn each<T: Send + 'static>(&self, call: fn(&Partition) -> Pending<T>) -> Pending<Vec<T>> {
+        let log = self.clone();
+        Pending::started(async move {
+            let (mut numbers, mut asked, mut all) = (0..log.partition_count(), VecDeque::new(), Vec::new());
+            loop {
+                let room = ASKED_AT_ONCE - asked.len();
+                asked.extend(numbers.by_ref().take(room).map(|number| call(&log.partition(number))));
+                let Some(first) = asked.pop_front() else { return Ok(all) };
+                all.push(first.await?);
+            }
+        })
+    }
+}

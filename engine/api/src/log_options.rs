@@ -1,0 +1,159 @@
+//! The options of a new log, and the changes of an existing one.
+
+use crate::Error;
+use core::num::NonZeroU64;
+use core::time::Duration;
+use tidelog_metadata::{LogRefusal, LogSpec};
+use tidelog_types::LogSettings;
+
+/// The options of a new log: see [`Cluster::create_log`](crate::Cluster::create_log). Sizes are those of one
+/// partition.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+/// let events = tidelog_api::LogOptions::until_trimmed().partitions(8).retention_age(Duration::from_secs(3600));
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[must_use]
+pub struct LogOptions(LogChange);
+
+impl LogOptions {
+    /// A log with one partition and the cluster's usual number of replicas. It keeps every record until it is trimmed.
+    pub fn until_trimmed() -> LogOptions {
+        LogOptions::default()
+    }
+
+    /// Sets the number of partitions.
+    pub fn partitions(self, partitions: u32) -> LogOptions {
+        LogOptions(self.0.partitions(partitions))
+    }
+
+    /// Sets the number of replicas of each partition.
+    pub fn replicas(self, replicas: u32) -> LogOptions {
+        LogOptions(self.0.replicas(replicas))
+    }
+
+    /// Removes records that are older than this, unless a cursor holds them.
+    pub fn retention_age(self, age: Duration) -> LogOptions {
+        LogOptions(self.0.retention_age(Some(age)))
+    }
+
+    /// Removes the oldest records of a partition that has more bytes than this, unless a cursor holds them.
+    pub fn retention_bytes(self, bytes: u64) -> LogOptions {
+        LogOptions(self.0.retention_bytes(Some(bytes)))
+    }
+
+    /// Refuses appends to a partition that has this many bytes.
+    pub fn quota(self, bytes: u64) -> LogOptions {
+        LogOptions(self.0.quota(Some(bytes)))
+    }
+
+    /// Refuses records that are larger than this.
+    pub fn record_bytes_max(self, bytes: u32) -> LogOptions {
+        LogOptions(self.0.record_bytes_max(Some(bytes)))
+    }
+
+    /// Sets whether appends without a fence are refused.
+    pub fn require_fence(self, required: bool) -> LogOptions {
+        LogOptions(self.0.require_fence(required))
+    }
+
+    pub(crate) fn spec(&self) -> Result<LogSpec, Error> {
+        self.0.applied_to(LogSpec::default())
+    }
+}
+
+/// A change of a log: see [`Cluster::alter_log`](crate::Cluster::alter_log). Options that it does not name stay as
+/// they are. `None` removes a limit. [`LogOptions`] explains each option.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[must_use]
+pub struct LogChange {
+    partitions: Option<u32>,
+    replicas: Option<u32>,
+    retention_age_ms: Option<Option<u64>>,
+    retention_bytes: Option<Option<u64>>,
+    quota_bytes: Option<Option<u64>>,
+    record_bytes_max: Option<u32>,
+    require_fence: Option<bool>,
+}
+
+impl LogChange {
+    /// A change of nothing.
+    pub fn new() -> LogChange {
+        LogChange::default()
+    }
+
+    /// Raises the number of partitions. Some keys then belong to the new partitions; their records stay where they are.
+    pub fn partitions(self, partitions: u32) -> LogChange {
+        LogChange { partitions: Some(partitions), ..self }
+    }
+
+    /// Sets the number of replicas. The cluster adds or removes them in the background.
+    pub fn replicas(self, replicas: u32) -> LogChange {
+        LogChange { replicas: Some(replicas), ..self }
+    }
+
+    /// Sets the age at which records are removed.
+    pub fn retention_age(self, age: Option<Duration>) -> LogChange {
+        let ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        LogChange { retention_age_ms: Some(ms), ..self }
+    }
+
+    /// Sets the size above which the oldest records are removed.
+    pub fn retention_bytes(self, bytes: Option<u64>) -> LogChange {
+        LogChange { retention_bytes: Some(bytes), ..self }
+    }
+
+    /// Sets the size at which appends are refused.
+    pub fn quota(self, bytes: Option<u64>) -> LogChange {
+        LogChange { quota_bytes: Some(bytes), ..self }
+    }
+
+    /// Sets the size of the largest record.
+    pub fn record_bytes_max(self, bytes: Option<u32>) -> LogChange {
+        LogChange { record_bytes_max: bytes.or(Some(LogSettings::UNTIL_TRIMMED.record_bytes_max)), ..self }
+    }
+
+    /// Sets whether appends without a fence are refused.
+    pub fn require_fence(self, required: bool) -> LogChange {
+        LogChange { require_fence: Some(required), ..self }
+    }
+
+    /// Returns `spec` with this change.
+    pub(crate) fn applied_to(&self, spec: LogSpec) -> Result<LogSpec, Error> {
+        // Zero could mean "no limit" or "remove everything". Guessing wrongly would lose records.
+        let limit = |new: Option<Option<u64>>, old, name: &str| match new {
+            Some(Some(0)) => Err(LogRefusal::Invalid(format!("{name} is 0: name a larger one, or none"))),
+            Some(new) => Ok(new.and_then(NonZeroU64::new)),
+            None => Ok(old),
+        };
+        let old = spec.settings;
+        let settings = LogSettings {
+            retention_age_ms: limit(self.retention_age_ms, old.retention_age_ms, "the retention age")?,
+            retention_bytes: limit(self.retention_bytes, old.retention_bytes, "the retention size")?,
+            quota_bytes: limit(self.quota_bytes, old.quota_bytes, "the quota")?,
+            record_bytes_max: self.record_bytes_max.unwrap_or(old.record_bytes_max),
+            require_fence: self.require_fence.unwrap_or(old.require_fence),
+        };
+        Ok(LogSpec {
+            partitions: self.partitions.unwrap_or(spec.partitions),
+            replicas: self.replicas,
+            settings,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_keeps_what_it_does_not_name_and_refuses_a_limit_of_zero() {
+        let spec = || LogOptions::until_trimmed().partitions(4).quota(9).retention_bytes(5).spec().unwrap();
+        let changed = LogChange::new().quota(None).require_fence(true).applied_to(spec()).unwrap();
+        let settings = LogSettings { quota_bytes: None, require_fence: true, ..spec().settings };
+        assert_eq!((changed.partitions, changed.settings), (4, settings));
+        assert!(LogOptions::until_trimmed().retention_age(Duration::from_micros(9)).spec().is_err());
+    }
+}

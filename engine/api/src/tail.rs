@@ -1,0 +1,481 @@
+//! [`Tail`]: the committed records of a partition, and each new one.
+//!
+//! A tail that has nothing to read asks for its next record, and lets the node wait for it.
+
+use crate::backend::Via;
+use crate::reader::{Fetcher, Progress, unreadable};
+use crate::{Blocking, Error, Partition, Target};
+use core::future::poll_fn;
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
+use core::time::Duration;
+use futures_core::Stream;
+use tidelog_protocol::{Bounds, Level, Page, Record, Request, RequestError, Start, Until, WaitPolicy};
+use tidelog_types::{At, Offset};
+
+/// How long a node waits for the next record. It then answers that there is none, and is asked again.
+const WAIT: Duration = Duration::from_secs(20);
+/// The wait while no leader has confirmed the end of the log. The tail asks for the end again afterwards.
+const WAIT_UNCONFIRMED: Duration = Duration::from_secs(1);
+/// The time-out of a request over the network, in addition to the node's wait for the next record.
+const TIME: Duration = Duration::from_secs(10);
+/// The staleness bound of a tail that may read from any node. It keeps the tail from waiting at an isolated node, which
+/// would never get the next record.
+const STALENESS: Duration = Duration::from_secs(5);
+
+/// An item that a tail returns.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum TailEvent {
+    /// The next record.
+    Record(Record),
+    /// The tail has returned every record that was acknowledged before it was first polled, even if the answering node
+    /// was behind. This is returned once, and only after a leader has confirmed the end of the log.
+    CaughtUp {
+        /// The offset after the last committed record.
+        end: Offset,
+    },
+    /// The partition is sealed, and the tail has returned its last record. The stream ends after this.
+    Sealed {
+        /// The offset after the last record.
+        end: Offset,
+    },
+}
+
+/// The reason why a tail did not return its next record. The tail can be polled again in every case.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TailError {
+    /// The log no longer has the next record, because the reader was too slow. The next poll continues at `first`, and
+    /// skips the records in between.
+    #[error("the tail was too slow: the log begins at offset {first} now")]
+    Lagged {
+        /// The first offset that can be read.
+        first: Offset,
+    },
+    /// The log has lost its end in a recovery. The records from `next` on that this tail has returned are not in it.
+    /// The next poll continues at `next`.
+    #[error(
+        "the log has other records than this tail has given: it has lost its end in a recovery or a restore. The tail goes on at offset {next}"
+    )]
+    Diverged {
+        /// The first offset whose record is lost.
+        next: Offset,
+    },
+    /// The request for the next records has failed. The next poll continues at the same position. If the log was
+    /// deleted, the stream ends instead.
+    #[error(transparent)]
+    Failed(#[from] Error),
+}
+
+/// A stream of a partition's committed records, which follows new commits: see [`Partition::tail`].
+///
+/// It continues through fail-overs, restarts and changes of members, without gaps or duplicates. It fetches more only
+/// when all of its records were consumed, so a slow reader buffers one answer. It ends with a sealed or deleted log.
+/// Dropping it cancels its request at the node.
+///
+/// # Examples
+/// ```
+/// # let dir = tempfile::tempdir()?;
+/// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+/// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
+/// use tidelog::{Start, TailEvent};
+/// orders.append("two apples").wait()?;
+/// for next in orders.tail(Start::First) { // a task: while let Some(next) = tail.next().await
+///     match next? {
+///         TailEvent::Record(record) => println!("{}: {:?}", record.offset, record.payload),
+///         _ => break, // it has caught up, and would wait for the next record now
+///     }
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Debug)]
+#[must_use = "nothing is read before it is polled"]
+pub struct Tail {
+    fetcher: Fetcher,
+    state: State,
+}
+
+impl Tail {
+    pub(crate) fn new(partition: Partition, from: Start) -> Tail {
+        Tail { fetcher: Fetcher::new(partition), state: State::new(from) }
+    }
+
+    /// Lets each request of the tail take this long before it fails. A request that waits for the next record has up to
+    /// 20 s more.
+    pub fn within(mut self, time: Duration) -> Tail {
+        self.fetcher.partition = self.fetcher.partition.within(time);
+        self
+    }
+
+    /// The place at which the tail continues, once it is known.
+    pub fn position(&self) -> Option<At> {
+        self.state.progress.position()
+    }
+
+    /// Waits for the next item. Dropping the future loses nothing.
+    pub async fn next(&mut self) -> Option<Result<TailEvent, TailError>> {
+        poll_fn(|cx| self.poll_next(cx)).await
+    }
+
+    /// Polls for the next item, as [`Stream::poll_next`] does.
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<TailEvent, TailError>>> {
+        while !self.state.has_ended {
+            if let Some(event) = self.state.pop() {
+                return Poll::Ready(Some(Ok(event)));
+            }
+            let answer = ready!(self.fetcher.poll(cx, |partition| request(partition, self.state.read())));
+            if let Err(error) = self.state.take(answer) {
+                return Poll::Ready(Some(Err(error)));
+            }
+        }
+        Poll::Ready(None)
+    }
+}
+
+impl Stream for Tail {
+    type Item = Result<TailEvent, TailError>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        Tail::poll_next(self.get_mut(), cx)
+    }
+}
+
+impl IntoIterator for Tail {
+    type Item = Result<TailEvent, TailError>;
+    type IntoIter = Blocking<Tail>;
+
+    fn into_iter(self) -> Blocking<Tail> {
+        Blocking(self)
+    }
+}
+
+/// Fits a read to the node that serves it.
+fn request(
+    partition: &Partition,
+    (from, mut level, mut wait_policy): (Start, Level, WaitPolicy),
+) -> (Request, Via) {
+    let mut via = partition.via().clone();
+    if wait_policy.until == Until::FirstRecord {
+        if via.target == Target::Leader && !partition.backend().reads_locally() {
+            (level, wait_policy.time) = (Level::Stale(STALENESS), wait_policy.time.min(STALENESS));
+        }
+        via.timeout = Some(wait_policy.time.saturating_add(via.timeout.unwrap_or(TIME)));
+    }
+    let bytes_max = if from == Start::End { 1 } else { partition.read_bytes_max() };
+    (Request::Read { partition: partition.id(), from, to: None, bytes_max, level, wait_policy }, via)
+}
+
+/// The progress towards reporting that the tail has caught up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum CatchUp {
+    /// The known end may be stale. The tail asks for the true one when it has no more to read.
+    Unconfirmed,
+    /// That request has failed. The tail reads once before it asks again.
+    Postponed,
+    /// The tail knows an end that is not older than the tail itself.
+    Confirmed,
+    Told,
+}
+
+/// The decisions of a tail.
+#[derive(Debug)]
+struct State {
+    progress: Progress,
+    /// The highest end that any node has reported.
+    end: Offset,
+    /// Whether `end` is final.
+    is_sealed: bool,
+    /// Whether the node has no more records, so that the next request waits for one.
+    waits: bool,
+    catching: CatchUp,
+    has_ended: bool,
+}
+
+impl State {
+    fn new(from: Start) -> State {
+        let (progress, catching) = (Progress::new(from), CatchUp::Unconfirmed);
+        State { progress, end: Offset::ZERO, is_sealed: false, waits: false, catching, has_ended: false }
+    }
+
+    /// Returns the next item that needs no request.
+    fn pop(&mut self) -> Option<TailEvent> {
+        if let Some(record) = self.progress.records.pop_front() {
+            return Some(TailEvent::Record(record));
+        }
+        if !self.waits || self.progress.next()?.offset < self.end {
+            return None;
+        }
+        if self.catching == CatchUp::Confirmed {
+            self.catching = CatchUp::Told;
+            return Some(TailEvent::CaughtUp { end: self.end });
+        }
+        self.has_ended = self.is_sealed;
+        self.is_sealed.then_some(TailEvent::Sealed { end: self.end })
+    }
+
+    /// Whether the next request only confirms the end of the log.
+    fn confirms(&self) -> bool {
+        self.waits && self.catching == CatchUp::Unconfirmed
+    }
+
+    /// The next read.
+    fn read(&self) -> (Start, Level, WaitPolicy) {
+        let time = if self.catching == CatchUp::Postponed { WAIT_UNCONFIRMED } else { WAIT };
+        match self.progress.from {
+            _ if self.confirms() => (Start::End, Level::Linearizable, WaitPolicy::NONE),
+            from @ (Start::End | Start::Time(_)) => (from, Level::Linearizable, WaitPolicy::NONE),
+            from if self.waits => (from, Level::Local, WaitPolicy { time, until: Until::FirstRecord }),
+            from => (from, Level::Local, WaitPolicy::NONE),
+        }
+    }
+
+    /// Handles the answer to [`Self::read`].
+    fn take(&mut self, answer: Result<Page, Error>) -> Result<(), TailError> {
+        let is_linearizable = self.read().1.is_linearizable();
+        if self.confirms() {
+            match answer {
+                Ok(page) => self.note(page.bounds, true),
+                // Records can be read without a leader, so a failure of this request does not fail the tail.
+                Err(_) => self.catching = CatchUp::Postponed,
+            }
+            return Ok(());
+        }
+        if self.catching == CatchUp::Postponed {
+            self.catching = CatchUp::Unconfirmed;
+        }
+        let page = match answer {
+            Ok(page) => page,
+            Err(error) => return self.refused(error),
+        };
+        let (bounds, next) = (page.bounds, page.next.offset);
+        if page.records.is_empty() && next < bounds.end {
+            return Err(unreadable(format!("the node gave no record from offset {next} on")).into());
+        }
+        self.progress.take(page)?;
+        self.waits = next >= bounds.end;
+        self.note(bounds, is_linearizable);
+        Ok(())
+    }
+
+    /// Records the extent that a node has reported.
+    fn note(&mut self, bounds: Bounds, is_confirmed: bool) {
+        // A replica that has missed a recovery reports an end that the log has lost. A leader corrects that.
+        self.end = if is_confirmed || bounds.sealed { bounds.end } else { self.end.max(bounds.end) };
+        self.is_sealed |= bounds.sealed;
+        if (is_confirmed || bounds.sealed) && self.catching != CatchUp::Told {
+            self.catching = CatchUp::Confirmed;
+        }
+    }
+
+    fn refused(&mut self, error: Error) -> Result<(), TailError> {
+        let next = self.progress.next();
+        match error.refusal() {
+            // A node lets a waiting read wait beyond the end, unless that end is final.
+            Some(&RequestError::BeyondEnd { end, .. }) if self.waits => {
+                self.note(Bounds { end, sealed: true, ..Bounds::default() }, true);
+                Ok(())
+            }
+            // This replica is behind, or the tail begins at a future offset.
+            Some(RequestError::BeyondEnd { .. } | RequestError::Ahead { .. }) if next.is_some() => {
+                self.waits = true;
+                Ok(())
+            }
+            Some(&RequestError::Truncated { first }) if next.is_none_or(|next| first > next.offset) => {
+                (self.progress.from, self.waits) = (first.into(), false);
+                next.map_or(Ok(()), |_| Err(TailError::Lagged { first }))
+            }
+            Some(&RequestError::Diverged { from }) => {
+                (self.progress.from, self.waits) = (from.into(), false);
+                (self.end, self.is_sealed) = (from, false);
+                if self.catching != CatchUp::Told {
+                    self.catching = CatchUp::Unconfirmed;
+                }
+                Err(TailError::Diverged { next: from })
+            }
+            refusal => {
+                self.has_ended = refusal == Some(&RequestError::LogDeleted);
+                Err(error.into())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidelog_protocol::Records;
+    use tidelog_types::{BatchHead, Era, Generation, Offsets, PartitionId, RecordHeader, RecordKind, filled};
+
+    /// A log of empty records, and the reads that it has got.
+    #[derive(Default)]
+    struct Log {
+        start: u64,
+        end: u64,
+        sealed: bool,
+        /// The offset at which era 1 began, if it has.
+        recovered_at: Option<u64>,
+        /// The number of records that the replica lacks until a read waits for them.
+        lacks: u64,
+        /// The number of linearizable reads that find no leader.
+        leaderless: u32,
+        asked: Vec<(Option<u64>, bool)>,
+    }
+
+    /// The request for the end of the log.
+    const END: (Option<u64>, bool) = (Some(u64::MAX), false);
+
+    fn page(offsets: Offsets, bounds: Bounds) -> Page {
+        let entry = |offset| {
+            let header = RecordHeader {
+                offset,
+                batch: BatchHead::ONE,
+                generation: Generation(1),
+                prev_generation: Generation(1),
+                index: tidelog_types::Index(offset.0 + 2),
+                payload_crc: tidelog_types::checksum(&[]),
+                ..RecordHeader::new(RecordKind::Data, PartitionId(0))
+            };
+            let mut bytes = vec![0; header.record_bytes()];
+            header.encode(&mut bytes);
+            bytes.into()
+        };
+        let records = offsets.into_iter().map(entry).collect();
+        Page::try_from(&filled!(Records { offsets, bounds, records })).unwrap()
+    }
+
+    impl Log {
+        fn answer(
+            &mut self,
+            (from, level, wait_policy): (Start, Level, WaitPolicy),
+        ) -> Result<Page, RequestError> {
+            let waits = wait_policy.until == Until::FirstRecord;
+            let at = if let Start::At(at) = from { Some(at) } else { None };
+            self.asked.push(if from == Start::End { END } else { (at.map(|at| at.offset.0), waits) });
+            if level == Level::Linearizable && self.leaderless > 0 {
+                self.leaderless -= 1;
+                return Err(RequestError::NotLeader { hint: None, address: None });
+            }
+            self.lacks *= u64::from(!waits);
+            let (start, end) =
+                (Offset(self.start), Offset(self.end - self.lacks * u64::from(level == Level::Local)));
+            let first = at.map_or(if from == Start::End { end } else { start }, |at| at.offset);
+            match self.recovered_at.map(Offset) {
+                Some(from) if at.is_some_and(|at| at.era == Some(Era(0))) && from < first => {
+                    Err(RequestError::Diverged { from })
+                }
+                _ if first < start => Err(RequestError::Truncated { first: start }),
+                _ if first > end && (!waits || self.sealed) => {
+                    Err(RequestError::BeyondEnd { asked: first, end })
+                }
+                recovered => {
+                    let bounds =
+                        Bounds { start, end, era: Era(recovered.is_some().into()), sealed: self.sealed };
+                    Ok(page(Offsets { start: first, end: end.max(first) }, bounds))
+                }
+            }
+        }
+
+        /// Returns the tail's next item that is not a record.
+        fn next(&mut self, tail: &mut State) -> Result<TailEvent, TailError> {
+            loop {
+                match tail.pop() {
+                    Some(TailEvent::Record(_)) => {}
+                    Some(event) => return Ok(event),
+                    None => tail.take(self.answer(tail.read()).map_err(Error::from))?,
+                }
+                assert!(self.asked.len() < 100, "the tail asks for ever");
+            }
+        }
+    }
+
+    fn position(tail: &State) -> Option<u64> {
+        tail.progress.position().map(|at| at.offset.0)
+    }
+
+    #[test]
+    fn a_tail_says_once_that_it_has_caught_up_and_then_waits() {
+        let (mut log, mut tail) = (Log { start: 5, end: 9, ..Log::default() }, State::new(Start::First));
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        assert_eq!(log.asked, [(None, false), END], "what was never there is not missed");
+        assert_eq!(position(&tail), Some(9));
+        (log.start, log.end) = (20, 30);
+        assert_eq!(log.next(&mut tail), Err(TailError::Lagged { first: Offset(20) }));
+        assert_eq!(log.asked.last(), Some(&(Some(9), true)));
+        assert_eq!(position(&tail), Some(20));
+    }
+
+    /// A follower that had not heard of two acknowledged records yet made a tail say that it had caught up.
+    #[test]
+    fn a_tail_has_not_caught_up_before_it_has_given_what_was_acknowledged() {
+        let (mut log, mut tail) = (Log { end: 9, lacks: 2, ..Log::default() }, State::new(Start::First));
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        assert_eq!(log.asked, [(None, false), END, (Some(7), true)]);
+    }
+
+    #[test]
+    fn a_tail_reads_on_while_no_leader_confirms_the_end() {
+        let (mut log, mut tail) = (Log { end: 9, leaderless: 2, ..Log::default() }, State::new(Start::First));
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        assert_eq!(log.asked, [(None, false), END, (Some(9), true), END, (Some(9), true), END]);
+    }
+
+    /// After a recovery, a tail that was ahead of the new log said nothing until that log had passed it.
+    #[test]
+    fn a_tail_that_is_ahead_of_a_shorter_log_is_told() {
+        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, State::new(Start::First));
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        (log.end, log.recovered_at) = (4, Some(4));
+        assert_eq!(log.next(&mut tail), Err(TailError::Diverged { next: Offset(4) }));
+        assert_eq!(position(&tail), Some(4));
+    }
+
+    #[test]
+    fn a_log_that_was_replaced_is_noticed() {
+        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, State::new(Offset(5).into()));
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        (log.end, log.recovered_at, log.sealed) = (12, Some(6), true);
+        assert_eq!(log.next(&mut tail), Err(TailError::Diverged { next: Offset(6) }));
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::Sealed { end: Offset(12) }));
+    }
+
+    #[test]
+    fn a_replica_that_has_missed_a_recovery_gives_no_record() {
+        let (mut log, mut tail) =
+            (Log { end: 9, ..Log::default() }, State::new(At::new(Offset(5), Era(1)).into()));
+        assert!(matches!(log.next(&mut tail), Err(TailError::Failed(_))));
+        assert_eq!((position(&tail), tail.pop()), (Some(5), None));
+    }
+
+    #[test]
+    fn a_replica_that_is_behind_does_not_make_it_caught_up() {
+        let (mut log, mut tail) = (Log { end: 9, lacks: 3, ..Log::default() }, State::new(Start::End));
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        assert_eq!(position(&tail), Some(9));
+        let mut tail = State::new(Offset(5).into());
+        tail.note(Bounds { end: Offset(9), ..Bounds::default() }, true);
+        assert_eq!(
+            tail.take(Err(RequestError::BeyondEnd { asked: Offset(5), end: Offset(2) }.into())),
+            Ok(())
+        );
+        assert_eq!((tail.pop(), tail.waits), (None, true));
+    }
+
+    #[test]
+    fn a_tail_that_waits_for_a_later_offset_ends_at_the_seal() {
+        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, State::new(Offset(50).into()));
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        log.sealed = true;
+        assert_eq!(log.next(&mut tail), Ok(TailEvent::Sealed { end: Offset(9) }));
+    }
+
+    #[test]
+    fn a_tail_of_a_sealed_log_ends_behind_its_last_record() {
+        for from in [Start::First, Start::End, Offset(50).into()] {
+            let (mut log, mut tail) = (Log { end: 9, sealed: true, ..Log::default() }, State::new(from));
+            assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+            assert_eq!(log.next(&mut tail), Ok(TailEvent::Sealed { end: Offset(9) }));
+            assert!(tail.has_ended);
+        }
+    }
+}

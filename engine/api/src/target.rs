@@ -1,0 +1,15 @@
+//! [`Target`]: the node that a request is sent to.
+
+use tidelog_types::{Address, NodeId};
+
+/// The node that a request is sent to.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Target {
+    /// The leader of the partition, wherever it is. An embedded node serves reads from its own replica, if it has one.
+    #[default]
+    Leader,
+    /// The node with this id.
+    Node(NodeId),
+    /// The node that listens on this address.
+    Address(Address),
+}

@@ -1,0 +1,406 @@
+//! [`WriterCore`]: the rules of a writer, without I/O or threads.
+//!
+//! Entries go under consecutive sequence numbers of one session, and a partition admits no gap in them. So the log
+//! always holds a prefix of what was sent, whatever is lost, repeated or overtaken on the way.
+//!
+//! After a failure the writer waits for the answers to all requests in flight, pauses, and sends the open entries
+//! again in their order. It judges a final refusal only when the entries before it are acknowledged.
+
+use super::backlog::{Backlog, Pack, cost};
+use super::options::{Mode, WriterOptions};
+use crate::Error;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tidelog_protocol::{Batch, InvalidReason, Operation, Outcome, Reply, Request, RequestError};
+use tidelog_types::limits::PAYLOAD_BYTES_MAX;
+use tidelog_types::{
+    AppendOptions, At, Era, Fence, Monotonic, Offsets, PartitionId, Sequence, SessionId, SessionKey,
+    SessionRef,
+};
+
+/// The first and the longest pause before a retry.
+const BACK_OFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
+/// The tag of the request that opens the session. An entry's tag is its sequence number.
+const OPENING: u64 = 0;
+
+/// The state machine of a writer. Its driver sends each request, and reports each answer exactly once.
+#[derive(Debug)]
+pub struct WriterCore {
+    partition: PartitionId,
+    options: WriterOptions,
+    key: SessionKey,
+    session: Option<SessionId>,
+    /// The newest era in which the partition has answered. `None` until the first session is open.
+    era: Option<Era>,
+    fence: Option<Fence>,
+    end: Option<At>,
+    /// The entries that were sent and are not acknowledged, and the sequence number of the first one.
+    open: VecDeque<Entry>,
+    first: u64,
+    backlog: Backlog,
+    /// The cost of all sends without an outcome.
+    buffered: usize,
+    in_flight: usize,
+    retry: Retry,
+    outcomes: VecDeque<Result<Offsets, Error>>,
+    failure: Option<Error>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    pack: Pack,
+    state: State,
+    /// Whether a try has ended with an unknown outcome.
+    in_doubt: bool,
+}
+
+#[derive(Debug)]
+enum State {
+    Waiting,
+    /// In flight. `as_first` says whether all earlier entries were acknowledged when it left.
+    Sent {
+        as_first: bool,
+    },
+    Appended(Offsets, Era),
+    Refused(Error),
+}
+
+/// The timing of retries.
+#[derive(Debug)]
+struct Retry {
+    /// The time of the last progress, or of the first send after an idle time.
+    since: Monotonic,
+    /// The end of the pause after a failure.
+    at: Option<Monotonic>,
+    pause: Duration,
+    /// The last failure.
+    obstacle: Option<Error>,
+    /// Whether a take-over has ended with an unknown outcome.
+    opening_in_doubt: bool,
+}
+
+impl Retry {
+    fn new(since: Monotonic) -> Retry {
+        Retry { since, at: None, pause: BACK_OFF.0, obstacle: None, opening_in_doubt: false }
+    }
+
+    /// Begins a pause. The failures of one round count once.
+    fn failed(&mut self, error: Error, now: Monotonic) {
+        if self.at.is_none() {
+            self.at = Some(now.after(self.pause));
+            self.pause = (self.pause * 2).min(BACK_OFF.1);
+            self.obstacle = Some(error);
+        }
+    }
+}
+
+impl Entry {
+    fn may_be_in_log(&self) -> bool {
+        self.in_doubt || matches!(self.state, State::Sent { .. } | State::Appended(..))
+    }
+
+    /// Whether this refusal also holds for every earlier try. A leader looks for the sequence number before it checks
+    /// these conditions, and they never hold again.
+    fn is_settled_by(&self, error: &Error) -> bool {
+        match error.refusal() {
+            Some(RequestError::TokenTooOld { .. } | RequestError::Sealed { .. }) => true,
+            Some(RequestError::Mismatch { end }) => self.pack.expected.is_some_and(|at| *end > at.offset),
+            _ => false,
+        }
+    }
+}
+
+impl WriterCore {
+    /// Creates a writer. `key` must be random: it names the writer's session and its take-over. The first request is
+    /// due at once.
+    pub fn new(
+        partition: PartitionId,
+        key: SessionKey,
+        options: WriterOptions,
+        now: Monotonic,
+    ) -> WriterCore {
+        WriterCore {
+            partition,
+            options,
+            key,
+            session: None,
+            era: None,
+            fence: None,
+            end: None,
+            open: VecDeque::new(),
+            first: 1,
+            backlog: Backlog::default(),
+            buffered: 0,
+            in_flight: 0,
+            retry: Retry::new(now),
+            outcomes: VecDeque::new(),
+            failure: None,
+        }
+    }
+
+    /// Whether the take-over, or the first session, is committed.
+    pub fn is_open(&self) -> bool {
+        self.era.is_some()
+    }
+
+    /// The place behind the last acknowledged record, or that of the take-over.
+    pub fn end(&self) -> Option<At> {
+        self.end
+    }
+
+    /// The fence of the take-over.
+    pub fn fence(&self) -> Option<Fence> {
+        self.fence
+    }
+
+    /// The error that has ended the writer.
+    pub fn failure(&self) -> Option<&Error> {
+        self.failure.as_ref()
+    }
+
+    /// Whether a send with this payload would be accepted now.
+    pub fn has_room(&self, payload_bytes: usize) -> bool {
+        self.buffered == 0 || self.buffered + cost(payload_bytes) <= self.options.buffer_bytes
+    }
+
+    /// Accepts a send. [`Self::next_outcome`] returns its outcome.
+    ///
+    /// # Errors
+    /// If the batch is not valid, if there is no room, or if the writer has ended. The batch is not sent.
+    pub fn send(&mut self, batch: Batch, expected: Option<At>, now: Monotonic) -> Result<(), Error> {
+        let bytes = batch.payload().len();
+        if let Some(failure) = &self.failure {
+            return Err(not_appended(failure));
+        }
+        if bytes > PAYLOAD_BYTES_MAX {
+            return Err(Error::too_large(bytes, PAYLOAD_BYTES_MAX));
+        }
+        batch
+            .head()
+            .check(batch.payload())
+            .map_err(|why| Error::invalid(InvalidReason::Batch, why.to_string()))?;
+        if !self.has_room(bytes) {
+            return Err(Error::Full);
+        }
+        if !self.has_work() {
+            self.retry.since = now;
+        }
+        self.buffered += cost(bytes);
+        self.backlog.push(batch, expected, self.options.entry_bytes);
+        Ok(())
+    }
+
+    /// Returns the outcome of the oldest send, once it is known.
+    pub fn next_outcome(&mut self) -> Option<Result<Offsets, Error>> {
+        self.outcomes.pop_front()
+    }
+
+    /// The time at which [`Self::next_request`] must be called, if no answer comes before.
+    pub fn deadline(&self) -> Option<Monotonic> {
+        let gives_up = self.has_work().then(|| self.retry.since.after(self.options.timeout))?;
+        Some(self.retry.at.filter(|_| self.in_flight == 0).map_or(gives_up, |at| at.min(gives_up)))
+    }
+
+    /// Returns the next request to send, with the tag for its answer.
+    pub fn next_request(&mut self, now: Monotonic) -> Option<(u64, Request)> {
+        if !self.has_work() {
+            return None;
+        }
+        if now.since(self.retry.since) >= self.options.timeout {
+            self.give_up();
+            return None;
+        }
+        if self.retry.at.is_some_and(|at| self.in_flight > 0 || now < at) {
+            return None;
+        }
+        self.retry.at = None;
+        let request = match self.session {
+            Some(session) => self.next_append(session)?,
+            None if self.in_flight > 0 => return None,
+            None => (OPENING, self.opening()),
+        };
+        self.in_flight += 1;
+        Some(request)
+    }
+
+    /// Takes the answer to the request with this tag.
+    pub fn answer(&mut self, tag: u64, answer: Result<Reply, Error>, now: Monotonic) {
+        self.in_flight -= 1;
+        if self.failure.is_some() {
+            return;
+        }
+        if tag == OPENING {
+            return self.opened(answer, now);
+        }
+        let at = usize::try_from(tag - self.first).expect("few entries are open");
+        let entry = &mut self.open[at];
+        let State::Sent { as_first } = entry.state else { panic!("a request is answered once") };
+        let answer = answer.and_then(|reply| match reply {
+            Reply::Appended { offsets, position, .. } if offsets.len() == entry.pack.batch().len() as u64 => {
+                Ok(State::Appended(offsets, position.generation.era()))
+            }
+            _ => Err(Error::mismatched()),
+        });
+        entry.state = answer.unwrap_or_else(|error| {
+            entry.in_doubt |= error.outcome() != Outcome::NotDone;
+            // A gap before the first open entry means that the log has lost acknowledged entries.
+            let has_overtaken =
+                !as_first && matches!(error.refusal(), Some(RequestError::SequenceGap { .. }));
+            if !has_overtaken && !error.is_worth_a_retry() {
+                return State::Refused(error);
+            }
+            self.retry.failed(error, now);
+            State::Waiting
+        });
+        self.settle(now);
+    }
+
+    fn has_work(&self) -> bool {
+        self.failure.is_none() && !(self.is_open() && self.open.is_empty() && self.backlog.is_empty())
+    }
+
+    /// Only the first opening takes over. A later session keeps the fence, so it cannot displace a successor.
+    fn opening(&self) -> Request {
+        let (partition, key) = (self.partition, self.key);
+        match self.options.mode {
+            Mode::TakeOver { token } if !self.is_open() => {
+                Request::Operate { partition, operation: Operation::TakeOver { key, token } }
+            }
+            _ => Request::OpenSession { partition, key },
+        }
+    }
+
+    fn opened(&mut self, answer: Result<Reply, Error>, now: Monotonic) {
+        let (session, era) = match answer {
+            Ok(Reply::TakenOver(taken)) => {
+                (self.fence, self.end) =
+                    (Some(Fence::writer(taken.token)), Some(At::new(taken.end, taken.era)));
+                (taken.session, taken.era)
+            }
+            Ok(Reply::SessionOpened { session, position }) => (session, position.generation.era()),
+            Ok(_) => return self.fail(Error::mismatched()),
+            Err(error) if error.is_worth_a_retry() => {
+                self.retry.opening_in_doubt |= !self.is_open() && error.outcome() == Outcome::Unknown;
+                return self.retry.failed(error, now);
+            }
+            Err(error) => return self.fail(error),
+        };
+        match self.era.replace(era) {
+            None => self.retry = Retry::new(now),
+            // A recovery may have lost acknowledged entries together with the old session.
+            Some(before) if before != era => return self.fail(RequestError::SessionExpired.into()),
+            Some(_) => {}
+        }
+        self.session = Some(session);
+    }
+
+    fn next_append(&mut self, session: SessionId) -> Option<(u64, Request)> {
+        let is_due = |entry: &Entry| matches!(entry.state, State::Waiting | State::Refused(_));
+        let at = match self.open.iter().position(is_due) {
+            Some(at) => at,
+            None if self.open.len() < self.options.entries_in_flight => {
+                let pack = self.backlog.freeze()?;
+                self.open.push_back(Entry { pack, state: State::Waiting, in_doubt: false });
+                self.open.len() - 1
+            }
+            None => return None,
+        };
+        let (entry, sequence) = (&mut self.open[at], self.first + at as u64);
+        if matches!(entry.state, State::Refused(_)) {
+            return None;
+        }
+        entry.state = State::Sent { as_first: at == 0 };
+        let mut options = AppendOptions::new().session(SessionRef { session, sequence: Sequence(sequence) });
+        (options.expected, options.fence) = (entry.pack.expected, self.fence);
+        Some((sequence, Request::append(self.partition, options, entry.pack.batch().clone())))
+    }
+
+    /// Reports the entries at the front that are acknowledged, and judges a refusal behind them.
+    fn settle(&mut self, now: Monotonic) {
+        while let Some(&Entry { state: State::Appended(offsets, era), .. }) = self.open.front()
+            && let Some(entry) = self.open.pop_front()
+        {
+            self.report(&entry.pack, Ok(offsets));
+            (self.end, self.era) = (Some(At::new(offsets.end, era)), Some(era));
+            self.first += 1;
+            self.retry = Retry { at: self.retry.at, ..Retry::new(now) };
+        }
+        let Some(Entry { state: State::Refused(error), .. }) = self.open.front() else { return };
+        if self.in_flight > 0 {
+            return;
+        }
+        let error = error.clone();
+        if error != RequestError::SessionExpired || self.open.iter().any(Entry::may_be_in_log) {
+            return self.fail(error);
+        }
+        // The session has expired while the writer was idle. No open entry is in the log, so none can be doubled.
+        (self.session, self.first, self.key) = (None, 1, SessionKey(self.key.0.wrapping_add(1 << 64)));
+        self.open.iter_mut().for_each(|entry| entry.state = State::Waiting);
+        self.retry.failed(error, now);
+    }
+
+    /// Gives each send of a pack its share of the outcome.
+    fn report(&mut self, pack: &Pack, outcome: Result<Offsets, Error>) {
+        self.buffered -= pack.cost;
+        let mut rest = outcome.map(|offsets| offsets.start);
+        self.outcomes.extend(pack.sends.iter().map(|records| {
+            let next = rest.as_mut().map_err(|error| error.clone())?;
+            let offsets = Offsets::new(*next, *records);
+            *next = offsets.end;
+            Ok(offsets)
+        }));
+    }
+
+    fn give_up(&mut self) {
+        let obstacle =
+            self.retry.obstacle.as_ref().map_or_else(|| "no answer has come".into(), Error::to_string);
+        let why = format!("the writer has made no progress for {:?}: {obstacle}", self.options.timeout);
+        let may_have_taken_over = !self.is_open()
+            && self.options.mode != Mode::Shared
+            && (self.retry.opening_in_doubt || self.in_flight > 0);
+        self.fail(match self.retry.obstacle {
+            _ if may_have_taken_over => Error::Unknown { why },
+            Some(Error::Busy { reason, .. } | Error::Refused(RequestError::Busy { reason, .. })) => {
+                Error::Busy { reason, why }
+            }
+            _ => Error::Unavailable { why },
+        });
+    }
+
+    /// Ends the writer, and gives every send its outcome.
+    fn fail(&mut self, error: Error) {
+        let why = format!(
+            "the writer has ended, and the batch may or may not be in the log: {error}. Read the log to tell"
+        );
+        let (unknown, not_done) = (Error::Unknown { why }, not_appended(&error));
+        // No entry can follow one that will never be in the log.
+        let mut may_follow = self.open.front().is_none_or(|first| !first.is_settled_by(&error));
+        let mut failure = error;
+        while let Some(entry) = self.open.pop_front() {
+            may_follow &= entry.may_be_in_log();
+            let outcome = match entry.state {
+                State::Appended(offsets, _) => Ok(offsets),
+                _ if may_follow => {
+                    failure = unknown.clone();
+                    Err(unknown.clone())
+                }
+                _ => Err(not_done.clone()),
+            };
+            self.report(&entry.pack, outcome);
+        }
+        while let Some(pack) = self.backlog.freeze() {
+            self.report(&pack, Err(not_done.clone()));
+        }
+        self.failure = Some(failure);
+    }
+}
+
+/// The error for a send that is certainly not in the log, because the writer has ended with `failure`.
+fn not_appended(failure: &Error) -> Error {
+    match failure.outcome() {
+        Outcome::NotDone => failure.clone(),
+        _ => Error::Unavailable {
+            why: format!("nothing was appended, because an earlier send has failed ({failure})"),
+        },
+    }
+}
